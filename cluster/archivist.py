@@ -22,7 +22,7 @@ from lastgood_server.node.archive import past as pasts
 from lastgood_server.node.archive.archive import LEAST_BYTES, Archive, Pair, Past
 from lastgood_server.node.archive.back import Back
 from lastgood_server.node.archive.steps import Seen
-from lastgood_server.node.archive.store import LEVELS, Place
+from lastgood_server.node.archive.store import FOREVER_MS, LEVELS, Place
 from lastgood_server.node.catalogue import is_receiving, unknown_space
 from lastgood_server.node.levels import AUTHORS
 from lastgood_server.node.lineage import JUMP
@@ -52,7 +52,6 @@ PINNED_S: Final = 20.0
 DISK_SHARE: Final = 0.05  # share of the disk, if no size is configured
 BYTES_MAX: Final = 10 << 30  # and at most this
 DAY_S: Final = 86_400
-NEVER_MS: Final = 1 << 62
 # What the archive leaves free: this share of the disk up to so many bytes, and at least twice what the node needs.
 FREE_SHARE: Final = 0.05
 FREE_BYTES: Final = 1 << 30
@@ -97,7 +96,9 @@ class Archivist:
         self._index = machine.applied_index  # in the last tick
         self._beginnings = 0
         self._rest = REST
-        self._whole_ms = NEVER_MS  # every space that has changed since then is recorded
+        self._whole_ms = FOREVER_MS  # every space that has changed since then is recorded, or is yet to be
+        self._recording: set[int] = set()  # uids of the spaces that this tick records; under load it takes minutes
+        self._before_ms = 0  # their changes came after this time
         self._pool = threads.pool(1, name="archive")
         machine.take_changes()  # counts changes from here on
 
@@ -135,6 +136,7 @@ class Archivist:
             except Exception as error:  # any error: the node has more important things to do
                 log.error("archive.failed", error=error)
                 self._forget_known()
+                self._recording = set()
                 await asyncio.sleep(FAILED_S)
 
     def _tick_ms(self) -> int:
@@ -170,12 +172,12 @@ class Archivist:
 
     async def _look(self) -> None:
         await self._quiet()
-        before_ms = max(self._at_ms, self._machine.went_on_ms - 1)
+        before_ms = self._before_ms = self._recorded_ms
         self._at_ms = self._machine.wall_ms or self._at_ms  # the log's clock can go back too, if it was wrong
         before_index, self._index = self._index, self._machine.applied_index
-        changes = self._machine.take_changes()
+        changes = self._recording = self._machine.take_changes()
         self._rest = REST if len(changes) <= MANY else REST_MANY
-        self._whole_ms = min(self._whole_ms, self._at_ms) if self._archive.is_open else NEVER_MS
+        self._whole_ms = min(self._whole_ms, self._at_ms) if self._archive.is_open else FOREVER_MS
         pairs: list[Pair] = []
         for uid in changes if self._archive.is_open else ():
             await self._quiet()
@@ -187,6 +189,16 @@ class Archivist:
                 await self._record(pairs, before_index, before_ms)
                 pairs = []
         await self._record(pairs, before_index, before_ms)
+        self._recording = set()
+
+    @property
+    def _recorded_ms(self) -> int:
+        """Time until which all changes are recorded."""
+        return self._before_ms if self._recording else max(self._at_ms, self._machine.went_on_ms - 1)
+
+    def _is_unchanged(self, uid: int, at_ms: int) -> bool:
+        """Tells whether a space of which nothing is recorded has surely not changed since that time."""
+        return at_ms >= self._whole_ms and uid not in self._recording and not self._machine.is_unrecorded(uid)
 
     async def _quiet(self) -> None:
         """Waits until no entry is half applied. If the state was replaced meanwhile, drops what was known of the old
@@ -201,7 +213,7 @@ class Archivist:
     def _forget_known(self) -> None:
         """Drops all known states, because changes may have been missed."""
         self._known.clear()
-        self._whole_ms = NEVER_MS
+        self._whole_ms = FOREVER_MS
 
     def _pairs(self, uid: int, before_ms: int) -> list[Pair]:
         space, older = self._registry.by_uid.get(uid), self._known.get(uid)
@@ -299,16 +311,22 @@ class Archivist:
         found = await self._drained(lambda: pasts.lvc_at(self._machine.registry, name, at_ms))
         if not isinstance(found, pasts.Unwritten):
             return found  # type: ignore[no-any-return]
+        is_unchanged, recorded_ms = self._is_unchanged(found.uid, at_ms), self._recorded_ms
         before, after = await self._do(partial(self._archive.around, found.uid, at_ms))
         known, space = self._known.get(found.uid), self._registry.by_uid.get(found.uid)
-        if before is None and after is None and known is None and space is not None and at_ms >= self._whole_ms:
-            return space.lvc  # unchanged since that time
+        if before is None and after is None and known is None and is_unchanged:
+            return found.lvc_max
         if known is not None:
-            place = Place(known.lvc, known.at_ms, self._wall_ms())
+            place = Place(known.lvc, known.at_ms, FOREVER_MS)
             if place.made_ms <= at_ms:
                 before = place
             elif after is None:
                 after = place
+        if before and space and before.until_ms == FOREVER_MS and _present_lvc(space, before.lvc) < found.lvc_max:
+            # The newest recorded state has ended, by changes that the undo window no longer has.
+            is_watched = known is not None and known.lvc == before.lvc
+            before = before._replace(until_ms=max(before.made_ms, recorded_ms if is_watched else 0))
+            after = after or Place(found.lvc_max, 0, 0)
         lvc = pasts.nearest(name, at_ms, before, after)
         if isinstance(lvc, Refusal) and not self._archive.is_open:
             return Refusal(lvc.code, f"{lvc.detail}: node {self._member} has no archive, for lack of {self._lack()}")
@@ -320,11 +338,12 @@ class Archivist:
     async def changed_since(self, unsure: list[tuple[str, int, int]], at_ms: int) -> list[str]:
         """Names of spaces that may have changed since a time. `unsure`: (name, uid, LVC) of spaces with an empty undo
         window."""
+        unchanged = {uid for _, uid, _ in unsure if self._is_unchanged(uid, at_ms)}
         recorded = await self._do(lambda: [self._archive.newest(uid) for _, uid, _ in unsure])
         return [
             name
-            for (name, _, lvc), place in zip(unsure, recorded, strict=True)
-            if (at_ms < self._whole_ms if place is None else place.lvc != lvc or place.made_ms > at_ms)
+            for (name, uid, lvc), place in zip(unsure, recorded, strict=True)
+            if (uid not in unchanged if place is None else place.lvc != lvc or place.made_ms > at_ms)
         ]
 
     async def pin(self, name: str, lvc: int) -> PinnedVersion | Refusal | None:

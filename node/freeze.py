@@ -255,6 +255,10 @@ class Freezer:
         changed, self._unrecorded = self._unrecorded or set(), set()
         return changed
 
+    def is_unrecorded(self, uid: int) -> bool:
+        """Tells whether the next `take_changes` returns that space because apply has changed it."""
+        return uid in self.registry.changed or uid in (self._unrecorded or ())
+
     def forget_audits(self) -> None:
         """Makes the next audit check all spaces."""
         self._known = DigestTable()

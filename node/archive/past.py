@@ -39,9 +39,11 @@ READ_BYTES_MAX: Final = 64 << 10  # of an undo record that is read only to learn
 
 
 class Unwritten(NamedTuple):
-    """The undo window no longer has the space's state at that time; the archive may have it."""
+    """The undo window no longer has the space's state at that time; the archive may have it. All changes after
+    `lvc_max` came later."""
 
     uid: int
+    lvc_max: int
 
 
 def see(space: SpaceState, at_ms: int) -> Seen:
@@ -155,7 +157,7 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
         for _ in book.read_ahead(window, middle):
             yield None
             if registry.by_uid.get(space.uid) is not space or middle < window.first_lvc:
-                yield Unwritten(space.uid)
+                yield Unwritten(space.uid, high - 1)
                 return
         if book.read(window, middle).head.at_ms <= at_ms:
             low = middle + 1
@@ -163,7 +165,7 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
             high = middle
         yield None
         if registry.by_uid.get(space.uid) is not space:
-            yield Unwritten(space.uid)
+            yield Unwritten(space.uid, high - 1)
             return
         low = max(low, window.first_lvc)
     while low <= space.lvc and not window.entry(low - window.first_lvc).pages:  # maybe of a rollback of many spaces
@@ -171,7 +173,7 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
         if not then.had(head.raft_index, head.at_ms):
             break
         low += 1
-    yield low - 1 if low > window.first_lvc or is_whole(space.log_seq, window) else Unwritten(space.uid)
+    yield low - 1 if low > window.first_lvc or is_whole(space.log_seq, window) else Unwritten(space.uid, low - 1)
 
 
 def nearest(space: str, at_ms: int, before: Place | None, after: Place | None) -> int | Refusal:

@@ -258,6 +258,34 @@ async def test_an_archive_that_begins_late_does_not_guess_what_was_before(tmp_pa
     world.archivist.stop()
 
 
+@pytest.mark.parametrize("changes", [1, 3])
+@pytest.mark.parametrize("archive", ["has it in memory", "has it on disk", "began later"])
+async def test_an_archive_that_lags_does_not_take_a_changed_space_for_unchanged(tmp_path, archive, changes):
+    """As when 100,000 spaces change at once, and the undo window drops changes before they are recorded."""
+    world = World(tmp_path)
+    world.create("room")
+    world.write("room", 0, b"first")
+    world.write("room", 0, b"good")
+    world.rig.apply(TakeSnapshotsOp(["room"]))
+    await world.go_on()
+    if archive != "has it in memory":
+        world.archivist.stop()
+        if archive == "began later":
+            world.archive.drop()
+        world.open()
+    await world.go_on(10)
+    good_ms = world.wall_ms
+    for turn in range(changes):
+        world.rig.now_ms += 10_000
+        world.write("room", 0, b"bad %d" % turn)
+    world.rig.now_ms += 10_000
+    for _ in range(2):
+        kept = [await world.check("room", at_ms) for at_ms in range(good_ms, world.wall_ms, 2_500)]
+        assert kept[-1] and (kept[0] or archive == "began later" or (archive, changes) == ("has it on disk", 3))
+        await world.go_on()
+    world.archivist.stop()
+
+
 async def test_behind_a_gap_nothing_is_promised(tmp_path):
     world = World(tmp_path)
     world.create("room")
