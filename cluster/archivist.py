@@ -24,14 +24,14 @@ from lastgood_server.node.archive.back import Back
 from lastgood_server.node.archive.steps import Seen
 from lastgood_server.node.archive.store import FOREVER_MS, LEVELS, Place
 from lastgood_server.node.catalogue import is_receiving, unknown_space
-from lastgood_server.node.levels import AUTHORS
 from lastgood_server.node.lineage import JUMP
 from lastgood_server.node.pinned import PinnedVersion
 from lastgood_server.node.results import Refusal
-from lastgood_server.node.slices import STEPS_BYTES_MAX, STEPS_MAX
+from lastgood_server.node.slices import STEPS_BYTES_MAX, STEPS_MAX, few_back
 from lastgood_server.node.space import SpaceState
 from lastgood_server.node.spaces import Deleted
 from lastgood_server.node.state import StateMachine
+from lastgood_server.node.window import UndoWindow
 
 log = get_log("cluster.archivist")
 
@@ -39,7 +39,7 @@ ARCHIVE: Final = "archive.sqlite"  # its file in the data folder
 LOOK_MS: Final = 1_000
 FAILED_S: Final = 10.0  # pause after an error
 BUSY_S: Final = 0.002
-PAIRS_AT_ONCE: Final = 16
+PAIRS_AT_ONCE: Final = 64  # a few milliseconds on the loop
 LARGE_BYTES: Final = 1 << 20
 # After its work the thread pauses for this many times as long, because the event loop needs the interpreter.
 REST: Final = 20
@@ -59,10 +59,10 @@ FREE_BYTES: Final = 1 << 30
 T = TypeVar("T")
 
 
-def _present_lvc(space: SpaceState, lvc: int) -> int:
+def _present_lvc(window: UndoWindow, lvc: int) -> int:
     """LVC that this version has in the undo window. It differs after `lastgood recover`, which raises the LVC of the
     state where the window begins."""
-    began = space.window.from_lvc
+    began = window.from_lvc
     return began if began > lvc and (began - lvc) % JUMP == 0 else lvc
 
 
@@ -181,7 +181,8 @@ class Archivist:
         pairs: list[Pair] = []
         for uid in changes if self._archive.is_open else ():
             await self._quiet()
-            while (space := self._registry.by_uid.get(uid)) is not None and space.table.finish_some():
+            # Packed spaces have no unfinished leaves.
+            while (space := self._registry.spaces.objects.get(uid)) is not None and space.table.finish_some():
                 await asyncio.sleep(0)
                 await self._quiet()
             pairs += self._pairs(uid, before_ms)
@@ -216,38 +217,41 @@ class Archivist:
         self._whole_ms = FOREVER_MS
 
     def _pairs(self, uid: int, before_ms: int) -> list[Pair]:
-        space, older = self._registry.by_uid.get(uid), self._known.get(uid)
+        registry = self._registry
+        space, older = registry.look_up(uid), self._known.get(uid)
         if space is None or is_receiving(space.name):
             self._known.pop(uid, None)
             return []
         if older is not None and older.lvc == space.lvc:
             return []
-        newer = self._known[uid] = self._signed(space, pasts.see(space, self._machine.wall_ms))
+        newer = self._known[uid] = self._signed(pasts.see(registry, space, self._machine.wall_ms))
         self._known.move_to_end(uid)
         old_ms = min(self._at_ms, newer.at_ms) - KNOWN_MS
         while len(self._known) > KNOWN_MAX or next(iter(self._known.values())).at_ms < old_ms:
             self._known.popitem(last=False)
         if older is None:
             return [Pair(newer, None, 0)]
-        until_ms = self._until_ms(space, older, before_ms)
-        left = pasts.left_since(space, older)
+        until_ms = self._until_ms(older, before_ms)
+        left = pasts.left_since(registry, space, older)
         if left is None:
             return [Pair(newer, older, until_ms)]
-        left = self._signed(space, left)
+        left_ms, left = left.at_ms, self._signed(left)
         if newer.lvc == left.lvc + 1:  # for bulk operations the log has decided it some time before
-            newer = self._known[uid] = newer._replace(at_ms=left.at_ms)
-        return [Pair(left, older, min(until_ms, left.at_ms)), Pair(newer, left, left.at_ms)]
+            newer = self._known[uid] = newer._replace(at_ms=left_ms)
+        return [Pair(left, older, min(until_ms, left.at_ms)), Pair(newer, left, left_ms)]
 
-    def _signed(self, space: SpaceState, seen: Seen) -> Seen:
-        """Adds the author of a state, if the undo window has it."""
-        made = pasts.change(self._registry, space, seen.lvc) if self._registry.level >= AUTHORS else None
-        return seen if made is None else seen._replace(author=made.author)
+    def _signed(self, seen: Seen) -> Seen:
+        """Adds the author of a state and the time at which it was made, if the undo window has them. A tick that takes
+        long sees a state long after that time."""
+        made = pasts.change(self._registry, self._registry.window_of(seen.uid), seen.lvc)
+        return seen if made is None else seen._replace(author=made.author, at_ms=made.head.at_ms)
 
-    def _until_ms(self, space: SpaceState, older: Seen, before_ms: int) -> int:
+    def _until_ms(self, older: Seen, before_ms: int) -> int:
         """End of the older state's time: the tick before, or right before the change that followed it."""
         until_ms = max(before_ms, older.at_ms)
         if self._at_ms - until_ms > 2 * LOOK_MS:
-            until_ms = max(until_ms, (pasts.made_ms(self._registry, space, older.lvc + 1) or 0) - 1)
+            window = self._registry.window_of(older.uid)
+            until_ms = max(until_ms, (pasts.made_ms(self._registry, window, older.lvc + 1) or 0) - 1)
         return until_ms
 
     async def _record(self, pairs: list[Pair], before_index: int, before_ms: int) -> None:
@@ -268,30 +272,37 @@ class Archivist:
         """Finds the state before `newer` if it is not in memory, because the node has just started or the space has not
         changed for long. The undo window may have it."""
         await self._quiet()
-        space = self._registry.by_uid.get(newer.uid)
+        registry = self._registry
+        space = registry.look_up(newer.uid)
         if space is None:
             return None
-        if recorded is None:
-            lvc = pasts.lvc_at_index(space, before_index)
-            if lvc is None or space.created_ms > newer.at_ms - 2 * LOOK_MS:
-                return None
-            made_ms = pasts.made_ms(self._registry, space, lvc) or (before_ms if lvc else space.created_ms)
-            recorded = Place(lvc, made_ms, 0)
-        if recorded.lvc == newer.lvc:
+        window = registry.window_of(newer.uid)
+        if recorded is not None and recorded.lvc == newer.lvc:
             if self._known.get(newer.uid) is newer:
                 self._known[newer.uid] = newer._replace(at_ms=recorded.made_ms)
             return None
-        older = await self._from_window(space, recorded)
+        if recorded is None or _present_lvc(window, recorded.lvc) < window.from_lvc:  # a new chain of deltas begins
+            lvc = pasts.lvc_at_index(space, window, before_index)
+            if lvc is None or lvc >= newer.lvc or space.created_ms > newer.at_ms - 2 * LOOK_MS:
+                return None
+            made_ms = pasts.made_ms(registry, window, lvc) or (before_ms if lvc else space.created_ms)
+            recorded = Place(lvc, made_ms, 0)
+        lvc = _present_lvc(window, recorded.lvc)
+        steps = few_back(registry, newer, lvc)
+        if steps and steps[-1].lvc == lvc:  # as with nearly all of very many spaces, which then stay packed
+            pages = {page: content for step in steps for page, content in step.pages}
+            facts = {"lvc": recorded.lvc, "size": steps[-1].size, "at_ms": recorded.made_ms, "author": 0}
+            return Pair(newer, newer._replace(**facts, pages=pages), max(steps[-1].newer_ms - 1, recorded.made_ms))
+        changed_ms = pasts.made_ms(registry, window, lvc + 1)
+        older = await self._from_window(registry.by_uid[newer.uid], recorded)
         if older is None:
             return None
-        lvc = _present_lvc(space, older.lvc)
-        changed_ms = pasts.made_ms(self._registry, space, lvc + 1)
         if changed_ms is None:  # after a recovery only the LVC has changed
             changed_ms = older.at_ms + 1 if lvc == older.lvc else newer.at_ms
         return Pair(newer, older, max(changed_ms - 1, older.at_ms))
 
     async def _from_window(self, space: SpaceState, place: Place) -> Seen | None:
-        lvc = _present_lvc(space, place.lvc)
+        lvc = _present_lvc(space.window, place.lvc)
         name = space.name if space.gone is None else Deleted(space.name, space.uid)  # another space may have the name
         pinned = await self._drained(lambda: self._machine.past_slices(name, lvc))
         if isinstance(pinned, Refusal) or pinned.uid != space.uid:
@@ -322,7 +333,8 @@ class Archivist:
                 before = place
             elif after is None:
                 after = place
-        if before and space and before.until_ms == FOREVER_MS and _present_lvc(space, before.lvc) < found.lvc_max:
+        is_open = before is not None and before.until_ms == FOREVER_MS
+        if before and space and is_open and _present_lvc(space.window, before.lvc) < found.lvc_max:
             # The newest recorded state has ended, by changes that the undo window no longer has.
             is_watched = known is not None and known.lvc == before.lvc
             before = before._replace(until_ms=max(before.made_ms, recorded_ms if is_watched else 0))
@@ -424,7 +436,7 @@ class Archivist:
             return None
         await self._quiet()
         if recorded.lvc == space.lvc:
-            return pasts.see(space, recorded.made_ms)
+            return pasts.see(self._registry, space, recorded.made_ms)
         return await self._from_window(space, recorded)
 
     # ------------------------------------------------------------ extent
@@ -437,7 +449,7 @@ class Archivist:
             return unknown_space(name)
         changes = space.created_ms if pasts.is_whole(space.log_seq, space.window) else None
         if changes is None:
-            changes = pasts.made_ms(self._registry, space, space.window.first_lvc)
+            changes = pasts.made_ms(self._registry, space.window, space.window.first_lvc)
         recorded = await self._do(partial(self._archive.newest, space.uid))
         found = [changes]
         for since in await self._do(partial(self._archive.reach, space.uid)):

@@ -398,8 +398,9 @@ def pack_pages(pages: Iterable[bytes | bytearray | memoryview]) -> bytes:
     """Packs whole pages, one after the other: without the zeros at the end if so little is left, else with zlib, which
     lets other threads run and so waits for them."""
     content = b"".join(pages)
-    rest = content.rstrip(b"\0")
-    return PLAIN + rest if len(rest) <= PLAIN_BYTES_MAX else compress(content, 1)
+    if content.endswith(bytes(max(0, len(content) - PLAIN_BYTES_MAX))):  # to strip them all would take far longer
+        return PLAIN + content[:PLAIN_BYTES_MAX].rstrip(b"\0")
+    return compress(content, 1)
 
 
 def unpack_pages(packed: bytes, nbytes: int) -> bytes:

@@ -134,6 +134,7 @@ _ROWS: Final = np.dtype(
     }
 )
 _BLOB_AT: Final = Layout("<Q").size  # in an undo record, behind its key
+_new_tuple: Final = tuple.__new__
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
 _lasting: Final = msgspec.msgpack.Decoder(_Lasting).decode
@@ -178,7 +179,7 @@ class Packed(msgspec.Struct, eq=False, gc=False):
 
     @property
     def row(self) -> Row:
-        return Row._make(ROW.unpack_from(self.raw))
+        return _new_tuple(Row, ROW.unpack_from(self.raw))  # twice as fast as `Row._make`
 
     @property
     def slots(self) -> bytes:

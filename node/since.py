@@ -73,7 +73,7 @@ def since(
     for work in registry.bulk.pending:  # pending spaces have changed, but their undo windows don't show it yet
         if registry.bulk.operations[work.seq].wall_ms > at_ms - CLOCKS_MS:
             for uid in registry.bulk.taken[work.take][work.place :]:
-                late = registry.by_uid.get(uid)
+                late = registry.look_up(uid)
                 if late is not None and late.gone is None and then.covers(late):
                     changed[late.name] = None
                 if len(changed) > RECALLED_MAX:
@@ -85,7 +85,7 @@ def since(
         uid = registry.spaces.uids.get(name, 0)
         if uid <= counter and not (uid in registry.returned and then.misses(registry.by_uid[uid].away)):
             there = True
-            key, lvc = _last_change(registry, uid)
+            key, lvc = (0, 0) if name in changed else _last_change(registry, uid)  # none counts twice
             if not key:
                 unsure += [(name, uid, lvc)] if lvc else []
             elif key >= place.stop:

@@ -17,7 +17,7 @@ import numpy.typing as npt
 from lastgood.answers import Diff, DryRun
 from lastgood_server.node.apply import check_rollback
 from lastgood_server.node.archive.back import Back
-from lastgood_server.node.archive.steps import changed_pages
+from lastgood_server.node.archive.steps import Seen, changed_pages
 from lastgood_server.node.catalogue import unknown_space
 from lastgood_server.node.commands import RollbackOp
 from lastgood_server.node.digest import LEAF_PAGES
@@ -30,7 +30,7 @@ from lastgood_server.node.results import Refusal, VersionRow
 from lastgood_server.node.rollback import outside_window
 from lastgood_server.node.snapshots import unknown_snapshot
 from lastgood_server.node.space import SpaceState
-from lastgood_server.node.table import BATCH_LEAVES, Leaves, blocks_of, ranges_of, slots_in
+from lastgood_server.node.table import BATCH_LEAVES, Leaves, blocks_of, ranges_of, slot_of, slots_in
 from lastgood_server.node.undo import FEW_RECORDS, PastState, slots_to_undo, undo_back, undo_range, undo_record
 from lastgood_server.node.undo_record import UndoRecord
 from lastgood_server.wal.checks import InvariantViolation
@@ -300,7 +300,7 @@ def back_by_undo(
     yield found
 
 
-def few_back(registry: Registry, now: PinnedVersion, to_lvc: int = 0) -> list[Back]:
+def few_back(registry: Registry, now: PinnedVersion | Seen, to_lvc: int = 0) -> list[Back]:
     """Returns the last few states before a pinned one, newest first, as far as small transactions have changed them,
     and none before `to_lvc`. Makes no tables, which would take many times as long.
 
@@ -315,8 +315,7 @@ def few_back(registry: Registry, now: PinnedVersion, to_lvc: int = 0) -> list[Ba
     def page_of(page: int) -> memoryview:
         changed.add(page)
         if page not in pages:
-            leaf = now.leaves.get(page >> 8)
-            pages[page] = bytearray(heap.page(0 if leaf is None else leaf.slot_of[page & 255]))
+            pages[page] = bytearray(heap.page(slot_of(now.leaves, page)))
         return memoryview(pages[page])
 
     found: list[Back] = []

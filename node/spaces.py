@@ -132,6 +132,11 @@ class Spaces:
         image = None if uid is None or uid in self.objects else self.images.get(uid)
         return image if isinstance(image, Packed) else None
 
+    def page_size(self, uid: int) -> int:
+        """Returns the page size of a space, which stays packed; 0 if there is no such space."""
+        space = self.objects.get(uid) or self.packed(uid)
+        return 0 if space is None else space.heap.page_size
+
     def use(self, uid: int) -> SpaceState | None:
         """Makes the object of a packed space and returns it; None if there is no such space. The object may lack parts
         that small writes don't need."""

@@ -363,6 +363,12 @@ class Table:
         return read_leaves(self.heap, self.leaves, start, stop)
 
 
+def slot_of(leaves: Leaves, page: int) -> int:
+    """Returns the slot of a page, 0 for an absent one."""
+    leaf = leaves.get(page >> 8)
+    return 0 if leaf is None else leaf.slot_of[page & 255]
+
+
 def read_leaves(heap: Heap, leaves: Leaves, start: int, stop: int) -> bytes:
     """Returns bytes [start, stop) of the state with these leaves. Raises RottenSlot."""
     size = heap.page_size

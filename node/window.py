@@ -151,7 +151,8 @@ class UndoWindow:
 
     def before(self, key: int) -> int:
         """Returns how many of the records have a lower `Entry.key`."""
-        return bisect_left(range(len(self)), key, key=lambda place: self.entry(place).key)
+        entries, places = self.entries, range(self.head * _ENTRY_BYTES, len(self.entries), _ENTRY_BYTES)
+        return bisect_left(places, key, key=lambda at: _unpack_entry(entries, at)[0])
 
     def lvc_of_seq(self, seq: int) -> int:
         """Returns the LVC of the record with that log_seq, or of the oldest one if `seq` is older."""
@@ -188,6 +189,7 @@ TRIM_RECORDS: Final = 64  # evicted entries that may stay in a window, or one fo
 EVICTED_MAX: Final = 8_192  # records of other spaces that one transaction evicts at once
 SLICE_RECORDS: Final = 1_024  # dropped between two looks at the clock
 RANKED_MIN: Final = 64  # spaces whose ranks are looked up together when the common bound is near
+RANKED_AHEAD: Final = 4  # the same for pages that records retain, with each such record
 SKIPPED_MAX: Final = 64  # spaces without older records than those of this operation; if more, the next one evicts
 
 
@@ -275,6 +277,8 @@ class UndoBook:
             self.retained_bytes += counted - length
             window.retained_bytes += counted - length
             self._retained_queue.outdated.add(window.uid)
+            if 2 * self.retained_bytes > self.limits.undo_bytes_total:  # or the first eviction would rank all at once
+                self._retained_queue.update(self._retained_rank, RANKED_AHEAD)
         self.keep_bounds(window, key, bytes_max)
 
     def add(
@@ -515,11 +519,7 @@ class UndoBook:
             entry = window.entry(at)
             if found and nbytes + entry.length > JOINED_BYTES:
                 break
-            if entry.blob != self._cached_blob:
-                self._load(entry.blob)
-            record = self._cache[entry.offset : entry.offset + entry.length]
-            # A copy: a view would keep the whole blob in memory.
-            found.append(bytes(record) if len(record) < len(self._cache) else record)
+            found.append(self._record(entry))
             starts.append(nbytes)
             nbytes += entry.length
         raw = found[0] if len(found) == 1 else b"".join(found)
@@ -527,7 +527,16 @@ class UndoBook:
 
     def raw(self, window: UndoWindow, lvc: int) -> memoryview:
         """Bytes of the record of `lvc`, which must be in the window. Raises wal.checks.Corrupt."""
-        return self.joined(window, lvc, lvc - 1)[0]
+        at = lvc - window.first_lvc
+        invariant(0 <= at < len(window), "the record is in the window", lvc=lvc, uid=window.uid)
+        return memoryview(self._record(window.entry(at)))
+
+    def _record(self, entry: Entry) -> bytes | memoryview:
+        if entry.blob != self._cached_blob:
+            self._load(entry.blob)
+        record = self._cache[entry.offset : entry.offset + entry.length]
+        # A copy: a view would keep the whole blob in memory.
+        return bytes(record) if len(record) < len(self._cache) else record
 
     def read_ahead(self, window: UndoWindow, lvc: int) -> Iterator[None]:
         """Reads the blob with the record of `lvc`, so that `joined` finds it in memory. In slices: it may have 64 MiB.

@@ -355,8 +355,8 @@ class Together:
         if packed := [one for one in told if isinstance(one, ops.Replacement)]:
             room: dict[int, int] = {}
             for one in packed:
-                if (space := self._host.machine.registry.by_uid.get(one.uid)) is not None:
-                    room[space.page_size] = room.get(space.page_size, 0) + len(one.pages) + 1
+                if page_size := self._host.machine.registry.spaces.page_size(one.uid):
+                    room[page_size] = room.get(page_size, 0) + len(one.pages) + 1
             await self._recalls.do(ops.PrepareSpacesOp(snapshot_index, packed, room), nbytes)
         recalled = [one for one in told if isinstance(one, ops.Recalled)]
         if not recalled:

@@ -18,9 +18,8 @@ import zstandard
 from lastgood_server.node.archive.back import Back
 from lastgood_server.node.archive.steps import BrokenStep, Seen, Step, TooLarge, Way, moved, step_between, whole
 from lastgood_server.node.archive.store import MINUTE_MS, Place, Store
-from lastgood_server.node.digest import LEAF_PAGES
 from lastgood_server.node.heap import RottenSlot
-from lastgood_server.node.table import Leaves
+from lastgood_server.node.table import slot_of
 from lastgood_server.wal.disk import Disk
 
 WAITING_BYTES_MAX: Final = 256 << 10  # of one space
@@ -28,6 +27,7 @@ ALL_WAITING_BYTES_MAX: Final = 32 << 20
 SLACK: Final = 8  # as much of the file, one in so many, stays free for what comes
 HEAVY_BYTES: Final = 64 << 10  # steps that make the way long for him who goes back over hundreds of them
 WHOLE_EVERY: Final = 8  # times as many bytes of steps as a state has, and it is written down whole
+MERGED: Final = 32  # spaces whose deltas are merged in one go
 LEAST_BYTES: Final = 4 << 20  # with less room there is none
 DAMAGE: Final = (sqlite3.Error, zstandard.ZstdError, struct.error, ValueError, OSError)
 
@@ -218,14 +218,14 @@ class Archive:
         if self.nbytes > min(room, used + used // SLACK):
             store.give_back()
             return True
-        uid = next((uid for uid, minute in self._unmerged.items() if minute < now_ms // MINUTE_MS), None)
-        if uid is None:
+        due = list(islice((uid for uid, minute in self._unmerged.items() if minute < now_ms // MINUTE_MS), MERGED))
+        for uid in due:
+            del self._unmerged[uid]
+            self._flush(store, uid)
+            store.merge(uid, now_ms)
+        if not due:
             store.commit()
-            return False
-        del self._unmerged[uid]
-        self._flush(store, uid)
-        store.merge(uid, now_ms)
-        return True
+        return bool(due)
 
     # ------------------------------------------------------------ looking back
 
@@ -329,9 +329,3 @@ class Archive:
             return found
 
         return self._trying(work, [])
-
-
-def slot_of(leaves: Leaves, page: int) -> int:
-    """Returns the slot of a page, 0 for an absent one."""
-    leaf = leaves.get(page // LEAF_PAGES)
-    return leaf.slot_of[page % LEAF_PAGES] if leaf is not None else 0

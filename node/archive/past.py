@@ -46,22 +46,29 @@ class Unwritten(NamedTuple):
     lvc_max: int
 
 
-def see(space: SpaceState, at_ms: int) -> Seen:
-    """Returns the present state by reference. Not right after a rollback: see `Table.finish_in_slices`."""
-    leaves = space.table.freeze()
-    return Seen(space.uid, space.name, space.lvc, space.epoch, space.size, at_ms, space.heap, leaves)
+def see(registry: Registry, space: Brief | SpaceState, at_ms: int) -> Seen:
+    """Returns the present state by reference. A packed space stays packed. Not right after a rollback: see
+    `Table.finish_in_slices`."""
+    packed = registry.spaces.packed(space.uid)
+    if packed is not None:
+        heap, leaves = packed.heap, packed.leaves()
+    else:
+        table = registry.by_uid[space.uid].table
+        heap, leaves = table.heap, table.freeze()
+    return Seen(space.uid, space.name, space.lvc, space.epoch, space.size, at_ms, heap, leaves)
 
 
-def left_since(space: SpaceState, older: Seen) -> Seen | None:
+def left_since(registry: Registry, space: Brief | SpaceState, older: Seen) -> Seen | None:
     """Returns the newest state that a rollback or an import has replaced since `older`. It is recorded by itself,
     because the difference to the present state may be too large, and because it is the one to look at to find out what
     went wrong."""
-    for identity in reversed(space.snapshots):
-        snapshot = space.snapshots[identity]
-        if snapshot.facts.lvc <= older.lvc:
+    for identity in sorted(space.snapshots, reverse=True):
+        facts = space.snapshots[identity].facts
+        if facts.lvc <= older.lvc:
             return None
-        if snapshot.facts.reason in LEFT and snapshot.facts.lvc < space.lvc:
-            return _of_snapshot(space, snapshot)
+        if facts.reason in LEFT and facts.lvc < space.lvc:
+            whole = registry.by_uid[space.uid]
+            return _of_snapshot(whole, whole.snapshots[identity])
     return None
 
 
@@ -77,9 +84,8 @@ def _of_snapshot(space: SpaceState, snapshot: SnapshotState) -> Seen:
     return Seen(space.uid, space.name, facts.lvc, facts.epoch, facts.size, at_ms, space.heap, snapshot.leaves)
 
 
-def lvc_at_index(space: SpaceState, index: int) -> int | None:
-    """Returns the LVC that the space had after that log entry; None if the undo window does not go back so far."""
-    window = space.window
+def lvc_at_index(space: Brief | SpaceState, window: UndoWindow, index: int) -> int | None:
+    """Returns the LVC that the space had after that log entry; None if its undo window does not go back so far."""
     records = window.before((index + 1) << 12)
     return window.from_lvc + records if records or is_whole(space.log_seq, window) else None
 
@@ -89,10 +95,10 @@ def is_whole(log_seq: int, window: UndoWindow) -> bool:
     return log_seq == 0 or (len(window) > 0 and window.entry(0).seq == 1)
 
 
-def change(registry: Registry, space: SpaceState, lvc: int) -> UndoRecord | None:
+def change(registry: Registry, window: UndoWindow, lvc: int) -> UndoRecord | None:
     """Returns the record of that change, if the undo window finds it quickly."""
-    window = space.window
-    if not window.first_lvc <= lvc <= space.lvc or window.entry(lvc - window.first_lvc).length > READ_BYTES_MAX:
+    at = lvc - window.first_lvc
+    if not 0 <= at < len(window) or window.entry(at).length > READ_BYTES_MAX:
         return None
     try:
         return registry.book.read(window, lvc)
@@ -100,9 +106,9 @@ def change(registry: Registry, space: SpaceState, lvc: int) -> UndoRecord | None
         return None
 
 
-def made_ms(registry: Registry, space: SpaceState, lvc: int) -> int | None:
+def made_ms(registry: Registry, window: UndoWindow, lvc: int) -> int | None:
     """Returns when that change was made, if the undo window finds it quickly."""
-    record = change(registry, space, lvc)
+    record = change(registry, window, lvc)
     return None if record is None else record.head.at_ms
 
 
@@ -131,12 +137,12 @@ def _was_there(space: Brief | SpaceState, then: Then) -> bool:
 
 def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritten | Refusal | None]:
     """Returns the LVC that the space had at that time, from the undo window."""
-    space, known = registry.look_up(registry.spaces.uid_of(name)), had(registry, name, at_ms)
+    space, then = registry.look_up(registry.spaces.uid_of(name)), registry.clock.when(at_ms)
+    known = name if space is not None and _was_there(space, then) else had(registry, name, at_ms)
     if space is None or known != name:
         another = Refusal("not_found", f"at {shown(at_ms)} another space had the name {name!r}")
         yield known if isinstance(known, Refusal) else another
         return
-    then = registry.clock.when(at_ms)
     if registry.bulk.reverts(space):
         # Each rollback that its undo window does not know yet has left a snapshot.
         space = registry.by_uid[space.uid]

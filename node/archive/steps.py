@@ -6,7 +6,7 @@ deltas merge into one, the XOR of their XORs. Each rebuilt page is compared with
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from struct import Struct as Layout
 from typing import Any, Final, NamedTuple
 
@@ -16,7 +16,7 @@ from isal.isal_zlib import crc32
 
 from lastgood_server.node.digest import LEAF_PAGES
 from lastgood_server.node.heap import VERIFIED, Heap
-from lastgood_server.node.table import Leaves
+from lastgood_server.node.table import Leaves, slot_of
 from lastgood_server.wal.checks import invariant
 
 U64 = npt.NDArray[np.uint64]
@@ -45,7 +45,8 @@ class BrokenStep(Exception):
 
 
 class Seen(NamedTuple):
-    """A state of a space by reference, as it was at `at_ms` by the log's wall clock."""
+    """A state of a space by reference, as it was at `at_ms` by the log's wall clock. With `pages` it is only good for a
+    delta from the newer state whose `leaves` it has."""
 
     uid: int
     name: str
@@ -56,6 +57,7 @@ class Seen(NamedTuple):
     heap: Heap
     leaves: Leaves
     author: int = 0  # its author (node/authors.py), 0 if unknown
+    pages: Mapping[int, bytes] | None = None  # that differ from `leaves`
 
 
 class Differences(NamedTuple):
@@ -89,11 +91,19 @@ class Step(NamedTuple):
 def step_between(newer: Seen, older: Seen, until_ms: int) -> Step:
     """Makes the delta between two states. Compares only pages in different slots. Raises RottenSlot, TooLarge."""
     heap, found, many = newer.heap, [], 0
-    places = np.array(list(moved(newer.leaves, older.leaves)), np.int64).reshape(-1, 3)
+    given = older.pages
+    differ = (
+        moved(newer.leaves, older.leaves) if given is None else ((at, slot_of(newer.leaves, at), 0) for at in given)
+    )
+    places = np.array(list(differ), np.int64).reshape(-1, 3)
     for start in range(0, max(1, len(places)), COMPARED_AT_ONCE):
         pages, now, then = places[start : start + COMPARED_AT_ONCE].T
-        before = _contents(heap, then)
-        found.append(_differences(pages, _contents(heap, now) ^ before, before))
+        after = _contents(heap, now)
+        if given is None:
+            before = _contents(heap, then)
+        else:
+            before = np.frombuffer(b"".join([given[page] for page in pages.tolist()]), np.uint64).reshape(after.shape)
+        found.append(_differences(pages, after ^ before, before))
         many += len(found[-1].pages)
         if many > PAGES_MAX:
             raise TooLarge(f"more than {PAGES_MAX} pages differ")

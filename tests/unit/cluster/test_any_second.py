@@ -150,6 +150,39 @@ async def test_every_second_of_hours_is_kept(tmp_path, seed):
     world.archivist.stop()
 
 
+async def test_every_second_of_more_spaces_than_stay_in_memory_is_kept(tmp_path, monkeypatch):
+    monkeypatch.setattr(archivist, "KNOWN_MAX", 2)
+    rng, world, names = random.Random(4), World(tmp_path, undo_bytes=60_000), [f"room-{at}" for at in range(12)]
+    world.rig.one(RaiseLevel(Build(LEVEL, "")))
+    world.rig.machine.registry.spaces.objects_max = 3
+    world.create(*names)
+    start_ms = world.wall_ms
+    for _ in range(150):
+        await world.go_on(3)
+        for name in rng.sample(names, 4):
+            for _ in range(rng.choice([1, 1, 2])):
+                world.write(name, rng.randrange(9_000), rng.randbytes(rng.choice([3, 3_000])))
+    assert all(world.rig.machine.space(name).undo_from_lvc for name in names)
+    moments = range(start_ms + 4_000, world.wall_ms, 23_000)
+    assert all([await world.check(name, at_ms) for name in names for at_ms in moments])
+    world.archivist.stop()
+
+
+async def test_a_state_that_is_recorded_late_counts_from_when_it_was_made(tmp_path):
+    world = World(tmp_path)
+    world.create("room", "other")
+    await world.go_on()
+    world.write("room", 0, b"good")
+    good_ms = world.wall_ms
+    world.rig.now_ms += 60_000
+    world.write("other", 0, b"busy")
+    for _ in range(3):
+        await world.go_on()
+        world.write("room", 0, b"bad!")
+    assert await world.at("room", good_ms + 5_000) == b"good"
+    world.archivist.stop()
+
+
 async def test_who_takes_most_gives_way_first_its_seconds_before_its_minutes(tmp_path, monkeypatch):
     monkeypatch.setattr(archives, "LEAST_BYTES", 1 << 10)
     world = World(tmp_path, total_bytes=40 << 20)  # of which the archive takes 2 MiB

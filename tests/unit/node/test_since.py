@@ -257,6 +257,21 @@ def test_what_can_not_go_back_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
     rig.one(Tick())
 
 
+def test_a_space_that_has_yet_to_follow_a_rollback_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, names = World(many=1), [f"a{number}" for number in range(40)]
+    rig = world.rig
+    rig.apply(*map(CreateSpaceOp, names))
+    rig.one(TakeSnapshotsOp(prefix="a", label="x"))
+    at_ms = rig.now_ms + WALL_MS
+    rig.now_ms += 5_000
+    rig.apply(*(Tx(name, [(0, memoryview(b"bad!"))]) for name in names))
+    rig.one(RollbackSpacesOp("@x", "a"))
+    monkeypatch.setattr(sinces, "RECALLED_MAX", len(names))
+    assert rig.machine.registry.bulk.pending
+    found = at_once(rig.machine.since_slices("a", at_ms, rig.machine.registry.counter, 0))
+    assert sorted(found.changed) == sorted(names)
+
+
 @pytest.mark.parametrize("waits", [False, True])
 def test_a_restarted_node_knows_what_the_log_has_told(tmp_path, waits: bool) -> None:
     node = DurableNode(str(tmp_path), [], limits=StateLimits(update_spaces_max=1))
