@@ -291,8 +291,8 @@ class Archivist:
         steps = few_back(registry, newer, lvc)
         if steps and steps[-1].lvc == lvc:  # as with nearly all of very many spaces, which then stay packed
             pages = {page: content for step in steps for page, content in step.pages}
-            facts = {"lvc": recorded.lvc, "size": steps[-1].size, "at_ms": recorded.made_ms, "author": 0}
-            return Pair(newer, newer._replace(**facts, pages=pages), max(steps[-1].newer_ms - 1, recorded.made_ms))
+            before = newer._replace(lvc=recorded.lvc, size=steps[-1].size, at_ms=recorded.made_ms, pages=pages)
+            return Pair(newer, before._replace(author=0), max(steps[-1].newer_ms - 1, before.at_ms))
         changed_ms = pasts.made_ms(registry, window, lvc + 1)
         older = await self._from_window(registry.by_uid[newer.uid], recorded)
         if older is None:

@@ -428,7 +428,8 @@ class NodeRuntime:
             if leads and self.machine.registry.level >= WIDE:
                 for absence in self.absences.ended(self.outside.now()):
                     self.host.pipeline.submit(absence, 0, lambda outcome: None)
-            if not leads or due is None or len(self.host.pipeline.batcher):
+            batcher = self.host.pipeline.batcher
+            if not leads or due is None or len(batcher) or batcher.in_flight:
                 continue
             now_ms = self.stamper.stamp()
             # The second condition is for nodes that restart: they know the time only from the log.

@@ -40,6 +40,7 @@ from lastgood_server.node.undone import Counted, changes_since
 from lastgood_server.node.window import NoBook
 
 LOOKED_AT_A_SLICE: Final = 256
+SORTED_A_SLICE: Final = 4_096
 AWAITED_BYTES_MAX: Final = 64 << 20  # of states that wait for their spaces, packed; others are made at once
 CUT_SPACES_MAX: Final = 16_384  # before level WIDE, one entry took snapshots of at most so many spaces
 NAMED_MAX: Final = 100  # deleted spaces that an answer names
@@ -370,9 +371,13 @@ def _by_bulk_snapshot(
     seqs, back, bulk = [take.seq for take in takes], set(restored), registry.bulk
     waiting = [bulk.waiting.get(seq, NO_ONE) for seq in seqs]  # for what was prepared
     changed, writes = sum(one.changed for one in waiting), sum(one.writes for one in waiting)
-    changes = [(seq, uid) for seq in seqs for uid in bulk.taken[seq] if only is None or uid in only]
-    goes = [uid for seq, uid in changes if seq in bulk.replacements.get(uid, ())]
-    followed = [uid for seq, uid in changes if seq not in bulk.replacements.get(uid, ())]
+    goes, followed, prepared = list[int](), list[int](), bulk.replacements.get
+    for seq in seqs:
+        for number, uid in enumerate(bulk.taken[seq], 1):
+            if only is None or uid in only:
+                (goes if seq in prepared(uid, ()) else followed).append(uid)
+            if number % SORTED_A_SLICE == 0:
+                yield None
     for number, uid in enumerate(followed, 1):
         if number % LOOKED_AT_A_SLICE == 0:
             yield None

@@ -247,7 +247,7 @@ class Registry:
 
     def names_from(self, start: str, prefix: str) -> Iterator[str]:
         """Yields names with `prefix`, from `start` on."""
-        return takewhile(lambda name: name.startswith(prefix), self.spaces.names.since(max(start, prefix)))
+        return takewhile((prefix + AFTER_ALL).__gt__, self.spaces.names.since(max(start, prefix)))
 
     def shown_from(self, start: str, prefix: str) -> Iterator[str]:
         """Like `names_from`, without hidden spaces, which receive streams, unless `prefix` asks for them."""

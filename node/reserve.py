@@ -72,8 +72,7 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
             needed.setdefault(created[operation.space], 1)
         if type(operation) is RecallSpacesOp:
             for recalled in operation.spaces:
-                known = registry.by_uid.get(recalled.uid)
-                page_size = PAGE_SIZE_DEFAULT if known is None else known.page_size
+                page_size = registry.spaces.page_size(recalled.uid) or PAGE_SIZE_DEFAULT
                 needed[page_size] = needed.get(page_size, 0) + _slots_of(recalled.writes, page_size) + 1
                 if operation.stage in registry.stages.stages:
                     parts = registry.stages.stages[operation.stage].parts.values()
@@ -83,8 +82,8 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
                 needed[page_size] = needed.get(page_size, 0) + pages
         if type(operation) is not Tx:
             continue
-        space = registry.by_name.get(operation.space)
-        page_size = space.page_size if space is not None else created.get(operation.space, PAGE_SIZE_DEFAULT)
+        uid = registry.spaces.uids.get(operation.space, 0)
+        page_size = registry.spaces.page_size(uid) or created.get(operation.space, PAGE_SIZE_DEFAULT)
         slots = _slots_of(operation.writes, page_size)
         if operation.stage_parts and operation.stage in registry.stages.stages:
             for writes in registry.stages.stages[operation.stage].parts.values():

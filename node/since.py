@@ -80,7 +80,7 @@ def since(
                     yield Refusal("rate_limited", "a rollback of many spaces is still being carried out: try it again")
                     return
                 yield None
-    keys, later = list[tuple[int, str]](), list[tuple[int, str]]()
+    keys, by_entry, later = list[tuple[int, str]](), dict[int, list[str]](), 0
     for number, name in enumerate([*registry.shown_from("", prefix)]):
         uid = registry.spaces.uids.get(name, 0)
         if uid <= counter and not (uid in registry.returned and then.misses(registry.by_uid[uid].away)):
@@ -89,10 +89,11 @@ def since(
             if not key:
                 unsure += [(name, uid, lvc)] if lvc else []
             elif key >= place.stop:
-                later.append((key, name))
+                by_entry.setdefault(key >> 12, []).append(name)
+                later += 1
             elif key >= place.first:
                 keys.append((key, name))
-        if len(changed) + len(later) > RECALLED_MAX:
+        if len(changed) + later > RECALLED_MAX:
             yield too_many(prefix)
             return
         if number % A_SLICE == 0:
@@ -100,7 +101,9 @@ def since(
     if not there:  # and all that came since would be deleted
         yield Refusal("not_found", f"there was no space then whose name begins with {prefix!r}")
         return
-    changed |= dict.fromkeys(name for _, name in sorted(later))  # the undo records of an entry are read together
+    for names in by_entry.values():  # the undo records of an entry are read together
+        changed |= dict.fromkeys(names)
+        yield None
     keys.sort(reverse=True)
     for _, name in keys:  # when they were changed is written there only
         yield None  # each may have to be unpacked

@@ -19,6 +19,7 @@ from lastgood_server.node.commands import (
     encode_command,
 )
 from lastgood_server.node.reserve import RESTORED, STAGED_BYTES, Reserve, takes_room
+from lastgood_server.node.spaces import Spaces
 from lastgood_server.node.undo import slots_to_undo
 from tests.unit.node.rig import Rig
 
@@ -28,7 +29,11 @@ BLOCK = memoryview(bytes(100_000))
 
 def reserve(free: int) -> Reserve:
     registry: Any = SimpleNamespace(
-        heaps=SimpleNamespace(heaps={}), by_name={}, stages=SimpleNamespace(stages={}), restored_bytes=0
+        heaps=SimpleNamespace(heaps={}),
+        by_name={},
+        spaces=Spaces(),
+        stages=SimpleNamespace(stages={}),
+        restored_bytes=0,
     )
     disk: Any = SimpleNamespace(free_bytes=lambda folder: free)
     return Reserve(registry, disk, "folder", spare_bytes=SPARE)
