@@ -29,14 +29,14 @@ OPERATIONS_MAX: Final = 4096
 Struct = msgspec.Struct
 
 
-class Key(Struct, array_like=True, tag="k", frozen=True):
+class Key(Struct, array_like=True, tag="k", frozen=True, gc=False):
     """An `Idempotency-Key`, with 16 bytes of digest of its request."""
 
     key: str
     fingerprint: bytes
 
 
-class Seat(Struct, array_like=True, tag="s", frozen=True):
+class Seat(Struct, array_like=True, tag="s", frozen=True, gc=False):
     """Sequence number of a request in an SDK session, from 1. Results below `ack` have arrived and are forgotten."""
 
     session: int
@@ -47,14 +47,14 @@ class Seat(Struct, array_like=True, tag="s", frozen=True):
 Ident: TypeAlias = Key | Seat
 
 
-class Asker(Struct, array_like=True, tag="b", frozen=True):
+class Asker(Struct, array_like=True, tag="b", frozen=True, gc=False):
     """An ident with the name of the token that asked, which events tell. Known from level HOLDERS on."""
 
     by: str
     ident: Ident | None = None
 
 
-class Authored(Struct, array_like=True, tag="a", frozen=True):
+class Authored(Struct, array_like=True, tag="a", frozen=True, gc=False):
     """An ident with the author, or his number where the leader knows it (node/authors.py). Known from level AUTHORS
     on."""
 
@@ -65,7 +65,7 @@ class Authored(Struct, array_like=True, tag="a", frozen=True):
 Asked: TypeAlias = Key | Seat | Asker | Authored
 
 
-class Tx(Struct, array_like=True, tag="tx"):
+class Tx(Struct, array_like=True, tag="tx", gc=False):
     """One atomic set of byte-range writes. Conditions are checked in this order: epoch, lvc, etag, pages, bounds.
 
     `pages` maps page number to expected version (0 = never written). `etag` is (uid, epoch, lvc) of an If-Match.

@@ -26,7 +26,7 @@ class Refusal(Struct, tag="refused"):
     extra: dict[str, Any] | None = None  # further members of the problem document, e.g. oldest_lvc
 
 
-class TxDone(Struct, tag="tx"):
+class TxDone(Struct, tag="tx", gc=False):
     """`log_seq` is that of the transaction's last before-image."""
 
     lvc: int

@@ -73,6 +73,7 @@ def _small_ones(
     zeros for bytes that its size cuts off), and author as in undo records. Adds the outcomes of others that are decided
     before."""
     name, limits, level, authors = None, registry.limits, registry.level, registry.authors.of_entry
+    number, author = 0, b""
     for position in range(len(outcomes), len(operations)):
         tx = operations[position]
         if type(tx) is not Tx or tx.stage is not None:
@@ -91,8 +92,10 @@ def _small_ones(
         writes = tx.writes
         if tx.size is not None and tx.size < space.size:
             writes = [*writes, (tx.size, tail_of(space, tx.size))]
-        number = authors[position] if authors else 0
-        yield position, tx, writes, _pack_author(number) if number else b""
+        if authors and authors[position] != number:
+            number = authors[position]
+            author = _pack_author(number) if number else b""
+        yield position, tx, writes, author
 
 
 def commit_small(

@@ -28,7 +28,7 @@ from lastgood_server.node.image import Pieces
 from lastgood_server.node.rows import Rows
 from lastgood_server.node.settings import StateLimits
 from lastgood_server.node.table import Leaves
-from lastgood_server.node.undo_record import UndoRecord, decode_record
+from lastgood_server.node.undo_record import HEAD, UndoRecord, decode_record
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.frame import HEAD_BYTES, SEGMENT_HEADER_BYTES
 from lastgood_server.wal.undo import OFFSET_BITS, UndoLog
@@ -146,7 +146,8 @@ class UndoWindow:
         over = self.bytes - bytes_max
         if over <= 0:
             return must
-        sums = np.cumsum(entries_in(self.stored_entries(0, most))["counted"])
+        # Each record counts at least its head, so there is no need to sum all of a long window.
+        sums = np.cumsum(entries_in(self.stored_entries(0, min(most, over // HEAD.size + 1)))["counted"])
         return max(must, min(most, int(np.searchsorted(sums, np.uint64(over))) + 1))
 
     def before(self, key: int) -> int:
@@ -305,7 +306,8 @@ class UndoBook:
         self._queue.outdated.add(window.uid)
         records_max = self.limits.undo_records_max
         if window.bytes > bytes_max or len(window) > records_max:
-            for _ in range(FEW_RECORDS):  # as a rule one has to go for each that comes
+            # As a rule one has to go for each that has come.
+            for _ in range(FEW_RECORDS if len(window) < records_max + FEW_RECORDS else 0):
                 if len(window) == 1 or (window.bytes <= bytes_max and len(window) <= records_max):
                     break
                 self._drop_oldest(window)
@@ -343,7 +345,7 @@ class UndoBook:
     def _evict(self, window: UndoWindow, records: int) -> None:
         """Drops the oldest `records` of a window."""
         dropped = list(ENTRY.iter_unpack(window.stored_entries(0, records)))
-        counted = sum(entry[4] for entry in dropped)
+        counted = sum(map(itemgetter(4), dropped))
         while window.retained and (lvc := next(iter(window.retained))) < window.first_lvc + records:
             retained_bytes = window.retained_by(lvc)
             self.bytes += retained_bytes
@@ -452,7 +454,7 @@ class UndoBook:
     def _release_all(self, entries: Iterable[tuple[Any, ...]]) -> None:
         """Releases these records in the undo log, those of one blob together."""
         for number, gone in groupby(map(itemgetter(1), entries)):
-            self._release(number, sum(1 for _ in gone))
+            self._release(number, len(list(gone)))
 
     def _release(self, blob_no: int, many: int) -> None:
         if blob_no == self._blob_no:

@@ -304,10 +304,12 @@ class StreamSession:
                 self._read_bytes_open += charge
             self._open += 1
             reply: Reply = partial(self._reply, request, op, charge, began_s)
-            if door.writes and not forwarded and (asked.space != self._wrote_to or began_s > self._wrote_s + WROTE_S):
-                self._wrote_to, self._wrote_s = asked.space, began_s
-                self._service.wrote(asked.space, self._client)
-            if door.authored:
+            if door.writes and not forwarded:
+                asked.author = caller.author
+                if asked.space != self._wrote_to or began_s > self._wrote_s + WROTE_S:
+                    self._wrote_to, self._wrote_s = asked.space, began_s
+                    self._service.wrote(asked.space, self._client)
+            elif door.authored:
                 reply = with_author(caller, asked, reply)
             if tracer is not None:
                 reply = tracer.follow(op, parents.get(request), reply)
@@ -360,9 +362,9 @@ class StreamSession:
             self._metrics.add("replays")
         body = answer.body
         size = ANSWER_BYTES_GUESS
-        if isinstance(body, Read):
+        if type(body) is Read:
             size += len(body.data)
-        elif isinstance(body, DataStream):
+        elif type(body) is DataStream:
             self._keep(self._loop.create_task(self._collect(request, answer.status, body, charge)))
             return
         elif charge and op == "getWal" and isinstance(body, list):

@@ -108,25 +108,18 @@ def operation_of(kind: type[Made], args: requests.Seated, **rest: Any) -> Made:
     return kind(**rest)
 
 
-def _tx(owner: int | UnsetType, **rest: Any) -> ops.Tx:
-    return ops.Tx(**rest) if owner is UNSET else ops.OwnedTx(**rest, owner=owner)
+def _owned(tx: ops.Tx, owner: int | UnsetType) -> ops.Tx:
+    return tx if owner is UNSET else ops.OwnedTx(**msgspec.structs.asdict(tx), owner=owner)
 
 
 def tx_of_put(args: requests.PutData, registry: Registry) -> ops.Tx:
-    return _tx(
-        args.owner,
-        space=args.space,
-        writes=[(args.offset, memoryview(args.data))],
-        ident=authored(args),
-        epoch=args.epoch,
-        etag=live_etag(args, registry),
-    )
+    writes = [(args.offset, memoryview(args.data))]
+    return _owned(ops.Tx(args.space, writes, authored(args), args.epoch, None, live_etag(args, registry)), args.owner)
 
 
 def tx_of_post(args: requests.PostTx, registry: Registry) -> ops.Tx:
     condition = args.if_ or requests.If()
-    return _tx(
-        args.owner,
+    tx = ops.Tx(
         space=args.space,
         writes=[(write.offset, memoryview(write.data)) for write in args.writes],
         ident=authored(args),
@@ -137,6 +130,7 @@ def tx_of_post(args: requests.PostTx, registry: Registry) -> ops.Tx:
         size=args.size,
         tx_id=args.tx_id,
     )
+    return _owned(tx, args.owner)
 
 
 def create_space(args: requests.PutSpace, source: dict[str, str] | None = None) -> ops.CreateSpaceOp:

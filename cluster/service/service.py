@@ -139,10 +139,10 @@ class NodeService:
         if (successor := self._host.succession.halts_for) is not None:
             reply(problem("no_leader", f"this cluster was recovered as {successor}: nothing is written here any more"))
             return
-        if isinstance(args, requests.Accountable) and self._host.machine.registry.level < HOLDERS:
-            args.by = UNSET  # a member of an older release would refuse it, or record other events
-        if isinstance(args, requests.Seated) and self._host.machine.registry.level < AUTHORS:
-            args.author = UNSET
+        if (level := self._host.machine.registry.level) < AUTHORS and isinstance(args, requests.Seated):
+            args.author = UNSET  # a member of an older release would refuse it, or record other events
+            if level < HOLDERS and isinstance(args, requests.Accountable):
+                args.by = UNSET
         if replica.accepting_writes:
             if op in DATA_WRITES and self._host.pipeline.overloaded:
                 reply(self._overloaded)  # before any other work, which under overload is most of the cost

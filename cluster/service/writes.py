@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from time import perf_counter
 from typing import Any
 
@@ -39,15 +40,15 @@ class Writes:
         if type(tx) is ops.OwnedTx:
             self.need(OWNED, "an owner")
 
-        def decided(outcome: Outcome) -> None:
-            if self._host.write_leases.wanted(tx.space):
-                self._host.write_leases.changed(tx.space, self._host.replica.now())
-            if type(outcome) is results.TxDone:
-                reply(self._tx_answer(outcome))
-            else:
-                self._answer(outcome, self._tx_answer, reply)
+        self._host.pipeline.submit(tx, data_bytes, partial(self._tx_decided, tx.space, reply))
 
-        self._host.pipeline.submit(tx, data_bytes, decided)
+    def _tx_decided(self, space: str, reply: Reply, outcome: Outcome) -> None:
+        if self._host.write_leases.wanted(space):
+            self._host.write_leases.changed(space, self._host.replica.now())
+        if type(outcome) is results.TxDone:
+            reply(self._tx_answer(outcome))
+        else:
+            self._answer(outcome, self._tx_answer, reply)
 
     def _tx_answer(self, done: results.TxDone) -> Answer:
         body = answers.Written(done.lvc, done.epoch, done.log_seq, done.tx_id)

@@ -8,13 +8,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood_server.node.settings import StateLimits
+from lastgood_server.node.undo_record import HEAD
 from lastgood_server.node.window import ENTRY, FEW, TRIM_RECORDS, EvictionQueue, UndoBook, UndoWindow
 
 
 @given(
-    counted=st.lists(st.integers(0, 50), min_size=1, max_size=40),
+    counted=st.lists(st.integers(HEAD.size, 2 * HEAD.size), min_size=1, max_size=40),
     dead=st.integers(0, 5),
-    bytes_max=st.integers(0, 600),
+    bytes_max=st.integers(0, 4_000),
     records_max=st.integers(1, 45),
 )
 def test_excess_agrees_with_dropping_one_by_one(counted, dead, bytes_max, records_max):
