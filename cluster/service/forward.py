@@ -42,6 +42,7 @@ CONNECT_TIMEOUT_S: Final = 1.0
 # Interval of pings. A connection breaks if one is not answered within half of it.
 SILENCE_S: Final = 2.0
 LARGE_SILENCE_S: Final = 60.0  # where a ping may have to wait behind a request of 64 MiB
+SEARCH_S: Final = 1_800.0  # for a rollback of many spaces: the leader has to find their states first
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[int, int, Any, dict[str, str] | None]]).decode
@@ -139,11 +140,11 @@ class Forwarder:
             self._retired = {link: None for link in self._retired if not link.closed}
             proof = pass_headers(secret, sender=self._node_id, receiver=leader)
             dial = self._dial or partial(dial_stream, leader=leader, proof=proof, tls=self._tls)
-            link = _Link(dial, leader, url, self._node_id, self._timeout_s, silence_s)
+            link = _Link(dial, leader, url, self._node_id, silence_s)
             self._links[silence_s] = link
         if self._tracer is not None and self._tracer.passing is not None:
             link.traces[self._next_id], self._tracer.passing = self._tracer.passing, None
-        link.send(self._next_id, item, reply)
+        link.send(self._next_id, item, reply, SEARCH_S if op == "postRollbacks" else self._timeout_s)
 
     async def close(self) -> None:
         links = [*self._links.values(), *self._retired]
@@ -156,13 +157,10 @@ class _Link:
     """Connection to one leader, with the requests that wait for it. Once closed it stays closed; the forwarder opens
     another."""
 
-    def __init__(
-        self, dial: DialStream, leader: str, url: str, node_id: str, timeout_s: float, silence_s: float
-    ) -> None:
+    def __init__(self, dial: DialStream, leader: str, url: str, node_id: str, silence_s: float) -> None:
         self.leader = leader
         self._silence_s = silence_s
         self.closed = False
-        self._timeout_s = timeout_s
         self._unsent: list[tuple[int, bytes]] = []
         self._waiting: dict[int, tuple[Reply, asyncio.TimerHandle, int]] = {}
         self._waiting_bytes = 0
@@ -172,7 +170,7 @@ class _Link:
         self._wake = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(self._run(dial, url, node_id))
 
-    def send(self, number: int, item: bytes, reply: Reply) -> None:
+    def send(self, number: int, item: bytes, reply: Reply, timeout_s: float) -> None:
         """Queues an encoded request. Replies at once if too many are unanswered."""
         if len(self._waiting) >= OPEN_MAX:
             reply(problem("rate_limited", f"{OPEN_MAX} requests are on their way to the leader, that is the limit"))
@@ -181,7 +179,7 @@ class _Link:
             detail = f"{self._waiting_bytes} bytes are on their way to the leader, at most {OPEN_BYTES_MAX}"
             reply(problem("rate_limited", detail))
             return
-        timer = asyncio.get_running_loop().call_later(self._timeout_s, self._expire, number)
+        timer = asyncio.get_running_loop().call_later(timeout_s, self._expire, number, timeout_s)
         self._waiting[number] = (reply, timer, len(item))
         self._waiting_bytes += len(item)
         self._unsent.append((number, item))
@@ -207,8 +205,8 @@ class _Link:
         if self._retiring and not self._waiting:
             self.abandon("leadership moved")
 
-    def _expire(self, number: int) -> None:
-        self._fail(number, f"no answer within {self._timeout_s:g} s")
+    def _expire(self, number: int, timeout_s: float) -> None:
+        self._fail(number, f"no answer within {timeout_s:g} s")
         self._end_if_retired()
 
     def _remove(self, number: int) -> Reply | None:

@@ -70,6 +70,16 @@ async def test_a_large_request_goes_on_a_stream_of_its_own(leader: Any) -> None:
     await forwarder.close()
 
 
+async def test_a_rollback_of_many_spaces_may_take_longer_than_other_requests(leader: Any) -> None:
+    forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=0.05)
+    leader.held, answered = asyncio.Event(), asyncio.get_running_loop().create_future()
+    forwarder.call("n2", "postRollbacks", {"data": b""}, answered.set_result)
+    assert (await ask(forwarder, 1)).status != 200
+    leader.held.set()
+    assert (await answered).status == 200
+    await forwarder.close()
+
+
 async def test_a_way_that_breaks_leaves_the_outcome_open(leader: Any) -> None:
     forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=20)
     leader.breaks = True
