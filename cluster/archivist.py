@@ -396,6 +396,10 @@ class Archivist:
         """Number of the author of that version; 0 if unknown."""
         return await self._do(partial(self._archive.author, uid, lvc))
 
+    async def authors(self, uid: int, after: int, upto: int) -> list[tuple[int, int]]:
+        """See `Store.authors`."""
+        return await self._do(partial(self._archive.authors, uid, after, upto))
+
     async def not_kept(self, name: str, lvc: int) -> Refusal:
         """Refusal for a state that neither the undo window nor the archive has."""
         before, after = await self.beside(name, lvc)

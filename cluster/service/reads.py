@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from itertools import groupby, pairwise
+from operator import attrgetter
 from typing import Any, Final, TypeAlias, TypeVar
 
 from msgspec import UNSET
@@ -47,7 +49,6 @@ Versioned: TypeAlias = tuple[Found | Refusal, About | None]  # a result, and the
 NOTHING_SINCE: Final[Mapping[int, tuple[int, bool]]] = {}
 READ_WHOLE_BYTES_MAX: Final = 1024 * 1024  # longer answers are read in pieces from a pinned version
 PIECE_BYTES: Final = 256 * 1024
-AUTHORED_MAX: Final = 4_096  # changes of one space whose authors are looked up
 # The order of all spaces is kept for this many times the time it took to compute: that takes at most a twentieth of the
 # time.
 ORDER_KEPT: Final = 20
@@ -225,19 +226,23 @@ class Reads:
 
     async def authors(self, name: str, after: int, upto: int) -> dict[tuple[str | None, str | None], tuple[int, int]]:
         """Counts the changes of a space after one version, up to another, by author: (token, program) -> (count, newest
-        LVC). Changes that left the undo window count for (None, None)."""
-        slices = partial(
-            self._host.machine.version_slices, name, before=upto + 1, limit=min(upto - after, AUTHORED_MAX)
-        )
+        LVC). Before the undo window the archive knows the last author of each second. Changes by nobody who is known
+        count for (None, None)."""
+        slices = partial(self._host.machine.version_slices, name, before=upto + 1, limit=upto - after)
+        listed = await self.sliced(slices)
+        rows = [] if isinstance(listed, Refusal) else [row for row in listed if row.lvc > after]
+        starts = [(after + 1, 0)]  # first LVC of each run of changes by one author
+        older = rows[-1].lvc - 1 if rows else upto
+        archivist, uid = self._host.archivist, self._host.machine.registry.spaces.uids.get(name)
+        if older > after and archivist is not None and uid is not None:
+            starts += await archivist.authors(uid, after, older)
+        starts += [(next(run).lvc, number) for number, run in groupby(reversed(rows), attrgetter("author"))]
+        starts += [(rows[0].lvc + 1, 0)] if rows else []  # a rollback of many spaces that this one has yet to follow
         found: dict[tuple[str | None, str | None], tuple[int, int]] = {}
-        rows = [row for row in unwrap(await self.sliced(slices)) if row.lvc > after]
-        for row in rows:
-            token, program, _ = self.author(row.author)
-            count, newest = found.get((token, program), (0, row.lvc))
-            found[token, program] = count + 1, newest
-        if len(rows) < upto - after:
-            count, newest = found.get((None, None), (0, 0))
-            found[None, None] = count + upto - after - len(rows), newest
+        for (first, number), (stop, _) in pairwise([*starts, (upto + 1, 0)]):
+            if first < stop:
+                author = self.author(number)[:2]
+                found[author] = found.get(author, (0, 0))[0] + stop - first, stop - 1
         return found
 
     def rolled_back_by(self, name: str) -> dict[int, str]:

@@ -267,6 +267,15 @@ class Archive:
 
         return self._trying(work, 0)
 
+    def authors(self, uid: int, after: int, upto: int) -> list[tuple[int, int]]:
+        """See `Store.authors`."""
+
+        def work(store: Store) -> list[tuple[int, int]]:
+            self._flush(store, uid)
+            return store.authors(uid, after, upto)
+
+        return self._trying(work, [])
+
     def reach(self, uid: int) -> list[int | None]:
         """See `Store.reach`."""
 

@@ -108,6 +108,19 @@ class Store:
         row = self._sql.execute(asked, (uid, lvc)).fetchone()
         return 0 if row is None else int(row[0])
 
+    def authors(self, uid: int, after: int, upto: int) -> list[tuple[int, int]]:
+        """Returns the authors of the changes after one version, up to another, as `sign` takes them; 0 if unknown."""
+        (_, first), newest = self.beside(uid, after), self.newest(uid)
+        if first is None or newest is None:
+            return []
+        # Changes that were not recorded count for the next one that was, unless the archive begins there.
+        start = first.lvc if self.beside(uid, first.lvc)[0] is None else after + 1
+        rows = self._sql.execute(
+            "SELECT lvc, author FROM author WHERE uid = ? AND lvc > ? AND lvc <= ? ORDER BY lvc", (uid, first.lvc, upto)
+        )
+        found = [(start, self.author(uid, first.lvc)), *rows, (newest.lvc + 1, 0)]
+        return [(lvc, author) for lvc, author in found if lvc <= upto]
+
     def add(self, uid: int, steps: list[Step]) -> None:
         """Adds consecutive deltas of one space, newest first, as one row of the lowest level."""
         newest, nbytes = steps[0], self._insert(uid, 0, steps)

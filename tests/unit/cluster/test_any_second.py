@@ -12,6 +12,7 @@ import pytest
 from lastgood.api.operation import Author
 from lastgood_server.cluster import archivist
 from lastgood_server.cluster.archivist import Archivist
+from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.node.archive import archive as archives
 from lastgood_server.node.archive import steps
 from lastgood_server.node.archive.archive import Archive
@@ -20,6 +21,7 @@ from lastgood_server.node.archive.store import Place
 from lastgood_server.node.commands import Authored, CreateSpaceOp, RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.levels import LEVEL, Build
 from lastgood_server.node.results import Refusal
+from lastgood_server.node.slices import at_once
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.node.rig import Rig
 from tests.unit.node.test_trail import followed
@@ -474,4 +476,9 @@ async def test_each_second_keeps_its_last_author(tmp_path):
         back.newer_lvc: made[back.newer_lvc] for back in backs
     }
     assert book.get(await world.archivist.author(uid, backs[-1].newer_lvc)) == made[backs[-1].newer_lvc]
+    reads = Reads(SimpleNamespace(machine=world.rig.machine, archivist=world.archivist), None, None)
+    reads.sliced = lambda slices: asyncio.sleep(0, at_once(slices()))
+    assert await reads.authors("room", 14, 40) == {("bob", "shop 2"): (26, 40)}
+    assert (await reads.authors("room", 14, 54)).keys() == {("bob", "shop 2"), ("ann", "shop 1")}
+    assert await reads.authors("room", 40, 54) == {("ann", "shop 1"): (14, 54)}
     world.archivist.stop()
