@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
 import apsw
@@ -91,14 +92,14 @@ class Mend(msgspec.Struct, tag=True):
 
 
 class Made(msgspec.Struct, array_like=True):
-    """New content of a space: `size` bytes, in which these pages differ (see `Replacement`).
+    """New content of a space: `size` bytes, in which these pages differ (see `Replacement`); without a size it stays.
 
-    `step`: the last step back that was needed. `without`: members without a good value in these steps; `""` for the
+    `used`: the steps that led to good states. `without`: members without a good value after any step; `""` for the
     whole state. `changes`: JSON of some of the fields that differ. `same`: nothing has to change.
     """
 
-    step: int
-    size: int = 0
+    used: list[int]
+    size: int | None = None
     pages: list[int] = []
     content: bytes = b""
     changes: bytes = b"[]"
@@ -132,7 +133,7 @@ def do(task: Task) -> bytes:
                 return b""
             if isinstance(task, Judge):
                 return bytes(_verdict(judge, content) for content in task.contents)
-            return msgspec.msgpack.encode([_made(job, judge, only) for job in task.jobs])
+            return msgspec.msgpack.encode([_made(job, judge, only, reader) for job in task.jobs])
     except ConditionError as error:
         raise StateRefusal("bad_request", str(error)) from error
 
@@ -282,37 +283,46 @@ def judge_of(where: str | None, reader: tables.Reader, only: Path | None) -> _St
 # Finds the new content of a space in its past.
 
 
-def _made(job: Job, judge: _States | _Databases, only: Path | None) -> Made:
+def _made(job: Job, judge: _States | _Databases, only: Path | None, reader: tables.Reader) -> Made:
     shared = 0 if only is None else _shared(judge.lists, only.lists)
     has_condition = not isinstance(judge, _States) or judge.condition is not None
     bad = [group for group, verdict in _groups(judge.judge(job.content), shared).items() if verdict]
     if not bad:
-        return Made(-1, same=True)
+        return Made([], same=True)
     found: dict[Binding, bytes] = {}  # newest good state for each bad group of members
-    step = -1
+    used: list[int] = []
     if job.then is not None:
         found = dict.fromkeys(bad, job.then)
     else:
         of_then: _States | _Databases | _Parts = judge
         if only is not None and isinstance(judge, _States) and judge.condition is not None:
             of_then = _Parts(judge.condition, judge, job.content, only)
-        for content in _older(job):
-            step += 1
+        for step, content in enumerate(_older(job)):
             then = _groups(of_then.judge(content), shared)
-            found = {group: content for group in bad if then.get(group) is False} | found
+            if good := [group for group in bad if then.get(group) is False and group not in found]:
+                found |= dict.fromkeys(good, content)
+                used.append(step)
             if len(found) == len(bad):
                 break
-    missing = ["/".join(member_text(member) for member in group) for group in bad if group not in found]
     if not found:
-        return Made(step, without=missing)
+        return Made(used, without=_texts(bad))
+    new, mended = next(iter(found.values())), set(found)
     try:
-        new = _merged(job, only, found, judge.shown) if only is not None else next(iter(found.values()))
+        if only is not None and job.content.startswith(DATABASE):
+            new, mended = _merged_database(job, only, found, reader)
+        elif only is not None:
+            new, mended = _merged_state(job, only, found)
     except (StateRefusal, MementoError, RecursionError, apsw.Error, ValueError) as error:
-        return Made(step, without=missing or [""], why=str(error))
-    if new is None:
-        return Made(step, without=missing or [""], why=NOT_THERE)
-    made = _told(job, new, step, missing, judge.shown)
+        return Made(used, without=_texts(bad), why=str(error))
+    missing = _texts([group for group in bad if group not in mended])
+    if not mended:
+        return Made(used, without=missing, why=NOT_THERE)
+    made = _told(job, new, used, missing, judge.shown)
     return msgspec.structs.replace(made, why=SAME) if made.same and has_condition else made
+
+
+def _texts(groups: list[Binding]) -> list[str]:
+    return ["/".join(member_text(member) for member in group) for group in groups]
 
 
 def _groups(verdicts: dict[Binding, bool], shared: int) -> dict[Binding, bool]:
@@ -343,14 +353,14 @@ def _older(job: Job) -> Iterator[bytes]:
         yield bytes(memoryview(pages)[: step.size])
 
 
-def _told(job: Job, new: bytes, step: int, missing: list[str], shown: Callable[[bytes], Any]) -> Made:
+def _told(job: Job, new: bytes, used: list[int], missing: list[str], shown: Callable[[bytes], Any]) -> Made:
     size, old = job.page_size, job.content
     numbers = [at for at in range(-(-len(new) // size)) if new[at * size : (at + 1) * size] != old[at * size :][:size]]
     if not numbers and len(new) == len(old):
-        return Made(step, without=missing, same=True)
+        return Made(used, without=missing, same=True)
     differ = _differing(old, new, shown)
     content = pack_pages([new[at * size :][:size].ljust(size, b"\0") for at in numbers])
-    return Made(step, len(new), numbers, content, msgspec.json.encode(differ[0]), differ[1], missing)
+    return Made(used, len(new), numbers, content, msgspec.json.encode(differ[0]), differ[1], missing)
 
 
 def _differing(old: bytes, new: bytes, shown: Callable[[bytes], Any]) -> tuple[list[FieldChange], bool]:
@@ -365,52 +375,130 @@ def _differing(old: bytes, new: bytes, shown: Callable[[bytes], Any]) -> tuple[l
 # Puts one part of older states into the present one.
 
 
-def _merged(job: Job, only: Path, found: dict[Binding, bytes], shown: Callable[[bytes], Any]) -> bytes | None:
-    """Returns the present content with that part from older states; None if they did not have it. Raises StateRefusal,
-    MementoError, apsw.Error, ValueError."""
-    if job.content.startswith(DATABASE):
-        if only.parts == (f"/{only.first}",):  # also the rows that were added since go
-            return tables.with_table(job.content, next(iter(found.values())), only.first)
-        rows = with_members(shown(job.content), only)
-        if not _filled(rows, only, found, shown, job.after):
-            return None
-        return tables.with_rows(job.content, shown(job.content), with_lists(rows, only))
+Merged: TypeAlias = tuple[bytes, set[Binding]]  # new content, and the groups of members that have got their part
+
+
+def _merged_state(job: Job, only: Path, found: dict[Binding, bytes]) -> Merged:
+    """Puts that part of older states into the present one. Raises StateRefusal, MementoError, ValueError."""
     memento, placed = parse_state(job.content)
     state = with_members(plain_state(memento), only)
-    if memento is None or not _filled(state, only, found, _plain, job.after):
-        return None
-    after, writes = place(with_state(memento, with_lists(state, only)), job.page_size, placed)
+    then = None if job.then is None else parse_state(job.then)[0]
+    # In another version of a schema the field may have had another name.
+    removes = memento is not None and then is not None and then.fingerprint == memento.fingerprint
+    mended = _fill(state, only, found, _plain, job.after, removes=removes)
+    if memento is None or not mended:
+        return job.content, mended
+    memento = with_state(memento, with_lists(state, only))
+    if placed is None:  # its program reads it with `Memento.from_bytes`
+        return bytes(memento), mended
+    after, writes = place(memento, job.page_size, placed)
     new = bytearray(job.content)
     for offset, data in writes:
         new.extend(bytes(max(0, offset - len(new))))
         new[offset : offset + len(data)] = data
     new.extend(bytes(max(0, after.size - len(new))))
-    return bytes(new[: after.size])
+    return bytes(new[: after.size]), mended
 
 
 def _plain(content: bytes) -> Any:
-    return plain_state(parse_state(content)[0])
+    return plain_state(parse_state(content)[0]) if content else ABSENT
 
 
-def _filled(
-    state: Any, only: Path, found: dict[Binding, bytes], read: Callable[[bytes], Any], after: bytes | None
-) -> bool:
-    """Puts that part of older contents into a state, where it differs from `after`. Returns whether they had it."""
+def _merged_database(job: Job, only: Path, found: dict[Binding, bytes], reader: tables.Reader) -> Merged:
+    """Puts a table, rows or values of older databases into the present one. Raises StateRefusal, apsw.Error,
+    ValueError."""
+    name, older = only.first, next(iter(found.values()))
+    table, then = reader.table(job.content, name), reader.table(older, name)
+    if only.parts[0].count("/") == 1 and not only.lists:
+        if then is None and (table is None or job.then is None):
+            return job.content, set()
+        return _merged_table(job, older, table, then, reader), set(found)
+    if table is None:
+        raise StateRefusal("not_found", f"there is no table {name!r} now")
+    column = Path((only.parts[-1][only.parts[-1].rfind("/") :],)).first
+    if then is not None and column in then.columns and column not in table.columns:
+        raise StateRefusal("not_found", f"table {name!r} has no column {column!r} now")
+    read = partial(_rows, reader, name)
+    rows = with_members(read(job.content), only)
+    mended = _fill(rows, only, found, read, job.after, removes=job.then is not None and then == table)
+    now, new = table.flat(read(job.content)), table.flat(with_lists(rows, only))
+    return tables.with_rows(job.content, table, now, new), mended
+
+
+def _rows(reader: tables.Reader, name: str, content: bytes) -> tables.State:
+    return reader.state(content, [name]) if content.startswith(DATABASE) else {}
+
+
+def _merged_table(
+    job: Job, older: bytes, table: tables.Table | None, then: tables.Table | None, reader: tables.Reader
+) -> bytes:
+    """Puts a whole table back, also one that was dropped. `table`, `then`: its columns now and in the `older` database.
+    Raises StateRefusal, apsw.Error, ValueError."""
+    if then is None:
+        return job.content if table is None else tables.without_table(job.content, table.name)
+    if table is not None and table != then:
+        raise StateRefusal("unsupported_media_type", f"table {then.name!r} had other columns then")
+    if table is None or job.after is None or reader.table(job.after, table.name) != table:
+        return tables.with_table(job.content, older, then)
+    now, done, before = (table.flat(_rows(reader, table.name, one)) for one in (job.content, job.after, older))
+    return tables.with_rows(job.content, table, now, _reverted(now, done, before))
+
+
+def _fill(
+    state: Any,
+    only: Path,
+    found: dict[Binding, bytes],
+    read: Callable[[bytes], Any],
+    after: bytes | None,
+    *,
+    removes: bool,
+) -> set[Binding]:
+    """Puts that part of older contents into a state, and returns the groups of members that have got it. `after`: see
+    `Job`. `removes`: a field goes that the map around it did not have then. Raises ValueError."""
     done = ABSENT if after is None else with_members(read(after), only)
     olds: dict[int, Any] = {}
-    was_there, shared = False, len(next(iter(found)))
+    mended, shared = set[Binding](), len(next(iter(found)))
     for binding in list(bindings(state, only.lists)):
         content = found.get(binding[:shared])
         if content is None:
             continue
         if id(content) not in olds:
             olds[id(content)] = with_members(read(content), only)
-        value = only.find(olds[id(content)], binding)
-        if value is not ABSENT:
-            was_there = True
-            if done is ABSENT or value != only.find(done, binding):
-                only.put(state, binding, value)
-    return was_there
+        old = olds[id(content)]
+        now, then = only.find(state, binding), only.find(old, binding)
+        here, there = only.spot(state, binding), only.spot(old, binding)
+        if there is None or (then is ABSENT and (now is ABSENT or not removes or not only.parts[-1])):
+            continue
+        if here is None:
+            raise ValueError("what that part was in is not there now: name that instead")
+        holder, key = here[0], there[1] if now is ABSENT else here[1]  # a key that comes back keeps its type
+        value = then if done is ABSENT else _reverted(now, only.find(done, binding), then)
+        if value is ABSENT:
+            holder.pop(key, None)
+        else:
+            holder[key] = value
+        mended.add(binding[:shared])
+    return mended
+
+
+def _reverted(now: Any, done: Any, then: Any) -> Any:
+    """Undoes in `now` what a rollback has changed from `then` to `done`, and keeps all else. Each may be ABSENT. Raises
+    ValueError."""
+    if _is_same(done, then) or (now is ABSENT and done is not ABSENT):  # what was removed since stays away
+        return now
+    if _is_same(now, done) or _is_same(now, then) or not isinstance(now, dict):
+        return then
+    if done is ABSENT:
+        raise ValueError("a member or row that the rollback removed was made anew, and would be lost")
+    if not isinstance(done, dict) or not isinstance(then, dict):
+        return then
+    found = {key: _reverted(*(one.get(key, ABSENT) for one in (now, done, then))) for key in now | then}
+    return {key: value for key, value in found.items() if value is not ABSENT}
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Compares values, of which `true` is not 1, and NaN is NaN."""
+    return type(one) is type(other) and (one == other or repr(one) == repr(other))
 
 
 if __name__ == "__main__":

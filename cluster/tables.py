@@ -5,15 +5,17 @@ A key is the primary key, with a level for each of its columns, or the rowid: as
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
 
-from lastgood_server.cluster.sandbox import ChangingFile, Pages, StateRefusal, quoted, restrict
+from lastgood_server.cluster.sandbox import DATABASE, ChangingFile, Pages, StateRefusal, quoted, restrict
 
 State: TypeAlias = dict[str, Any]
+Flat: TypeAlias = dict[tuple[Any, ...], dict[str, Any]]  # rows of a table by their whole key
 NO_LOG: Final = b"\x01\x01"  # a database in memory can't have a write-ahead log
 FORMATS: Final = slice(18, 20)  # of the header, which says whether there is one
 
@@ -43,13 +45,19 @@ class Reader:
         db = self.open(content)
         return {name: table.rows(db) for name in names if (table := _table(db, name)) is not None}
 
+    def table(self, content: bytes, name: str) -> Table | None:
+        """Returns the columns of a table; None if the content has no such table. Raises apsw.Error."""
+        return _table(self.open(content), name) if content.startswith(DATABASE) else None
+
     def close(self) -> None:
         if self._db is not None:
             self._db.close(True)
         self._vfs.unregister()
 
 
-class _Table(NamedTuple):
+class Table(NamedTuple):
+    """Columns of a table."""
+
     name: str
     key: list[str]
     columns: list[str]
@@ -65,21 +73,25 @@ class _Table(NamedTuple):
             level[last] = dict(zip(self.columns, row[len(self.key) :], strict=True))
         return rows
 
+    def flat(self, state: State) -> Flat:
+        """Returns the rows that a state has of this table."""
+        return dict(_flat(state[self.name], len(self.key)))
 
-def _table(db: apsw.Connection, name: str) -> _Table | None:
+
+def _table(db: apsw.Connection, name: str) -> Table | None:
     columns = list(db.execute("select name, pk, hidden from pragma_table_xinfo(?) where hidden <> 1", (name,)))
     key = [column for column, place, _ in sorted(columns, key=lambda column: column[1]) if place] or ["rowid"]
     computed = frozenset(column for column, _, hidden in columns if hidden)
-    return _Table(name, key, [column for column, _, _ in columns], computed) if columns else None
+    return Table(name, key, [column for column, _, _ in columns], computed) if columns else None
 
 
 def _names(columns: list[str]) -> str:
     return ", ".join(map(quoted, columns))
 
 
-def _changed(content: bytes, change: Callable[[apsw.Connection], None]) -> bytes:
-    """Returns the database after a change, without effects of its triggers and foreign keys. Raises StateRefusal if
-    that would leave rows that refer to missing ones."""
+def _changed(content: bytes, name: str, change: Callable[[apsw.Connection], None]) -> bytes:
+    """Returns the database after a change of a table, without effects of its triggers and foreign keys. Raises
+    StateRefusal if that would leave rows that refer to missing ones."""
     with closing(apsw.Connection(":memory:")) as db:
         db.deserialize("main", content[:18] + NO_LOG + content[20:])
         db.execute("pragma temp_store = memory; pragma foreign_keys = off")
@@ -87,6 +99,7 @@ def _changed(content: bytes, change: Callable[[apsw.Connection], None]) -> bytes
         db.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
         orphans = _orphans(db)
         change(db)
+        _index_again(db, name)
         for table, _, parent, _ in _orphans(db) - orphans:
             raise StateRefusal(
                 "unsupported_media_type", f"rows of {table} would refer to rows of {parent} that are not there"
@@ -95,27 +108,39 @@ def _changed(content: bytes, change: Callable[[apsw.Connection], None]) -> bytes
     return new[:18] + content[FORMATS] + new[20:]
 
 
+def _index_again(db: apsw.Connection, table: str) -> None:
+    """Rebuilds the full-text indexes of a table, which its triggers would have kept up to date."""
+    of_table = re.compile(
+        rf"""using\s+fts[45]\b.*\bcontent\s*=\s*['"`\[]?{re.escape(table)}['"`\]]?\s*[,)]""", re.I | re.S
+    )
+    for name, sql in list(db.execute("select name, sql from sqlite_schema where type = 'table' and rootpage = 0")):
+        if of_table.search(sql) and _table(db, table) is not None:
+            db.execute(f"insert into {quoted(name)} ({quoted(name)}) values ('rebuild')")
+
+
 def _orphans(db: apsw.Connection) -> set[tuple[Any, ...]]:
     with suppress(apsw.SQLError):  # a foreign key that leads to no table or column
         return set(db.execute("pragma foreign_key_check"))
     return set()
 
 
-def with_rows(content: bytes, now: State, then: State) -> bytes:
-    """Returns the database with the rows that differ between two states of it. Raises apsw.Error."""
+def with_rows(content: bytes, table: Table, now: Flat, new: Flat) -> bytes:
+    """Returns the database with `new` rows in a table that has the rows `now`. Raises StateRefusal, apsw.Error."""
 
     def change(db: apsw.Connection) -> None:
         db.execute("begin")
-        for name, rows in then.items():
-            table = _table(db, name)
-            if table is not None:
-                before = dict(_flat(now[name], len(table.key)))
-                for key, row in _flat(rows, len(table.key)):
-                    if row != before.get(key):
-                        _put(db, table, key, before.get(key), row)
+        for key in now.keys() - new.keys():
+            db.execute(f"delete from {quoted(table.name)} where {_is_row(table)}", key)
+        for key, row in new.items():
+            if row != now.get(key):
+                _put(db, table, key, now.get(key), row)
         db.execute("commit")
 
-    return _changed(content, change)
+    return _changed(content, table.name, change)
+
+
+def _is_row(table: Table) -> str:
+    return " and ".join(f"{quoted(name)} is ?" for name in table.key)
 
 
 def _flat(rows: dict[Any, Any], depth: int) -> Iterator[tuple[tuple[Any, ...], dict[str, Any]]]:
@@ -127,43 +152,60 @@ def _flat(rows: dict[Any, Any], depth: int) -> Iterator[tuple[tuple[Any, ...], d
 
 
 def _put(
-    db: apsw.Connection, table: _Table, key: tuple[Any, ...], before: dict[str, Any] | None, row: dict[str, Any]
+    db: apsw.Connection, table: Table, key: tuple[Any, ...], before: dict[str, Any] | None, row: dict[str, Any]
 ) -> None:
+    """Writes a row. With `or abort`, because a column's `on conflict replace` would delete another one."""
     values = {name: value for name, value in row.items() if name in table.columns and name not in table.computed}
     if before is None:
         values = dict(zip(table.key, key, strict=True)) | values
-        marks = ", ".join("?" * len(values))
-        db.execute(f"insert into {quoted(table.name)} ({_names([*values])}) values ({marks})", [*values.values()])
+        into, marks = f"{quoted(table.name)} ({_names([*values])})", ", ".join("?" * len(values))
+        db.execute(f"insert or abort into {into} values ({marks})", [*values.values()])
         return
     values = {name: value for name, value in values.items() if value != before[name]}
     if values:
         changes = ", ".join(f"{quoted(name)} = ?" for name in values)
-        where = " and ".join(f"{quoted(name)} is ?" for name in table.key)
-        db.execute(f"update {quoted(table.name)} set {changes} where {where}", [*values.values(), *key])
+        db.execute(
+            f"update or abort {quoted(table.name)} set {changes} where {_is_row(table)}", [*values.values(), *key]
+        )
 
 
-def with_table(now: bytes, then: bytes, table: str) -> bytes:
-    """Returns the present database with all rows that one of its tables had. Raises StateRefusal, apsw.Error."""
+def with_table(now: bytes, then: bytes, table: Table) -> bytes:
+    """Returns the present database with all rows that one of its tables had. A table that was dropped since is made
+    again, with its indexes and triggers. Raises StateRefusal, apsw.Error."""
+    name = table.name
 
     def change(db: apsw.Connection) -> None:
+        is_dropped = _table(db, name) is None
         db.execute("attach ':memory:' as old")
         db.deserialize("old", then[:18] + NO_LOG + then[20:])
-        made = [
-            list(db.execute(f"select sql from {schema}.sqlite_schema where type = 'table' and name = ?", (table,)))
-            for schema in ("main", "old")
-        ]
-        if not made[0]:
-            raise StateRefusal("not_found", f"there is no table {table!r}")
-        if made[0] != made[1]:
-            raise StateRefusal("unsupported_media_type", f"table {table!r} had other columns then")
-        names = [name for (name,) in db.execute("select name from pragma_table_xinfo(?) where hidden = 0", (table,))]
-        (without_rowid,) = next(
-            db.execute("select wr from pragma_table_list where schema = 'main' and name = ?", (table,))
-        )
-        columns = _names(names if without_rowid or "rowid" in names else ["rowid", *names])
         db.execute("begin")
-        db.execute(f"delete from main.{quoted(table)}")
-        db.execute(f"insert into main.{quoted(table)} ({columns}) select {columns} from old.{quoted(table)}")
+        if is_dropped:
+            _create(db, name)
+        names = [column for column in table.columns if column not in table.computed]
+        (without_rowid,) = next(db.execute("select wr from pragma_table_list(?) where schema = 'main'", (name,)))
+        columns = _names(names if without_rowid or "rowid" in names else ["rowid", *names])
+        db.execute(f"delete from main.{quoted(name)}")
+        db.execute(f"insert or abort into main.{quoted(name)} ({columns}) select {columns} from old.{quoted(name)}")
         db.execute("commit")
 
-    return _changed(now, change)
+    return _changed(now, name, change)
+
+
+def _create(db: apsw.Connection, name: str) -> None:
+    """Makes a table as the database `old` has it, without rows."""
+    made = (
+        "select sql from old.sqlite_schema where tbl_name = ? collate nocase and sql not null order by type <> 'table'"
+    )
+    for (sql,) in list(db.execute(made, (name,))):
+        db.execute(sql)
+    with suppress(apsw.SQLError):  # no table has AUTOINCREMENT
+        db.execute("insert into main.sqlite_sequence select * from old.sqlite_sequence where name = ?", (name,))
+
+
+def without_table(now: bytes, name: str) -> bytes:
+    """Returns the database without that table. Raises StateRefusal, apsw.Error."""
+
+    def change(db: apsw.Connection) -> None:
+        db.execute(f"drop table {quoted(name)}")
+
+    return _changed(now, name, change)

@@ -11,6 +11,7 @@ import operator
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from decimal import Decimal
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -22,16 +23,17 @@ from lastgood_server.cluster.tables import Rows
 CHARS_MAX: Final = 4_096
 NAMING: Final = ("id", "_id", "uid", "uuid", "key", "name")  # fields that tell members of a list apart, best first
 ANY: Final = "*"
-CONSTANTS: Final = {"True": True, "False": False, "None": None}
-ORDERED: Final = (int | float, str)  # types that can be compared with < and >, each with its own kind
+CONSTANTS: Final = {"True": True, "False": False, "None": None, "TRUE": True, "FALSE": False, "NULL": None}
+INFINITE: Final = ("Infinity", "-Infinity")  # as `shown_state` has these numbers
 COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {
-    "==": operator.eq, "=": operator.eq, "!=": operator.ne,
+    "==": operator.eq, "=": operator.eq, "!=": operator.ne, "<>": operator.ne,
     "<=": operator.le, ">=": operator.ge, "<": operator.lt, ">": operator.gt,
 }  # fmt: skip
 _TOKEN: Final = re.compile(
-    r"""\s*(?: (?P<quoted>"(?:[^"\\]|\\.)*"|'[^']*') | (?P<sign>==|!=|<=|>=|[=<>()]) | (?P<word>[^\s"'=<>!()]+) )""",
+    r"""\s*(?: (?P<quoted>"(?:[^"\\]|\\.)*"|'[^']*') | (?P<sign>==|!=|<>|<=|>=|[=<>()]) | (?P<word>[^\s"'=<>!()]+) )""",
     re.X,
 )
+_LIKE_A_NUMBER: Final = re.compile(r"[-+]?\.?\d[\d_,]*\.?[\d,]*")  # 1,000 and .5, but no date and no version 2.3.1
 
 Member: TypeAlias = tuple[Any, int | None]  # key of a map, or index in a list of that length
 Binding: TypeAlias = tuple[Member, ...]  # the member that each `*` stands for
@@ -72,8 +74,8 @@ class Path(NamedTuple):
                 break
         return state
 
-    def put(self, state: Any, binding: Binding, value: Any) -> None:
-        """Sets the field in place, if the object around it exists."""
+    def spot(self, state: Any, binding: Binding) -> tuple[Any, Any] | None:
+        """Returns the map or list that holds the field, or would, and its key there; None if there is no such place."""
         *above, last = self.parts
         if not last:  # the path ends with `*`: whole members
             holder = Path(tuple(above)).find(state, binding[:-1])
@@ -83,13 +85,18 @@ class Path(NamedTuple):
             holder = Path((*above, pointer)).find(state, binding)
             key = name.replace("~1", "/").replace("~0", "~")
         if isinstance(holder, list):
-            key = int(key)
-            if key < len(holder):
-                holder[key] = value
-        elif isinstance(holder, dict):
-            if key not in holder and isinstance(key, str):
-                with suppress(KeyError):  # a new one
-                    key = key_of(holder, key)
+            return (holder, int(key)) if str(key).isdigit() and int(key) < len(holder) else None
+        if not isinstance(holder, dict):
+            return None
+        if key not in holder and isinstance(key, str):
+            with suppress(KeyError):  # a new one
+                key = key_of(holder, key)
+        return holder, key
+
+    def put(self, state: Any, binding: Binding, value: Any) -> None:
+        """Sets the field in place, if the object around it exists."""
+        if (spot := self.spot(state, binding)) is not None:
+            holder, key = spot
             holder[key] = value
 
 
@@ -197,21 +204,37 @@ def member_text(member: Member) -> str:
 
 
 class Comparison(NamedTuple):
+    """`word`: the value as a path, if it is a text without quotation marks."""
+
     path: Path
     sign: str
     value: Any
+    word: Path | None = None
 
     def judge(self, state: Any, binding: Binding) -> bool | None:
-        found = self.path.find(state, binding)
+        """Raises ConditionError if a number is compared with the name of a field."""
+        found, value = self.path.find(state, binding), self.value
         if found is ABSENT:
             return None
+        if _is_number(value):
+            if _is_number(found):  # the usual case, and there may be millions
+                return COMPARE[self.sign](found, value)
+            if isinstance(found, Decimal) or found in INFINITE:
+                return COMPARE[self.sign](float(found), value)
         found = _plain(found)
-        if self.sign in ("==", "=", "!="):
-            return COMPARE[self.sign](_exact(found), _exact(self.value))
-        alike = any(
-            isinstance(found, kind) and isinstance(self.value, kind) and not isinstance(found, bool) for kind in ORDERED
-        )
-        return COMPARE[self.sign](found, self.value) if alike else None
+        if self.word is not None and _is_number(found) and self._names_field(self.word, state, binding):
+            raise ConditionError(f'where: {value} is a field, and a field is only compared with a value (17, "text")')
+        if self.sign in ("==", "=", "!=", "<>"):
+            if _spells(found, value) or _spells(value, found):  # quotation marks were forgotten, or are too many
+                return None
+            return COMPARE[self.sign](_exact(found), _exact(value))
+        alike = (_is_number(found) and _is_number(value)) or (isinstance(found, str) and isinstance(value, str))
+        return COMPARE[self.sign](found, value) if alike else None
+
+    def _names_field(self, word: Path, state: Any, binding: Binding) -> bool:
+        """True if the word is the path of a field, from the top or beside the compared one."""
+        beside = Path((*self.path.lists, self.path.parts[-1].rpartition("/")[0] + word.parts[-1]))
+        return bool(word.lists) or any(path.find(state, binding) is not ABSENT for path in (word, beside))
 
 
 class Both(NamedTuple):
@@ -316,9 +339,12 @@ class _Parser:
         if self.kind not in ("word", "quoted"):
             raise self.error('a value (17, "text", true, null)')
         value = _value(self.token, quoted=self.kind == "quoted")
+        word = path_of(value) if self.kind == "word" and isinstance(value, str) else None
+        if word is not None and _LIKE_A_NUMBER.fullmatch(value):
+            raise self.error('a number as in JSON (1000, 0.5) or a "text"')
         self._next()
         self.paths.append(path)
-        return Comparison(path, sign, value)
+        return Comparison(path, sign, value, word)
 
 
 def _value(text: str, *, quoted: bool) -> Any:
@@ -330,6 +356,17 @@ def _value(text: str, *, quoted: bool) -> Any:
         return msgspec.json.decode(text)
     except msgspec.DecodeError:
         return text[1:-1] if quoted else text
+
+
+def _is_number(value: Any) -> bool:
+    return type(value) in (int, float)
+
+
+def _spells(text: Any, number: Any) -> bool:
+    """True for a text that is that number, such as "17" and 17."""
+    if not isinstance(text, str) or not _is_number(number):
+        return False
+    return bool(_value(text, quoted=False) == number)
 
 
 def _plain(value: Any) -> Any:

@@ -82,10 +82,7 @@ class ChangeReads:
         shown = changed[: args.limit]
         authors = await self._authors(changed[:AUTHORED_MAX])
         examples = [_Changed(one.space, one.newest - 1, one.newest) for one in authors.values()]
-        pairs = [
-            (await self._content_at(name, before), await self._content_at(name, after))
-            for name, before, after in shown + examples
-        ]
+        pairs = [await self._contents(one) for one in shown + examples]
         raw = await self._selective.do(mending.Differ(pairs))
         diffs = msgspec.json.decode(raw, type=list[StateDiff])
         by = [
@@ -139,11 +136,16 @@ class ChangeReads:
                 raise
             return lvc
 
-    async def _content_at(self, name: str, lvc: int) -> bytes:
-        """Content of a space at a version; empty if that is no longer stored, or larger than the limit for
-        comparing."""
+    async def _contents(self, one: _Changed) -> tuple[bytes, bytes]:
+        """Contents of a space at both versions. Both are empty if one is no longer stored, or too large to compare:
+        else all would seem new or gone."""
         try:
-            pinned = await self._reads.pin_or_before(name, f"lvc:{lvc}", "linearizable")
+            before, after = [
+                await self._reads.pin_or_before(one.name, f"lvc:{lvc}", "linearizable")
+                for lvc in (one.before, one.after)
+            ]
         except ProblemError:
-            return b""
-        return await self._selective.content(pinned) if pinned.size <= COMPARED_BYTES_MAX else b""
+            return b"", b""
+        if max(before.size, after.size) > COMPARED_BYTES_MAX:
+            return b"", b""
+        return await self._selective.content(before), await self._selective.content(after)

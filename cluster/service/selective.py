@@ -2,16 +2,16 @@
 
 The leader examines states in a sandboxed process (cluster/mending.py), finds the new state of each chosen space, and
 proposes one entry for all (node/replacing.py). Spaces that change meanwhile are examined again. As that could go on for
-ever, writes to the chosen spaces are deferred for the last few milliseconds.
+ever, writes to the chosen spaces are deferred for the last few milliseconds, and for longer if that is not enough.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, islice, pairwise
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
@@ -36,12 +36,14 @@ from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node import commands as ops
 from lastgood_server.node.archive.back import Back
+from lastgood_server.node.catalogue import in_progress
 from lastgood_server.node.follow import brief
 from lastgood_server.node.levels import SELECTIVE
 from lastgood_server.node.pinned import PinnedVersion
 from lastgood_server.node.registry import Registry
 from lastgood_server.node.replacing import encode_replacements
 from lastgood_server.node.reserve import RESTORED
+from lastgood_server.node.results import Refusal
 from lastgood_server.node.undone import changes_since
 
 NAMES_A_TICK: Final = 4_096
@@ -51,15 +53,16 @@ LOOKED_BYTES: Final = 4 << 20
 MENDED: Final = 16  # of these, examined together with their past
 STATE_BYTES_MAX: Final = 64 << 20  # of one space, and of all changes together
 STEPS: Final = (16, 128, 1_024)  # steps back into the past of a space, at first and later
-PAST_BYTES_MAX: Final = 256 << 20
+PAST_BYTES_MAX: Final = 256 << 20  # of one space, and of all shortcuts together
 SPACES_MAX: Final = 131_072  # that may change
 TOLD_MAX: Final = 10_000
 TOLD_A_TICK: Final = 256
 DEFERRED_S: Final = 0.05  # longest time for which other writes are deferred
-ATTEMPTS_MAX: Final = 20
+PATIENCE: Final = (1, 1, 4, 16, 64, 64, 64, 64, 64, 64)  # DEFERRED_S and LAST_FEW times this, in each attempt
 # If at most so many spaces changed meanwhile, they are examined again while other writes are deferred.
 LAST_FEW: Final = 256
 LAST_GOOD: Final = "the last good state"
+BY_UNKNOWN: Final = "it is no longer known who has changed it"
 MEMBERS_TOLD: Final = 5
 INLINE_BYTES_MAX: Final = 256 << 10  # in one entry; more is staged
 REPLACEMENT_BYTES: Final = 40  # besides its content
@@ -73,6 +76,29 @@ class Found(NamedTuple):
     page_size: int
     at_ms: int | None
     made: Made
+
+
+class _Shortcut(NamedTuple):
+    """The part of a long past that a space needed when it was at `base`. If the space changes meanwhile, this saves
+    reading all of its past again, which would take longer than its writers leave it alone."""
+
+    base: int
+    steps: list[Back]  # from `base`, one to each good state
+    without: frozenset[str]  # members that have none
+    then: _Then | None
+
+    @property
+    def nbytes(self) -> int:
+        contents = () if self.then is None else (self.then.content, self.then.after or b"")
+        return sum(step.nbytes for step in self.steps) + sum(map(len, contents))
+
+
+class _Then(NamedTuple):
+    """State of a space at the moment to go back to. `after`: see `Job`."""
+
+    lvc: int
+    content: bytes
+    after: bytes | None
 
 
 def is_selective(args: requests.PostRollbacks) -> bool:
@@ -92,6 +118,7 @@ class Selective:
         self.host, self.reads, self.writes, self.staging, self._together = host, reads, writes, staging, together
         self._reader = Sandbox(module="lastgood_server.cluster.mending")
         self._running = asyncio.Lock()  # one such rollback keeps a node busy
+        self._last: tuple[ops.Ident | None, Any] = None, None  # the last request that was done, and its answer
 
     def close(self) -> None:
         self._reader.close()
@@ -112,6 +139,10 @@ class Selective:
             return
         async with self._running:
             answer = await _Search(self, args, at).run()
+            if answer.replayed and self._last[0] == conditions.identity(args):
+                answer.body = self._last[1]  # the log knows only the counts, and not which spaces have stayed
+            elif not args.dry_run:
+                self._last = conditions.identity(args), answer.body
         body = answer.body
         if isinstance(body, SpacesRolledBack) and body.took_ms is not None:
             answer.body = msgspec.structs.replace(body, took_ms=round((perf_counter() - started) * 1000, 3))
@@ -143,7 +174,10 @@ class _Search:
         self._target = self._moment(at)
         self._found: dict[int, Found] = {}  # by uid
         self._without: dict[str, str] = {}  # name -> why that space stays as it is, or what stays in it
-        self._seen = self._unknown = 0
+        self._shortcuts: dict[int, _Shortcut] = {}  # by uid
+        self._seen = self._unknown = self._shortcut_bytes = 0
+        label = None if self._target is None else self._target.snapshot
+        self._label = label if label is not None and label.startswith("@") else None
         self._undoes = False  # undoes a rollback of a part of these states
 
     def _moment(self, at: str | None) -> conditions.Moment | None:
@@ -176,12 +210,18 @@ class _Search:
             return await self._propose({}, None)
         await self._parent.do(mending.Check(self._where, self._only))
         await self._reads.caught_up()
+        registry, label = self._machine.registry, self._label
+        self._undoes = self._only is not None and label is not None and registry.is_way_back(label)
         names = await self._names()
         await self._look(names)
         self._seen, unknown = len(names), self._unknown
         if self._where is not None and unknown == len(names):
-            raise ProblemError("not_found", f"none of {unknown} spaces has what the condition names: {self._where}")
-        return await self._seen_only() if args.dry_run else await self._commit()
+            detail = f"none of {unknown} spaces has what the condition names: {self._where}"
+            raise ProblemError("not_found", f"{detail} (paths are written a/b; a text is not compared with a number)")
+        if not args.dry_run:
+            return await self._commit()
+        conditions.unwrap(await self._reads.sliced(lambda: _outside_updates(self._machine.registry, self._found)))
+        return await self._seen_only()
 
     async def _seen_only(self) -> Answer:
         """Answer without a change: for a dry run, or if no space has to change."""
@@ -227,10 +267,9 @@ class _Search:
             return [name for name in names if name.startswith(args.prefix or "")]
         if args.prefix is not None:
             return await names_below(registry, args.prefix)
-        label = None if self._target is None else self._target.snapshot
-        if label is None or not label.startswith("@"):
+        label = self._label
+        if label is None:
             raise ProblemError("bad_request", "name the spaces: a prefix, names, or the @label of a rollback")
-        self._undoes = self._only is not None and registry.is_way_back(label)
         names = registry.names_at(label)
         if not names:
             raise ProblemError("not_found", f"no snapshots {label!r} of many spaces are known: name a prefix")
@@ -294,14 +333,16 @@ class _Search:
         while todo:
             again = []
             for past, made in zip(todo, await self._made(todo), strict=True):
-                if made.without and made.why is None and await self._go_back(past):
+                if made.why is not None and not made.used and past.made is not None:
+                    self._keep(past, past.made)  # too long a past: keep what was found in a shorter one
+                elif made.without and made.why is None and await self._go_back(past, made):
                     again.append(past)
                 else:
                     self._keep(past, made)
             todo = again
 
     async def _made(self, todo: list[_Past]) -> list[Made]:
-        jobs = [Job(past.content, past.pinned.heap.page_size, past.steps, past.then, past.after) for past in todo]
+        jobs = [past.job() for past in todo]
         try:
             raw = await self._parent.do(Mend(jobs, self._where, self._only))
         except ProblemError as refused:
@@ -309,7 +350,7 @@ class _Search:
                 raise
             if len(todo) > 1:
                 return [made for past in todo for made in await self._made([past])]
-            return [Made(-1, without=[""], why=_detail(refused))]
+            return [Made([], without=[""], why=_detail(refused))]
         return msgspec.msgpack.decode(raw, type=list[Made])
 
     async def _last_few(self, some: list[tuple[PinnedVersion, bytes]]) -> list[_Past]:
@@ -318,8 +359,12 @@ class _Search:
         slices = partial(self._machine.few_back_slices, [past.pinned for past in pasts])
         for past, steps in zip(pasts, await self._reads.sliced(slices), strict=True):
             past.add(steps)
-            if not steps:
-                await self._go_back(past)
+            if (shortcut := self._shortcuts.get(past.pinned.uid)) is not None:
+                while past.oldest > shortcut.base and await self._add_steps(past):
+                    pass
+                past.take(shortcut)
+            if not past.steps:
+                await self._add_steps(past)
         return pasts
 
     async def _then_of(self, some: list[tuple[PinnedVersion, bytes]]) -> list[_Past]:
@@ -329,27 +374,53 @@ class _Search:
 
     async def _past(self, pinned: PinnedVersion, content: bytes) -> _Past | None:
         past = _Past(pinned, content)
-        target = self._target or conditions.Moment()
+        if (shortcut := self._shortcuts.get(pinned.uid)) is not None:
+            past.then = shortcut.then
+            return past
         try:
             then = await self._then(pinned.space)
+            if then.uid != pinned.uid:  # another space had the name then
+                raise ProblemError("not_found", "it was made later")
         except ProblemError as refused:
-            self._without[pinned.space] = _detail(refused)
+            if await self._was_changed_by(pinned, 0):
+                self._without[pinned.space] = _detail(refused)
             return None
-        if then.uid != pinned.uid:  # another space had the name then
-            self._without[pinned.space] = "it was made later"
+        if not await self._was_changed_by(pinned, then.lvc):
             return None
         if then.lvc == pinned.lvc:
+            if self._where is not None:
+                self._without[pinned.space] = mending.SAME
             return None
-        if self._by is not None:
-            authors = await self._reads.authors(pinned.space, then.lvc, pinned.lvc)
-            if not any(is_by(self._by, *author) for author in authors):
-                return None
-        past.then, past.lvc, past.at_ms = await self._parent.content(then), then.lvc, target.at_ms
-        if self._undoes:
-            with suppress(ProblemError):  # no longer kept: the whole part goes back
-                done = await self._reads.pin(pinned.space, f"lvc:{then.lvc + 1}", "linearizable")
-                past.after = await self._parent.content(done)
+        after = await self._after(then) if self._undoes else None
+        past.then = _Then(then.lvc, await self._parent.content(then), after)
         return past
+
+    async def _after(self, then: PinnedVersion) -> bytes | None:
+        """Returns the content that a rollback made of `then`, or the first one after it that is kept."""
+        with suppress(ProblemError):  # the space was deleted meanwhile
+            try:
+                done = await self._reads.pin(then.space, f"lvc:{then.lvc + 1}", "linearizable")
+            except ProblemError as refused:
+                body = refused.answer.body
+                if not is_problem(body) or body.get("after_lvc") is None:
+                    raise
+                done = await self._reads.pin(then.space, f"lvc:{body['after_lvc']}", "linearizable")
+            return await self._parent.content(done)
+        return None
+
+    async def _was_changed_by(self, pinned: PinnedVersion, lvc: int) -> bool:
+        """True if the request names no author, or one who has changed the space since that version."""
+        return self._by is None or self._has_author(
+            pinned.space, await self._reads.authors(pinned.space, lvc, pinned.lvc)
+        )
+
+    def _has_author(self, name: str, authors: Collection[tuple[str | None, str | None]]) -> bool:
+        """True if the author that the request names is among these. If that can't be told, the answer names the
+        space."""
+        found = any(is_by(self._by or "", *author) for author in authors)
+        if not found and (None, None) in authors:
+            self._without[name] = BY_UNKNOWN
+        return found
 
     async def _then(self, name: str) -> PinnedVersion:
         """Returns the state to go back to. Raises ProblemError."""
@@ -364,44 +435,68 @@ class _Search:
                 raise
             return await self._reads.pin(name, f"lvc:{lvc}", "linearizable")
 
-    async def _go_back(self, past: _Past) -> bool:
-        """Reads further into the past of a space. Returns False if there is nothing older."""
-        if past.then is not None or past.nbytes > PAST_BYTES_MAX:
+    async def _go_back(self, past: _Past, made: Made) -> bool:
+        """Reads further into the past of a space, for members that `made` has no good value for. Returns False if
+        there is nothing older."""
+        if past.then is not None:
             return False
-        at, lvc = past.pinned, past.steps[-1].lvc if past.steps else past.pinned.lvc
-        if past.steps:
-            at = await self._reads.pin_or_before(past.pinned.space, f"lvc:{lvc}", "linearizable")
-        if at.lvc != lvc:  # the state itself is no longer stored
-            content, size = await self._parent.content(at), at.heap.page_size
-            pages = [(start // size, content[start : start + size]) for start in range(0, len(content), size)]
-            past.add([Back(lvc, 0, None, at.lvc, at.size, pages)])
-        steps_max = STEPS[min(past.rounds, len(STEPS) - 1)]
-        found = await self._reads.back_from(at, steps_max=steps_max)
+        if past.shortcut is not None:
+            if past.shortcut.without.issuperset(made.without):
+                return False
+            past.steps, past.shortcut = past.steps[: len(past.steps) - len(past.shortcut.steps)], None
+            return True
+        past.made, known = made if made.used else None, len(past.steps)
+        while len(past.steps) <= 2 * known and await self._add_steps(past):  # twice as far: all is examined again
+            pass
+        return len(past.steps) > known
+
+    async def _add_steps(self, past: _Past) -> bool:
+        """Reads some more steps back. Returns False if there are none."""
+        if past.nbytes > PAST_BYTES_MAX:
+            return False
+        at, lvc = past.pinned, past.oldest
+        try:
+            if past.steps:
+                at = await self._reads.pin_or_before(past.pinned.space, f"lvc:{lvc}", "linearizable")
+            if at.lvc != lvc:  # the state itself is no longer stored
+                content, size = await self._parent.content(at), at.heap.page_size
+                pages = [(start // size, content[start : start + size]) for start in range(0, len(content), size)]
+                past.add([Back(lvc, 0, None, at.lvc, at.size, pages)])
+            found = await self._reads.back_from(at, steps_max=STEPS[min(past.rounds, len(STEPS) - 1)])
+        except ProblemError as refused:
+            if refused.answer.status != 404:
+                raise
+            return False  # a space that was deleted meanwhile must not stop the others
         past.add(found)
         past.rounds += 1
         return bool(found)
 
     def _keep(self, past: _Past, made: Made) -> None:
-        name = past.pinned.space
-        if self._by is not None and past.then is None:
-            since = {step.author for step in past.steps[: made.step + 1]}
-            if not any(is_by(self._by, *self._reads.author(number)[:2]) for number in since):
+        name, uid = past.pinned.space, past.pinned.uid
+        if self._by is not None and past.then is None and uid not in self._shortcuts:
+            since = {step.author for step in (past.steps[: made.used[-1] + 1] if made.used else past.steps)} or {0}
+            if not self._has_author(name, [self._reads.author(number)[:2] for number in since]):
                 return
         if made.without or made.why:
             members = ", ".join(filter(None, made.without[:MEMBERS_TOLD]))
             more = f" and {len(made.without) - MEMBERS_TOLD} more" if len(made.without) > MEMBERS_TOLD else ""
             self._without[name] = made.why or members + more
-        if made.same or not (made.pages or made.size):
+        if made.size is None:
             return
-        lvc, at_ms = past.lvc, past.at_ms
         if past.then is None:
-            step = past.steps[made.step]
+            step = past.steps[made.used[-1]]
             lvc, at_ms = step.lvc, step.newer_ms - 1 if step.newer_ms else None
-        uid, undone = past.pinned.uid, None
+        else:
+            lvc, at_ms = past.then.lvc, None if self._target is None else self._target.at_ms
+        undone = None
         if self._only is None and (now := brief(self._machine.registry, uid)) is not None:
             undone = changes_since(now, lvc)
         replacement = ops.Replacement(uid, past.pinned.lvc, lvc, made.size, tuple(made.pages), made.content, undone)
         self._found[uid] = Found(name, replacement, past.pinned.heap.page_size, at_ms, made)
+        is_long = past.pinned.lvc - min(lvc, past.oldest) > STEPS[0]
+        if is_long and self._shortcut_bytes < PAST_BYTES_MAX:
+            before, self._shortcuts[uid] = self._shortcuts.get(uid), past.shortened(made)
+            self._shortcut_bytes += self._shortcuts[uid].nbytes - (0 if before is None else before.nbytes)
 
     # ------------------------------------------------------------ the entry that switches all spaces
 
@@ -412,12 +507,12 @@ class _Search:
             staged = dict(self._found)
             tx = await self._stage(staged)
         try:
-            for _ in range(ATTEMPTS_MAX):
+            for patience in PATIENCE:
                 moved = await self._moved()
-                if len(moved) > LAST_FEW:
+                if len(moved) > LAST_FEW * patience:
                     await self._look_again(moved)
                     continue
-                with self._host.pipeline.deferring({one.name for one in self._found.values()}, DEFERRED_S):
+                with self._host.pipeline.deferring({one.name for one in self._found.values()}, DEFERRED_S * patience):
                     for _ in range(2):  # writes that were already on their way may come first
                         await self._look_again(await self._moved())
                         if not self._found:
@@ -425,7 +520,7 @@ class _Search:
                         answer = await self._propose(staged, tx)
                         if answer.status != 429:
                             return answer
-            detail = f"these spaces change too fast to be taken back, {ATTEMPTS_MAX} times: stop who writes to them"
+            detail = f"these spaces change too fast to be taken back, {len(PATIENCE)} times: stop who writes to them"
             raise ProblemError("rate_limited", detail)
         finally:
             if tx is not None:
@@ -472,6 +567,17 @@ class _Search:
         return answer
 
 
+def _outside_updates(registry: Registry, found: dict[int, Found]) -> Iterator[Refusal | bool | None]:
+    """Checks in slices that no open update covers these spaces, as the entry would."""
+    for uid, one in found.items() if registry.updates.open else ():
+        space = registry.by_uid.get(uid)
+        if space is not None and (update := registry.update_over(space)):
+            yield in_progress(update, f"space {one.name!r}")
+            return
+        yield None
+    yield True
+
+
 def _detail(refused: ProblemError) -> str:
     body = refused.answer.body
     return str(body["detail"]) if is_problem(body) else ""
@@ -485,14 +591,36 @@ class _Past:
         self.pinned, self.content = pinned, content
         self.steps: list[Back] = []
         self.nbytes = self.rounds = 0
-        self.then: bytes | None = None
-        self.after: bytes | None = None  # what the rollback made of `then` that is undone
-        self.lvc = 0
-        self.at_ms: int | None = None
+        self.then: _Then | None = None
+        self.made: Made | None = None  # from fewer steps, which had good values for only some members
+        self.shortcut: _Shortcut | None = None  # which the steps end with
+
+    @property
+    def oldest(self) -> int:
+        """LVC that the steps lead to."""
+        return self.steps[-1].lvc if self.steps else self.pinned.lvc
 
     def add(self, steps: list[Back]) -> None:
         self.steps += steps
         self.nbytes += sum(step.nbytes for step in steps)
+
+    def job(self) -> Job:
+        then, after = (None, None) if self.then is None else (self.then.content, self.then.after)
+        return Job(self.content, self.pinned.heap.page_size, self.steps, then, after)
+
+    def shortened(self, made: Made) -> _Shortcut:
+        """Joins the steps between the good states that were used."""
+        steps = []
+        for before, last in pairwise([-1, *made.used]):
+            pages = dict(chain.from_iterable(step.pages for step in self.steps[before + 1 : last + 1]))
+            steps.append(msgspec.structs.replace(self.steps[last], pages=[*pages.items()]))
+        return _Shortcut(self.pinned.lvc, steps, frozenset(made.without), self.then)
+
+    def take(self, shortcut: _Shortcut) -> None:
+        """Goes on by a shortcut, if the steps lead to its beginning."""
+        newer = [step for step in self.steps if step.lvc >= shortcut.base]
+        if newer and newer[-1].lvc == shortcut.base:
+            self.steps, self.shortcut = newer + shortcut.steps, shortcut
 
 
 async def names_below(registry: Registry, prefix: str) -> list[str]:

@@ -15,9 +15,11 @@ const rollBack = (body, headers) => ask("POST", "v1/rollbacks", { body, headers 
 const program = ({ client, address }) => `${client.replace(/^lastgood \((.*)\)$/, "$1")} (${address})`;
 
 /** Why nothing has been chosen, or how much. */
-function summary({ seen, changed, without = [] }, { where, only }) {
-  const good = changed > 0 && !without.length ? `; each has a good ${only ? "value" : "state"}` : "";
-  return `${count(changed + without.length)} of ${many(seen, "space")} ${where ? "match" : "would change"}${where ? good : ""}.`;
+function summary({ seen, changed, spaces, without = [] }, { where, only, to }) {
+  const good = changed > 0 && !without.length && !to ? `; each has a good ${only ? "value" : "state"}` : "";
+  const mended = new Set(spaces.map((one) => one.space));  // in some of these only a member stays
+  const staying = without.filter((one) => !mended.has(one.split(":")[0]));
+  return `${count(changed + staying.length)} of ${many(seen, "space")} ${where ? "match" : "would change"}${where ? good : ""}.`;
 }
 
 /** What a rollback of everything would do: it deletes what was made since, and undoes good changes too. */

@@ -17,6 +17,7 @@ import pytest
 from click.testing import CliRunner
 
 import lastgood
+from lastgood_server.cluster.service.changes import COMPARED_BYTES_MAX
 from lastgood_server.node.levels import SELECTIVE
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
@@ -118,7 +119,7 @@ def test_by_every_door(lastgood_cluster, lastgood_store, tmp_path) -> None:
     seen = ask("rollback", *only, "--dry-run").output
     assert "3 of 6 spaces match; each has a good value" in seen and "door-0   gold: -1 → 17" in seen
     assert rooms[0].load()["gold"] == -1
-    (tmp_path / "names").write_text("door-0\ndoor-4\n")
+    (tmp_path / "names").write_text("door-0\r\n\r\ndoor-4\r\n", encoding="utf-8-sig")
     assert "gold taken back in 1 space," in ask("rollback", *only, "--names", str(tmp_path / "names")).output
     asked = json.dumps({"prefix": "door-", "where": "gold < 0", "only": "gold"}).encode()
     headers = {"Content-Type": "application/json", "Idempotency-Key": "door"}
@@ -126,6 +127,7 @@ def test_by_every_door(lastgood_cluster, lastgood_store, tmp_path) -> None:
         with urllib.request.urlopen(urllib.request.Request(f"{endpoint}/v1/rollbacks", asked, headers)) as answer:
             done = json.load(answer)
             assert done["changed"] == 2, "the second time it is the answer of the first"
+            assert [one["space"] for one in done["spaces"]] == names[1:3]
     states = [lastgood_store.space(name).load() for name in names]
     assert states == [{"gold": 17, "chat": ["hi"] if 1 <= number < 5 else []} for number in range(6)]
     with pytest.raises(lastgood.StaleEpoch):
@@ -137,6 +139,19 @@ def test_by_every_door(lastgood_cluster, lastgood_store, tmp_path) -> None:
     wrong = ask("rollback", "--prefix", "door-", "--where", "gold <")
     assert wrong.exit_code == 1 and "character 7" in wrong.output
     assert ask("rollback", "--prefix", "door-", "--where", "gld < 0").exit_code == 1
+
+
+def test_what_the_commands_count_and_compare(lastgood_cluster, lastgood_store) -> None:
+    stay = {"env": {"LASTGOOD_ENDPOINTS": ",".join(lastgood_cluster.endpoints)}, "catch_exceptions": False}
+    room = lastgood_store.space("told-1", create=True)
+    room.save({"ann": {"gold": 5}})
+    room.save({"ann": {"gold": -1}, "cy": {"gold": -1}})
+    asked = ["rollback", "told-1", "--where", "*/gold < 0", "--only", "*/gold", "--dry-run"]
+    assert "1 of 1 spaces match\n" in CliRunner().invoke(cli, asked, **stay).output
+    began = datetime.now(UTC)
+    time.sleep(0.01)  # the log counts in whole milliseconds
+    room.save({"ann": {"gold": -1}, "log": "x" * COMPARED_BYTES_MAX})
+    assert lastgood_store.changed("told-", since=began).spaces[0].changes == [], "too large to compare, and not gone"
 
 
 def test_only_what_one_program_has_done(lastgood_cluster, lastgood_store) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 from contextlib import suppress
 from datetime import datetime
 from shlex import quote
@@ -42,7 +43,7 @@ SHOWN: Final = 20  # spaces
 @click.option("--where", metavar="CONDITION", default=None, help="Only spaces in which this is so (gold < 0).")
 @click.option("--only", metavar="PATH", default=None, help="Only this part of the state, or this table.")
 @click.option("--by", metavar="PROGRAM|TOKEN", default=None, help="Only spaces that this one has changed since.")
-@click.option("--names", type=click.File(), default=None, help="Only the spaces in this file, one a line.")
+@click.option("--names", type=click.File("rb"), default=None, help="Only the spaces in this file, one a line.")
 @click.option("--reason", default=None, help="Saved in the event.")
 @client_options
 def rollback(
@@ -59,7 +60,7 @@ def rollback(
     where: str | None,
     only: str | None,
     by: str | None,
-    names: IO[str] | None,
+    names: IO[bytes] | None,
     reason: str | None,
 ) -> None:
     """Roll a space back to a snapshot or a time, to the state right after a change, or to before an update; or many at
@@ -79,7 +80,7 @@ def rollback(
         "where": where,
         "only": only,
         "by": by,
-        "names": None if names is None else names.read().split(),
+        "names": None if names is None else _names_in(names),
     }
     if any(one is not None for one in chosen.values()):
         if prefix is None and names is None and space is not None and is_space_name(space):
@@ -145,6 +146,16 @@ def rollback(
     client.out.document(done, human)
 
 
+def _names_in(file: IO[bytes]) -> list[str]:
+    """Reads names of spaces, also as programs on Windows write them: with a byte-order mark, or in UTF-16."""
+    raw = file.read()
+    is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    names = raw.decode("utf-16" if is_wide else "utf-8-sig", "replace").split()
+    if not names:
+        raise click.UsageError("--names: the file names no space")
+    return names
+
+
 def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **how: Any) -> None:
     """Rolls back many spaces. `how`: arguments of `Store.rollback`."""
 
@@ -189,9 +200,9 @@ def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run
     """Rolls back only what is bad. `how`: arguments of `Store.rollback`."""
 
     async def work(store: lastgood.Store) -> lastgood.SpacesRolledBack:
-        if dry_run:
-            return await store.rollback_dry_run(prefix, **how)
         how["to"], _ = await fixed(store, how["to"])
+        if dry_run:
+            return await past_guards(store, lambda: store.rollback_dry_run(prefix, **how))
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
 
     done = client.run(work, doing="looking for what is bad")
@@ -201,8 +212,10 @@ def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run
         spaces, without = done.spaces or [], done.without or []
         count = f"{done.changed:,} space{'' if done.changed == 1 else 's'}"
         if dry_run:
-            told = f"; each has a good {'value' if only else 'state'}" if done.changed and not without else ""
-            out.say(f"{done.changed + len(without):,} of {done.seen or 0:,} spaces match{told}")
+            to_good = how["to"] is None and how["update"] is None and done.changed and not without
+            told = f"; each has a good {'value' if only else 'state'}" if to_good else ""
+            staying = {one.partition(":")[0] for one in without} - {one.space for one in spaces}  # not only a member
+            out.say(f"{done.changed + len(staying):,} of {done.seen or 0:,} spaces match{told}")
             for one in spaces[:SHOWN]:
                 changes = ", ".join(map(change_text, one.changes)) + (" …" if one.more else "")
                 out.say(f"{one.space}   {changes or f'lvc:{one.lvc}'}{f', as of {moment(one.at)}' if one.at else ''}")

@@ -9,6 +9,7 @@ import apsw
 import msgspec
 import pytest
 
+from lastgood import Memento, StructCodec
 from lastgood.memento.anything import pack_anything, unpack_anything
 from lastgood.memento.placing import place, read_placed
 from lastgood_server.cluster.mending import BAD, GOOD, NOT_THERE, SAME, UNKNOWN, Check, Job, Judge, Made, Mend, do
@@ -48,7 +49,7 @@ def mended(job: Job, where: str | None, only: str | None) -> tuple[Made, bytes]:
     for at, page in enumerate(made.pages):
         new.extend(bytes(max(0, (page + 1) * PAGE - len(new))))
         new[page * PAGE : (page + 1) * PAGE] = raw[at * PAGE : (at + 1) * PAGE]
-    return made, bytes(new[: made.size]) if made.size else job.content
+    return made, bytes(new[: made.size]) if made.size is not None else job.content
 
 
 def bad_of_all(state: dict) -> bool | None:
@@ -192,6 +193,53 @@ def test_a_bad_name_comes_back_too(naming: str) -> None:
     assert unpack_anything(read_placed(new).memento) == [before[0][::-1]]
 
 
+def loaded(content: bytes) -> object:
+    return unpack_anything(read_placed(content).memento)
+
+
+@pytest.mark.parametrize(
+    ("only", "then", "now", "right"),
+    [
+        ("debt", {"n": 1}, {"n": 2, "debt": 5}, {"n": 2}),
+        ("gold", {"n": 1, "gold": 5}, {"n": 2}, {"n": 2, "gold": 5}),
+        ("p/7", {"p": {7: "ann"}}, {"p": {8: "bob"}}, {"p": {8: "bob", 7: "ann"}}),
+        ("*/debt", {"ann": {}}, {"ann": {"debt": 1}, "cy": {"debt": 2}}, {"ann": {}, "cy": {"debt": 2}}),
+    ],
+)
+def test_a_field_that_was_added_or_removed_goes_back_and_forth(only: str, then: dict, now: dict, right: dict) -> None:
+    _, new = mended(Job(saved(now), PAGE, [], saved(then)), None, only)
+    assert loaded(new) == right
+    assert loaded(mended(Job(new, PAGE, [], saved(now), new), None, only)[1]) == now
+
+
+def test_a_field_stays_that_another_version_of_the_schema_did_not_have() -> None:
+    """It may have been renamed."""
+    old, new = (msgspec.defstruct("Game", [(name, int)]) for name in ("hp", "health"))
+    then, now = (saved(StructCodec(kind, version=at).pack(kind(at))) for at, kind in enumerate((old, new), 1))
+    assert mended(Job(now, PAGE, [], then), None, "health")[0].why == NOT_THERE
+
+
+def test_members_that_do_not_get_their_part_are_named() -> None:
+    job = Job(
+        saved({"ann": {"gold": -1}, "cy": {"gold": -1}}), PAGE, [], saved({"ann": {"gold": 5}, "bob": {"gold": 1}})
+    )
+    assert mended(job, "*/gold < 0", "*/gold")[0].without == ["cy"]
+    assert "not there now" in mended(job, None, "bob/gold")[0].why
+
+
+def test_the_undo_of_a_large_part_keeps_what_has_happened_in_it_since() -> None:
+    bad = {"ann": {"gold": -1, "level": 1}, "bob": {"gold": -1}, "bot": {}}
+    done = {"ann": {"gold": 5, "level": 1}, "bob": {"gold": 7}}
+    now = {"ann": {"gold": 5, "level": 2}, "cy": {"gold": 1}}
+    job = Job(saved({"p": now}), PAGE, [], saved({"p": bad}), saved({"p": done}))
+    assert loaded(mended(job, None, "p")[1]) == {"p": {"ann": {"gold": -1, "level": 2}, "cy": {"gold": 1}, "bot": {}}}
+
+
+def test_a_memento_that_was_written_as_bytes_keeps_that_form() -> None:
+    _, new = mended(job_of([bytes(pack_anything({"gold": gold})) for gold in (-1, 5)]), "gold < 0", "gold")
+    assert unpack_anything(Memento.from_bytes(new)) == {"gold": 5}
+
+
 def database(*statements: str) -> bytes:
     db = apsw.Connection(":memory:")
     for statement in statements:
@@ -267,6 +315,65 @@ def test_a_row_that_was_deleted_comes_back_by_its_name() -> None:
     db = apsw.Connection(":memory:")
     db.deserialize("main", new)
     assert list(db.execute("select * from seats")) == [(5, "b", "ann"), (5, "c", "bob")]
+
+
+def rows(content: bytes, query: str) -> list[tuple]:
+    db = apsw.Connection(":memory:")
+    db.deserialize("main", content)
+    assert list(db.execute("pragma integrity_check")) == [("ok",)]
+    return list(db.execute(query))
+
+
+def test_the_undo_of_a_table_keeps_the_rows_that_were_written_since() -> None:
+    bad = database(*TABLES, "update players set gold = -1 where name = 'ann'", "insert into players values ('bot', 0)")
+    since = "update players set gold = 8 where name = 'bob'", "insert into players values ('cy', 1)"
+    _, new = mended(Job(database(*TABLES, *since), PAGE, [], bad, database(*TABLES)), None, "players")
+    assert rows(new, "select * from players order by 1") == [("ann", -1), ("bob", 8), ("bot", 0), ("cy", 1)]
+    taken = database(*TABLES, "insert into players values ('bot', 99)")
+    assert "made anew" in mended(Job(taken, PAGE, [], bad, database(*TABLES)), None, "players")[0].why
+
+
+ORDERS = (
+    "create table orders(id integer primary key autoincrement, item text)", "create index by_item on orders(item)",
+    "create trigger told after insert on orders begin insert into log values (new.item); end",
+    "insert into orders(item) values ('tea'), ('jam')", "delete from orders where id = 2",
+)  # fmt: skip
+
+
+@pytest.mark.parametrize(("only", "wrong"), [("orders", "drop table orders"), ("orders/1", "delete from orders")])
+def test_a_table_or_row_that_was_removed_goes_back_and_forth(only: str, wrong: str) -> None:
+    good, bad = database(*TABLES, *ORDERS), database(*TABLES, *ORDERS, wrong)
+    _, new = mended(Job(bad, PAGE, [], good), None, only)
+    schema, count = "select sql from sqlite_schema order by name", "select count(*) from orders"
+    for query in (schema, "select * from orders", "select * from log", "select * from sqlite_sequence"):
+        assert rows(new, query) == rows(good, query)
+    _, undone = mended(Job(new, PAGE, [], bad, new), None, only)
+    assert rows(undone, schema) == rows(bad, schema) and (only == "orders" or rows(undone, count) == [(0,)])
+
+
+def test_columns_count_and_not_how_the_table_was_declared() -> None:
+    renamed = "update players set gold = 0", "alter table players rename to x", "alter table x rename to players"
+    _, new = mended(Job(database(*TABLES, *renamed), PAGE, [], database(*TABLES)), None, "players")
+    assert rows(new, "select gold from players") == [(5,), (7,)]
+    job = Job(database(*TABLES, "alter table players drop column gold"), PAGE, [], database(*TABLES))
+    assert "other columns" in mended(job, None, "players")[0].why
+    assert "no column 'gold' now" in mended(job, None, "players/*/gold")[0].why
+
+
+def test_no_row_gives_way_to_a_value_that_comes_back() -> None:
+    made = "create table p(id integer primary key, seat unique on conflict replace)", "insert into p values (1, 5)"
+    job = job_of([database(*made, "update p set seat = -1", "insert into p values (2, 5)"), database(*made)])
+    told, new = mended(job, "p/*/seat < 0", "p/*/seat")
+    assert new == job.content and "UNIQUE" in told.why
+
+
+@pytest.mark.parametrize("only", ["notes", "notes/*/body"])
+def test_a_full_text_index_follows_its_table(only: str) -> None:
+    made = "create table notes(body)", "create virtual table words using fts5(body, content='notes')"
+    index = "insert into words(words) values ('rebuild')"
+    now, then = (database(*made, f"insert into notes values ('{body}')", index) for body in ("junk", "tea"))
+    _, new = mended(Job(now, PAGE, [], then), None, only)
+    assert rows(new, "select rowid from words('tea')") == [(1,)]
 
 
 def test_what_is_told_of_each_content() -> None:

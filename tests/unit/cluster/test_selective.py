@@ -19,7 +19,16 @@ from lastgood_server.cluster.api.answer import Answer, ProblemError
 from lastgood_server.cluster.sandbox import StateRefusal
 from lastgood_server.cluster.service import conditions, selective
 from lastgood_server.cluster.service.selective import Selective
-from lastgood_server.node.commands import CreateSpaceOp, RaiseLevel, StagePart, TakeSnapshotsOp, Tick, Tx
+from lastgood_server.node.commands import (
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    OpenUpdateOp,
+    RaiseLevel,
+    StagePart,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+)
 from lastgood_server.node.levels import LEVEL, Build
 from lastgood_server.node.pinned import pin_snapshot
 from lastgood_server.node.results import Refusal
@@ -39,7 +48,7 @@ class Leader:
         self.rig.one(RaiseLevel(Build(LEVEL, "new")))
         self.rig.apply(*map(CreateSpaceOp, names))
         self.states: dict[str, list[dict]] = {name: [] for name in names}
-        self.refused = 0
+        self.refused = self.steps = 0
         pipeline = SimpleNamespace(deferring=self.deferring)
         host = SimpleNamespace(machine=self.rig.machine, pipeline=pipeline)
         reads = SimpleNamespace(
@@ -71,10 +80,12 @@ class Leader:
 
     async def back_from(self, pinned, *, steps_max):
         self.between()
-        return at_once(self.rig.machine.back_slices(pinned.space, pinned.lvc, steps_max=min(steps_max, 3)))
+        found = at_once(self.rig.machine.back_slices(pinned.space, pinned.lvc, steps_max=min(steps_max, 3)))
+        self.steps += len(conditions.unwrap(found))
+        return found
 
     async def past(self, name, at, consistency):
-        return at_once(self.rig.machine.past_slices(name, int(at.removeprefix("lvc:"))))
+        return conditions.unwrap(at_once(self.rig.machine.past_slices(name, int(at.removeprefix("lvc:")))))
 
     async def pin(self, name, ref, consistency):
         if ref.startswith("lvc:"):
@@ -134,6 +145,7 @@ async def test_as_the_twin_does_it_while_others_write(seed: int, monkeypatch: py
     rng = random.Random(seed)
     monkeypatch.setattr(selective, "INLINE_BYTES_MAX", rng.choice([0, 1 << 20]))
     monkeypatch.setattr(selective, "LOOKED_AT", 4)
+    monkeypatch.setattr(selective, "STEPS", (seed % 2 + 1, 16))  # so that most pasts are long enough for a shortcut
     monkeypatch.setattr(selective, "NAMES_A_TICK", rng.choice([1, 4, 5, 99]))
     names = [f"a{number}" for number in range(12)]
     leader = Leader([*names, "b1"])
@@ -227,9 +239,80 @@ async def test_to_undo_a_rollback_of_a_part_changes_only_what_that_changed() -> 
     leader.save("a1", {"ann": {"gold": 5}, "bob": {"gold": -7}})
     done = await leader.ask(where="*/gold < 0", only="*/gold")
     leader.save("a1", {"ann": {"gold": 9}, "bob": {"gold": 7}, "cy": {"gold": 1}})
-    for bob in (-7, 7, -7):
-        done = await leader.ask(prefix=None, to=done.undo, only="*/gold")
+    for bob, prefix in ((-7, "a"), (7, None), (-7, None)):
+        done = await leader.ask(prefix=prefix, to=done.undo, only="*/gold")
         assert leader.load("a1") == {"ann": {"gold": 9}, "bob": {"gold": bob}, "cy": {"gold": 1}}
+
+
+async def test_the_long_past_of_a_busy_space_is_read_once() -> None:
+    """To read it takes longer than its players leave it alone. Cy has never had good gold."""
+    leader = Leader(["a1"])
+    for gold in (3, 5):
+        leader.save("a1", {"ann": {"gold": gold}, "turn": 0})
+    bad = {"ann": {"gold": -1}, "cy": {"gold": -1}}
+    for turn in range(100):
+        leader.save("a1", bad | {"turn": turn})
+    turns = [100]
+
+    def play() -> None:
+        if turns and leader.steps > 50:
+            leader.save("a1", bad | {"turn": turns.pop()})
+
+    leader.between = play
+    done = await leader.ask(where="*/gold < 0", only="*/gold")
+    assert leader.load("a1") == {"ann": {"gold": 5}, "cy": {"gold": -1}, "turn": 100}
+    assert (done.without, done.spaces[0].lvc) == (["a1: cy"], 2)
+    assert leader.steps < 110
+
+
+async def test_spaces_that_all_change_all_the_time_go_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(selective, "LAST_FEW", 1)
+    leader = Leader(["a1", "a2", "a3"])
+
+    def play(gold: int = -1) -> None:
+        for name, states in leader.states.items():
+            leader.save(name, {"gold": gold, "turn": len(states)})
+
+    play(17)
+    play()
+    leader.between = play
+    assert (await leader.ask(where="gold < 0", only="gold")).changed == 3
+
+
+async def test_a_space_that_is_deleted_meanwhile_does_not_stop_the_others() -> None:
+    leader = Leader(["a1", "a2"])
+    for gold in (5, *range(-9, 0)):
+        leader.save("a1", {"gold": gold})
+        leader.save("a2", {"gold": gold})
+    leader.between = lambda: leader.steps and leader.rig.one(DeleteSpaceOp("a2"))
+    assert [one.space for one in (await leader.ask(where="gold < 0")).spaces] == ["a1"]
+
+
+async def test_back_to_when_it_was_empty_or_as_bad() -> None:
+    leader = Leader(["a1", "a2"])
+    leader.save("a2", {"gold": -1})
+    leader.rig.one(TakeSnapshotsOp(prefix="", label="then"))
+    leader.save("a1", {"gold": -1})
+    done = await leader.ask(to="@then", where="gold < 0")
+    assert (done.changed, leader.rig.bytes_of("a1"), done.without) == (1, b"", [f"a2: {mending.SAME}"])
+
+
+async def test_an_open_update_refuses_the_dry_run_too() -> None:
+    leader = Leader(["a1"])
+    for gold in (5, -1):
+        leader.save("a1", {"gold": gold})
+    leader.rig.one(OpenUpdateOp("v2", 60_000, ["a1"]))
+    with pytest.raises(ProblemError) as refused:
+        await leader.ask(where="gold < 0", dry_run=True)
+    assert refused.value.answer.body["code"] == "update_in_progress"
+
+
+async def test_a_space_is_named_if_nobody_knows_who_has_changed_it() -> None:
+    leader = Leader(["a1"])
+    leader.selective.reads.author = leader.rig.machine.registry.authors.facts
+    for gold in (5, -1):
+        leader.save("a1", {"gold": gold})
+    assert (await leader.ask(where="gold < 0", changed_by="game")).without == [f"a1: {selective.BY_UNKNOWN}"]
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 import random
 from datetime import UTC, datetime
+from decimal import Decimal
 
 import pytest
 
@@ -67,6 +68,17 @@ def test_as_python_sees_it(seed: int) -> None:
         ("gold == NaN", {"gold": "NaN"}, True),
         ("größe > 1.5", {"größe": 2}, True),
         ("a < 1", [], None),
+        ("gold <> 1e3 AND gold <> 5", {"gold": 1000}, False),
+        ("gold != NULL", {"gold": None}, False),
+        ("gold < true", {"gold": 0}, None),
+        ("gold < 0", {"gold": "-Infinity"}, True),
+        ("gold < 0", {"gold": Decimal("-0.5")}, True),
+        ("gold != 0.1", {"gold": Decimal("0.10")}, False),
+        ("version != 2.3", {"version": "2.3"}, None),
+        ('gold != "17"', {"gold": 17}, None),
+        ("gold != 17", {"gold": "junk"}, True),
+        ("version = 2.3.1", {"version": "2.3.1"}, True),
+        ("turn = ann", {"turn": "ann", "ann": 3}, True),
     ],
 )
 def test_values(text: str, state: object, wanted: bool | None) -> None:
@@ -83,12 +95,20 @@ def test_values(text: str, state: object, wanted: bool | None) -> None:
         ("(gold < 0", "')' is expected"),
         ("gold ~ 3", "character 6, where there is '~'"),
         ("a/*/x < 1 or b/*/x < 1", "the same member everywhere"),
+        ("gold != 1,000", "a number as in JSON"),
+        ("gold > .5", "a number as in JSON"),
         ("x" * 5_000, "at most 4096"),
     ],
 )
 def test_a_wrong_one_is_told_where(text: str, told: str) -> None:
     with pytest.raises(ConditionError, match=told.replace("(", r"\(").replace(")", r"\)")):
         parse(text)
+
+
+@pytest.mark.parametrize("text", ["p/*/hp != most", "p/*/hp > p/*/most", "p/ann/hp = limit"])
+def test_a_field_is_not_taken_for_a_text(text: str) -> None:
+    with pytest.raises(ConditionError, match="is a field"):
+        parse(text).judge({"p": {"ann": {"hp": 5, "most": 5}}, "limit": 5})
 
 
 def test_queries_are_told_from_conditions() -> None:
