@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
@@ -31,13 +32,30 @@ class PagesFile:
         self._blocks: dict[int, bytes] = {}
         self._ahead = 1
         self._next = 0  # the block after the last one fetched
+        self._touched: deque[int] = deque(maxlen=KEPT_BLOCKS)  # blocks of which a single page was fetched
 
     def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802
         number, start = divmod(offset, BLOCK_BYTES)
+        if self._is_stray(number) and offset + amount <= self._size:
+            self._touched.append(number)
+            return self._fetch_all(offset, amount)
         data = self._block(number)[start : start + amount]
         while len(data) < amount and (number + 1) * BLOCK_BYTES < self._size:
             number += 1
             data += self._block(number)[: amount - len(data)]
+        return data
+
+    def _is_stray(self, number: int) -> bool:
+        """Tells whether to fetch only the page of this block that is asked for, which takes half the time: in a large
+        database a lookup by key seldom needs its neighbours."""
+        if number in self._blocks or self._size <= KEPT_BLOCKS * BLOCK_BYTES:
+            return False
+        return number not in (0, self._next) and number not in self._touched
+
+    def _fetch_all(self, offset: int, length: int) -> bytes:
+        data = self._fetch(offset, length)
+        if len(data) != length:
+            raise apsw.IOError(f"{len(data)} bytes came of {length} at offset {offset}")
         return data
 
     def _block(self, number: int) -> bytes:
@@ -49,9 +67,7 @@ class PagesFile:
             return b""
         self._ahead = min(2 * self._ahead, AHEAD_BLOCKS_MAX) if number == self._next else 1
         wanted = min(self._ahead * BLOCK_BYTES, self._size - offset)
-        data = self._fetch(offset, wanted)
-        if len(data) != wanted:
-            raise apsw.IOError(f"{len(data)} bytes came of {wanted} at offset {offset}")
+        data = self._fetch_all(offset, wanted)
         if number == 0 and len(data) > FORMATS.stop:
             data = data[: FORMATS.start] + NO_LOG + data[FORMATS.stop :]
         self._next = number + self._ahead

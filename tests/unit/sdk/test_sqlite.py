@@ -20,7 +20,7 @@ import pytest
 import lastgood.sqlite
 from lastgood.blocking import Worker
 from lastgood.sqlite import vfs
-from lastgood.sqlite.pages import BLOCK_BYTES, PagesFile
+from lastgood.sqlite.pages import BLOCK_BYTES, KEPT_BLOCKS, PagesFile
 from tests.effort import some
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
@@ -658,6 +658,21 @@ def test_who_reads_on_fetches_more_at_once() -> None:
     assert b"".join(file.xRead(4096, at) for at in range(0, len(content), 4096))[30:] == content[30:]
     assert asked == [(0, 2), (2, 4), (6, 8), (14, 16), (30, 10)]
     assert file.xRead(100, len(content)) == b"" and file.xRead(BLOCK_BYTES, 5)[:40] != content[:40]
+
+
+def test_a_lookup_in_a_large_database_fetches_one_page() -> None:
+    """A second page of the block shows that its neighbours are needed too."""
+    asked: list[int] = []
+    content = Random(1).randbytes(BLOCK_BYTES * (KEPT_BLOCKS + 1))
+
+    def fetch(offset: int, length: int) -> bytes:
+        asked.append(length)
+        return content[offset : offset + length]
+
+    file = PagesFile(fetch, len(content))
+    for offset in range(20 * BLOCK_BYTES, 22 * BLOCK_BYTES, 4096):
+        assert file.xRead(4096, offset) == content[offset : offset + 4096]
+    assert asked == [4096, BLOCK_BYTES, 2 * BLOCK_BYTES]
 
 
 def in_thread(run: Callable[[], object]) -> None:
