@@ -199,7 +199,8 @@ def _swapped(rows: bytes) -> array[int]:
 def _replaced(new: bytes, old: bytes, before: Placed) -> tuple[list[Piece], list[Piece]]:
     """Returns all pieces of the new payload in order, and those of them that must be written."""
     size = before.page_size
-    taken = {piece.page for piece in before.pieces()}
+    were = list(before.pieces())
+    taken = {piece.page for piece in were}
     free = iter([page for page in range(before.first_page, max(taken, default=0)) if page not in taken])
     beyond = max(taken, default=before.first_page - 1) + 1
     pieces: list[Piece] = []
@@ -222,7 +223,7 @@ def _replaced(new: bytes, old: bytes, before: Placed) -> tuple[list[Piece], list
             at += length
         left.clear()
 
-    for piece, start in _kept(new, old, before):
+    for piece, start in _kept(new, old, were):
         if start is None:
             left.append(piece)
             continue
@@ -238,19 +239,20 @@ def _replaced(new: bytes, old: bytes, before: Placed) -> tuple[list[Piece], list
         if left or at < start:
             fill(start)
         at = start + piece.stop - piece.start
-        pieces.append(Piece(piece.page, start, at))
+        pieces.append(piece if start == piece.start else Piece(piece.page, start, at))
     fill(len(new))
     return pieces, changed
 
 
-def _kept(new: bytes, old: bytes, before: Placed) -> Iterator[tuple[Piece, int | None]]:
+def _kept(new: bytes, old: bytes, pieces: list[Piece]) -> Iterator[tuple[Piece, int | None]]:
     """Yields each old piece with the place of its bytes in the new payload, None if they are not in it."""
     at, moved, at_end = 0, 0, len(new) - len(old)
-    for piece in before.pieces():
-        block, length = old[piece.start : piece.stop], piece.stop - piece.start
+    view = memoryview(old)
+    for piece in pieces:
+        block, length = view[piece.start : piece.stop], piece.stop - piece.start
         for by in (moved, at_end):
             start = piece.start + by
-            if start >= at and new[start : start + length] == block:
+            if start >= at and new.startswith(block, start):
                 break
         else:
             expected = piece.start + moved

@@ -21,7 +21,7 @@ import msgspec
 from lastgood.memento.frame import FINGERPRINT_BYTES, Kind, Memento
 from lastgood.memento.mirrors import has_fields
 from lastgood.memento.offenders import DEPTH_MAX, INT_MAX, INT_MIN
-from lastgood.memento.proving import COLUMN_MAX
+from lastgood.memento.proving import STEP_VALUES, columns
 from lastgood.memento.structs import LARGE_BYTES, Later, named
 
 EXTENSION: Final = 1
@@ -68,32 +68,44 @@ def _is_object(kind: type) -> bool:
 def _comes_back(value: Any, exact: bool) -> Iterator[bool | None]:
     """Checks whether msgpack alone would return the whole value unchanged: yields True if so, else nothing.
 
-    Goes level by level, so that nearly all of it runs in C. Yields None now and then, to let the program run.
+    Looks at many values of one level together, so that nearly all of it runs in C. Yields None now and then, to let the
+    program run.
     """
-    level: list[Any] = [value]
+    todo: list[tuple[int, list[Any]]] = [(1, [value])]
     containers = {dict, list} if exact else {dict, list, tuple}
-    for _ in range(DEPTH_MAX):
-        inner: list[Any] = []
-        for start in range(0, len(level), COLUMN_MAX):
-            if start:
-                yield None
-            column = level[start : start + COLUMN_MAX]
-            kinds = set(map(type, column)) - {*SAFE, int}
-            if not kinds:
-                continue
-            others = kinds - containers
-            if any(kind is not datetime and (exact or not _is_object(kind)) for kind in others):
-                return
-            if others:
-                if any(type(each) is datetime and each.tzinfo is not UTC for each in column):
-                    return
-                column = [each for each in column if type(each) in containers]
-            inner += get_referents(*column)  # all that they contain, except keys of dicts with only text keys
-        if not inner:
-            yield True
+    looked = 0
+    while todo:
+        depth, column = todo.pop()
+        if depth > DEPTH_MAX:
+            raise RecursionError
+        looked += len(column)
+        if looked > STEP_VALUES:
+            looked = 0
+            yield None
+        if _are_numbers(column):
+            continue
+        kinds = set(map(type, column)) - {*SAFE, int}
+        if not kinds:
+            continue
+        others = kinds - containers
+        if any(kind is not datetime and (exact or not _is_object(kind)) for kind in others):
             return
-        level = inner
-    raise RecursionError
+        if others:
+            if any(type(each) is datetime and each.tzinfo is not UTC for each in column):
+                return
+            column = [each for each in column if type(each) in containers]
+        inner = get_referents(*column)  # all that they contain, except keys of dicts with only text keys
+        todo += [(depth + 1, part) for part in columns(inner)]
+    yield True
+
+
+def _are_numbers(column: list[Any]) -> bool:
+    """Tells whether all are exactly `bool`, `int` or `float`, in half the time that asking for each type takes.
+    Objects of subclasses, such as members of an `IntEnum`, refer to their class."""
+    try:
+        return type(column[0]) in (int, float) and not get_referents(*column) and type(sum(column)) in (int, float)
+    except (TypeError, ArithmeticError):
+        return False
 
 
 def _extended(value: Any, refuse: Change, exact: bool) -> Any:

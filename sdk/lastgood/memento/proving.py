@@ -11,9 +11,8 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Flag
-from functools import partial
 from gc import get_referents
-from itertools import chain
+from itertools import chain, groupby
 from operator import attrgetter
 from types import NoneType
 from typing import Any, Final, TypeAlias
@@ -23,10 +22,11 @@ from msgspec import inspect
 
 from lastgood.memento.offenders import DEPTH_MAX
 
-COLUMN_MAX: Final = 4_096  # objects that are looked into together, in less than a millisecond
+COLUMN_MAX: Final = 4_096  # objects that are looked into together
+STEP_VALUES: Final = 16_384  # looked at between two pauses, in less than a millisecond
 FLOAT_INT_MAX: Final = 2**53  # up to here each integer is a float, too
 Column: TypeAlias = list[Any]
-Take: TypeAlias = Callable[[Column], Iterator[Any]]
+Take: TypeAlias = Callable[[Column], Column]
 
 
 class Proof:
@@ -76,10 +76,10 @@ def proof_of(node: inspect.Type, known: dict[type, Proof] | None = None) -> Proo
         if keys is None or keys.inside:
             return None
         if keys.kinds == {str}:
-            return _with(Proof(dict), [(_inside, node.value_type)], known)
-        return _with(Proof(dict), [(chain.from_iterable, node.key_type), (_values, node.value_type)], known)
+            return _with(Proof(dict), [(_values_by_text, node.value_type)], known)
+        return _with(Proof(dict), [(_keys, node.key_type), (_values, node.value_type)], known)
     if type(node) in ROWS:
-        return _with(Proof(ROWS[type(node)]), [(_inside, node.item_type)], known)  # type: ignore[attr-defined]
+        return _with(Proof(ROWS[type(node)]), [(_items, node.item_type)], known)  # type: ignore[attr-defined]
     return None
 
 
@@ -114,57 +114,75 @@ def _with(made: Proof, inside: list[tuple[Take, inspect.Type]], known: dict[type
 
 
 def _field(name: str) -> Take:
-    return partial(map, attrgetter(name))
+    get = attrgetter(name)
+    return lambda column: list(map(get, column))
 
 
-def _inside(column: Column) -> Iterator[Any]:
-    """Takes the items of lists or sets, or the values of dicts, in a third of the time of a loop. Raises TypeError for
-    a dict whose keys are not all exactly of type `str`: then the keys come too."""
+def _items(column: Column) -> Column:
+    """Takes the items of lists, tuples or sets, in a third of the time of a loop."""
+    return get_referents(*column)
+
+
+def _values_by_text(column: Column) -> Column:
+    """Takes the values of dicts likewise. Raises TypeError for a dict whose keys are not all exactly of type `str`:
+    then the keys come too."""
     found = get_referents(*column)
     if len(found) != sum(map(len, column)):
         raise TypeError("keys that are no text")
-    return iter(found)
+    return found
 
 
-def _values(column: Column) -> Iterator[Any]:
-    return chain.from_iterable(map(dict.values, column))
+def _keys(column: Column) -> Column:
+    return list(chain.from_iterable(column))
+
+
+def _values(column: Column) -> Column:
+    return list(chain.from_iterable(map(dict.values, column)))
+
+
+def columns(values: Column) -> list[Column]:
+    """Cuts values into columns of at most COLUMN_MAX."""
+    if 0 < len(values) <= COLUMN_MAX:
+        return [values]
+    return [values[at : at + COLUMN_MAX] for at in range(0, len(values), COLUMN_MAX)]
 
 
 def prove(value: Any, proof: Proof) -> Iterator[bool | None]:
     """Yields None now and then, and at last whether the value is proved to come back."""
-    todo: list[tuple[int, Take, Column, Proof]] = [(0, iter, [value], proof)]
+    todo: list[tuple[int, Take, Column, Proof]] = [(0, list, [value], proof)]
+    looked = 0
     while todo:
         depth, take, around, proof = todo.pop()
-        if len(around) > COLUMN_MAX:
-            todo += [(depth, take, around[at : at + COLUMN_MAX], proof) for at in range(0, len(around), COLUMN_MAX)]
-            continue
-        if len(around) > COLUMN_MAX // 2:
+        if looked > STEP_VALUES:
+            looked = 0
             yield None
         try:
-            column = list(take(around)) if proof.inside else []
-            kinds = set(map(type, column or take(around)))  # most values have nothing inside: no list of them is made
+            column = take(around)
         except (AttributeError, TypeError):  # a field was deleted, or a dict has other keys
             yield False
             return
-        right = kinds <= proof.kinds or _are_floats(take(around), kinds, proof)
-        if depth > DEPTH_MAX or not right or (datetime in kinds and not _are_plain(take(around))):
+        looked += len(column)
+        # Where one type is declared, groups find it quicker than a set does.
+        kinds = {kind for kind, _ in groupby(column, type)} if len(proof.kinds) == 1 else set(map(type, column))
+        right = kinds <= proof.kinds or _are_floats(column, kinds, proof)
+        if depth > DEPTH_MAX or not right or (datetime in kinds and not _are_plain(column)):
             yield False
             return
-        if NoneType in kinds:
-            column = [each for each in column if each is not None]
-        if column:
-            todo += [(depth + 1, take, column, inner) for take, inner in proof.inside]
+        if proof.inside:
+            if NoneType in kinds:
+                column = [each for each in column if each is not None]
+            todo += [(depth + 1, take, part, inner) for part in columns(column) for take, inner in proof.inside]
     yield True
 
 
-def _are_floats(column: Iterator[Any], kinds: set[type], proof: Proof) -> bool:
+def _are_floats(column: Column, kinds: set[type], proof: Proof) -> bool:
     """Whether there are only integers beside what is declared, and each of them is a float."""
     if float not in proof.kinds or not kinds <= proof.kinds | {int}:
         return False
     return all(-FLOAT_INT_MAX <= each <= FLOAT_INT_MAX for each in column if type(each) is int)
 
 
-def _are_plain(column: Iterator[Any]) -> bool:
+def _are_plain(column: Column) -> bool:
     """Whether msgpack says all of these times: it has no `fold`, and no seconds of an offset."""
     times = [each for each in column if type(each) is datetime]
     return all(each.tzinfo in (None, UTC) and not each.fold for each in times)

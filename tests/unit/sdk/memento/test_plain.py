@@ -172,6 +172,15 @@ def test_what_would_not_is_refused_by_its_path(value: Any, words: str) -> None:
         assert str(refused.value).startswith(refused.value.path)
 
 
+@pytest.mark.parametrize("first", [1, 1.5])
+def test_one_other_value_among_thousands_of_numbers(first: float) -> None:
+    numbers = [first, *range(20_000)]
+    for other in (Decimal(2), Decimal("sNaN"), set(), dt.timedelta(1), bytearray(), True):
+        assert told(back([*numbers, other])[-1]) == told(other)
+    with pytest.raises(lastgood.Unsavable, match=r"value\[20001\]: a Rank"):
+        pack_anything([*numbers, Rank.FIRST])
+
+
 def test_keys_are_named_too() -> None:
     with pytest.raises(lastgood.Unsavable, match=r"value\['teams'\]\[<Team.RED: 'red'>\] \(the key\): a Team"):
         pack_anything({"teams": {Team.RED: 1}})
