@@ -25,9 +25,9 @@ WRITES: Final = re.compile(
     r"\s*(insert|update|delete|replace|create|drop|alter|vacuum|reindex|analyze|begin\s+(immediate|exclusive))\b", re.I
 )
 CHANGES: Final = re.compile(
-    r"(?:^|;)(?:\s|--[^\n]*\n|/\*.*?\*/)*"
+    r"(?:^|;)(?:[\s\ufeff]|--[^\n]*\n|/\*.*?\*/)*"
     r"(?:insert|update|delete|replace|create|drop|alter|pragma\s[^;]*\b(?:user_version|application_id)\s*[=(]\s*|"
-    r"with\b[^;]*\b(?:insert\s+into|update\b[^;]*\bset|delete\s+from))\b",
+    r"with\b.*\b(?:(?:insert|replace|or\s+\w+)\s+into|update\b.*\bset|delete\s+from))\b",
     re.I | re.S,
 )
 ALONE: Final = re.compile(r"\s*(insert|update|delete|replace)\b(?!.*\breturning\b)[^;]*;?\s*", re.I | re.S)

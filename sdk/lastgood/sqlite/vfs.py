@@ -205,8 +205,12 @@ class LiveFile(PagesFile):
         elif self._patience.changes and self.level >= apsw.SQLITE_LOCK_RESERVED:
             if self._refusal is not None:
                 raise not_committed(self._refusal) from self._refusal
-            if self._version[0] not in (self._memory.epoch, self.space._twin._taken_back):
-                self._went_back(self._memory.epoch, self._version[0])
+            self._check_known()
+
+    def _check_known(self) -> None:
+        """Raises if the program has read nothing since somebody else's rollback."""
+        if self._version[0] not in (self._memory.epoch, self.space._twin._taken_back):
+            self._went_back(self._memory.epoch, self._version[0])
 
     def begin(self) -> None:
         """Begins a separate transaction. After a refusal it may use what is there now."""
@@ -410,6 +414,7 @@ class LiveFile(PagesFile):
         self._written[0] = _renumbered(self._written[0], -self._rollbacks)
         writes = _joined(self._written, size)
         self.forget()
+        self._check_known()  # for changes that no statement announces, such as a backup into the database
         now_s, self._seen_s = monotonic(), -inf
         epoch, lvc = self._version
         run, space = self.space._worker.run, self.space._twin

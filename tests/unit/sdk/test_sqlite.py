@@ -431,12 +431,25 @@ def test_a_transaction_that_was_open_at_a_rollback_fails(
         db.space.snapshot()
 
 
+def back_up_into(db: apsw.Connection) -> None:
+    """As a program does that works on a database in memory."""
+    with closing(apsw.Connection(":memory:")) as memory:
+        memory.execute("create table items(id integer primary key, price); insert into items values (1, -1)")
+        with db.backup("main", memory, "main") as copied:
+            copied.step()
+
+
 @pytest.mark.parametrize(
     "write",
     [
         lambda db: db.execute("update items set price = -1"),
         lambda db: db.execute("pragma user_version = 7"),
         lambda db: db.blob_open("main", "notes", "text", 1, True).write(b"bad"),
+        lambda db: db.execute("with bad as (select -1 n) insert or ignore into items select 3, n from bad"),
+        lambda db: db.execute("with bad as (select ';' n) update items set price = (select n from bad)"),
+        lambda db: db.execute("\ufeffdelete from items"),
+        lambda db: db.execute("analyze"),  # its commit would count as knowledge of the database
+        back_up_into,
     ],
 )
 def test_who_has_read_nothing_since_a_rollback_is_told_by_any_write(
