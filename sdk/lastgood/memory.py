@@ -29,7 +29,7 @@ _known: Final[OrderedDict[tuple[str, str], tuple[int, int, int]]] = OrderedDict(
 child inherits them with the states."""
 
 
-def _known_of(space: Space) -> tuple[int, int, int] | None:
+def known_of(space: Space) -> tuple[int, int, int] | None:
     """Returns what the program knows of the space. One that was made since under the same name is new to it if it was
     empty. Else it came from a backup or another program, and what this one has of its predecessor is outdated. So is
     what it has of a successor, if a rollback has brought the space back."""
@@ -46,7 +46,7 @@ class Memory:
         self._name = name or f"{secrets.token_hex(8)}-"
         self.in_doubt = name is not None
         """Whether a write may have an unknown outcome."""
-        known = _known_of(space)
+        known = known_of(space)
         self._epoch: int | None = space._opened if known is None else min(known[1], space._opened)
         self.lvc = lvc
         self.loads = 0
@@ -61,7 +61,7 @@ class Memory:
     def is_newest(self) -> bool:
         """Whether `lvc` is what this program last loaded or saved, if anything. Then a new epoch has only moved the
         space to another version of a service: a rollback of what was saved makes a new version."""
-        known = _known_of(self._space)
+        known = known_of(self._space)
         return known is None or (known[0], known[2]) == (self._space.uid, self.lvc)
 
     @property

@@ -46,7 +46,7 @@ from lastgood.memento.frame import Incompatible, Kind, Memento, looks_like_memen
 from lastgood.memento.mirrors import has_fields
 from lastgood.memento.placing import Placed, looks_placed, place, read_placed
 from lastgood.memento.structs import Codec, Later
-from lastgood.memory import Memory
+from lastgood.memory import Memory, known_of
 from lastgood.names import is_snapshot_text, pointer, snapshot_text
 from lastgood.requests import GetData, GetSnapshotData, If, PostTx, PutData, Write
 from lastgood.updates import SyncGuard, block_that_went_back, guard
@@ -410,6 +410,8 @@ class Space:
         """
         done: Owned = await self._ask(requests.TakeOver(space=self.name, leave=leave))
         self.owner, self.epoch = done.owner, done.epoch
+        if not done.lvc and known_of(self) is None:  # `load()` and a caretaker's `restore()` would find nothing
+            self._resynced = done.epoch
         return done
 
     def watch(self) -> AsyncIterator[SpaceVersion]:

@@ -300,6 +300,23 @@ def test_what_went_back_stays_back(running, store, tmp_path, kind, back, opened)
     writer.close()
 
 
+@pytest.mark.parametrize("kind", [Saver, Keeper, Pages, Rows], ids=lambda one: one.__name__)
+def test_the_owner_of_a_new_space_writes_until_another_takes_over(running, store, kind) -> None:
+    name = f"{kind.__name__}-owned"
+    room = store.space(name, create=True)
+    writer = kind(store, running.endpoints[0], name, GOOD, room)
+    room.take_over()
+    writer.write()
+    store.space(name).take_over()
+    for _ in range(2):
+        writer.n = -1
+        with pytest.raises(REFUSED):
+            writer.write()
+        writer.load()
+    assert writer.there() == GOOD
+    writer.close()
+
+
 def test_a_room_that_came_back_is_not_its_successor(running, store) -> None:
     """Its name was used again, and a program that saves by name knows only the second room. Then all go back."""
     url, name = running.endpoints[0], "used-again"
