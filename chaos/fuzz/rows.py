@@ -18,6 +18,7 @@ from lastgood_server.node.checkpoint_rows import (
 from lastgood_server.node.faults import LocalCorruption
 from lastgood_server.node.image import KeyImage, Pieces, SessionImage, StageImage
 from lastgood_server.node.kv import KvChange, KvRow
+from lastgood_server.node.packed import check_packed, load
 from lastgood_server.node.results import UpdateInfo
 from lastgood_server.node.undo_record import decode_record
 from lastgood_server.wal.checks import Corrupt, invariant
@@ -65,3 +66,10 @@ def checkpoint_leaf(raw: bytes) -> None:
         invariant(damage.path == "p", "damage is named")
         return
     invariant(len(leaf.block) == 4096 and len(leaf.slots) == len(leaf.digests), "a leaf is whole")
+
+
+def checkpoint_packed(raw: bytes) -> None:
+    try:
+        check_packed(load(raw, "p"), "p")
+    except Corrupt as damage:
+        invariant(damage.path == "p", "damage is named")

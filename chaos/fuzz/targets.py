@@ -36,6 +36,7 @@ TARGETS: Final[dict[str, Target]] = {
     "undo-record": rows.undo_record,
     "checkpoint-row": rows.checkpoint_row,
     "checkpoint-leaf": rows.checkpoint_leaf,
+    "checkpoint-packed": rows.checkpoint_packed,
     "progress-file": disks.progress_file,
     "identity": disks.identity,
     # files, pipes and buckets

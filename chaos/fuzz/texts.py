@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from pathlib import Path
 from typing import Any, Final
@@ -55,6 +54,7 @@ def http_arguments(raw: bytes) -> None:
             invariant(error.answer.status in (400, 413), "bad input is refused", status=error.answer.status)
             continue
         invariant(isinstance(asked, Request), "arguments are typed")
+        msgspec.convert(msgspec.to_builtins(asked, builtin_types=(bytes,)), row.args)  # raises unless the types hold
         check = CHECKS.get(row.id)
         refusal = check(asked) if check else None
         invariant(refusal is None or refusal.status in (400, 413), "a check refuses as such")
@@ -98,9 +98,10 @@ def stream_message(raw: bytes) -> None:
 
 
 def config(raw: bytes) -> None:
-    with _file(raw) as path:
+    with tempfile.NamedTemporaryFile(buffering=0) as file:
+        file.write(raw)
         try:
-            load_config(path, {})
+            load_config(file.name, {})
         except ConfigError:
             return
 
@@ -112,19 +113,3 @@ def cluster_file(raw: bytes) -> None:
             read_cluster(Path(folder))
         except BadClusterFile:
             return
-
-
-class _file:  # noqa: N801 - reads like a call
-    """A path with these bytes, for one input."""
-
-    def __init__(self, raw: bytes) -> None:
-        self._raw = raw
-
-    def __enter__(self) -> str:
-        handle, self._path = tempfile.mkstemp()
-        with os.fdopen(handle, "wb") as file:
-            file.write(self._raw)
-        return self._path
-
-    def __exit__(self, *unused: object) -> None:
-        os.unlink(self._path)

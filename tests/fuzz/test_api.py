@@ -1,26 +1,26 @@
-"""No bytes from outside crash the API or get past its types: HTTP heads, queries, bodies, stream messages."""
+"""No bytes from outside crash the API or get past its types: HTTP heads, queries, bodies, stream messages.
+
+Routes, arguments and the stream's decoders by themselves are targets of chaos/fuzz/texts.py.
+"""
 
 import asyncio
 import json
 
 import aiohttp
 import msgspec
-import pytest
 from aiohttp import WSMsgType
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from lastgood.api import OPERATIONS
 from lastgood.codes import CODES
-from lastgood.requests import Request
 from lastgood_server.cluster.api.answer import ProblemError
 from lastgood_server.cluster.api.checks import CHECKS
-from lastgood_server.cluster.api.requests import BINDERS, Router
+from lastgood_server.cluster.api.requests import BINDERS
 from lastgood_server.cluster.api.stream import DOORS
 from tests.contract.api.scripted import running
 
 QUICK = settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
-ROUTER = Router(OPERATIONS)
 
 words = st.sampled_from(
     [
@@ -54,22 +54,6 @@ def run(story, *given_values):
 
 
 @QUICK
-@given(path=st.lists(words | st.text(max_size=5), max_size=7), query=st.text(max_size=40), body=st.binary(max_size=60))
-def test_binding_refuses_or_makes_arguments(path, query, body):
-    for row in OPERATIONS:
-        names = [piece[1:-1] for piece in row.path.split("/") if piece.startswith("{")]
-        path_args = dict(zip(names, [*path, *(["a"] * 9)], strict=False))
-        also = {"data": body} if row.as_it_came else {}
-        try:
-            asked = BINDERS[row.id].bind(path_args, query, [], body, msgpack=row.body == "tx", **also)
-        except ProblemError as error:
-            assert error.answer.status == 400
-        else:
-            assert isinstance(asked, Request)
-            msgspec.convert(msgspec.to_builtins(asked, builtin_types=(bytes,)), row.args)  # the types really hold
-
-
-@QUICK
 @given(body=tree)
 def test_json_bodies_are_refused_or_well_typed(body):
     for row in OPERATIONS:
@@ -84,28 +68,6 @@ def test_json_bodies_are_refused_or_well_typed(body):
             check = CHECKS.get(row.id)
             refusal = check(asked) if check else None
             assert refusal is None or refusal.status in (400, 413)
-
-
-@QUICK
-@given(st.text(max_size=60) | st.lists(words, max_size=7).map("/".join))
-def test_routing_finds_or_refuses(path):
-    try:
-        ROUTER.route("GET", "/" + path)
-    except ProblemError as error:
-        assert error.answer.status in (400, 404, 405)
-
-
-@QUICK
-@given(args=tree)
-def test_stream_arguments_are_refused_or_well_typed(args):
-    raw = msgspec.msgpack.encode(msgspec.to_builtins(args)) if _encodable(args) else b"\xc0"
-    for door in DOORS.values():
-        try:
-            asked = door.decode(raw)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
-            continue
-        if door.check is not None:
-            door.check(asked)
 
 
 def _encodable(value):
@@ -162,24 +124,6 @@ def test_queries_of_any_text_get_an_answer():
                 assert response.headers["Content-Type"] == "application/problem+json"
 
     example()
-
-
-def test_the_fuzz_finds_a_planted_crash():
-    """A canary: a decoder that fails on one sort of argument must not survive the examples of this file."""
-
-    def planted(raw):
-        decoded = msgspec.msgpack.decode(raw)
-        if isinstance(decoded, dict) and "offset" in decoded:
-            raise KeyError("planted")
-
-    @settings(QUICK, max_examples=2_000)
-    @given(args=tree)
-    def example(args):
-        if _encodable(args):
-            planted(msgspec.msgpack.encode(args))
-
-    with pytest.raises(KeyError, match="planted"):
-        example()
 
 
 def test_messages_of_any_bytes_close_the_stream_or_are_answered():

@@ -12,7 +12,7 @@ from lastgood_server.chaos.fuzz.mutate import mutations
 from lastgood_server.chaos.fuzz.targets import TARGETS
 
 MUTATIONS = 400
-SLOW = {"command-applied": 60, "journal-segment": 60, "journal-segment-sealed": 60, "config": 100, "cluster-file": 100}
+SLOW = {"command-applied": 60, "journal-segment-sealed": 60, "config": 100, "cluster-file": 100}
 
 
 @pytest.mark.parametrize("name", TARGETS)

@@ -8,7 +8,10 @@ from struct import unpack_from
 from zlib import crc32
 
 import msgspec
+import pytest
 from blake3 import blake3
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from lastgood_server.node.checkpoint_rows import (
     LEAF,
@@ -16,7 +19,9 @@ from lastgood_server.node.checkpoint_rows import (
     RAW_BLOCK,
     SPACE,
     TABLES,
+    are_sealed,
     pack_leaf,
+    seal,
     unpack_leaf,
     unseal,
 )
@@ -43,6 +48,7 @@ from lastgood_server.node.heap import HeapSet
 from lastgood_server.node.levels import NAMES, PACKED, Build
 from lastgood_server.node.settings import StateLimits
 from lastgood_server.node.table import FROZEN, Leaf
+from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import HEAP_OPTIONS
@@ -196,3 +202,15 @@ def test_a_packed_space_by_hand(tmp_path):
     hasher.update(raw[30:slots_at] + raw[lasting_at:others_at] + raw[pages_at : pages_at + 16 * len(slots)])
     hasher.update(bytes(slot != 0 for slot in slots))
     assert hasher.digest(length=16) == raw[-20:-4]
+
+
+@settings(max_examples=200, deadline=None)
+@given(st.binary(max_size=20), st.binary(max_size=200), st.data())
+def test_a_sealed_value_shows_every_change(key, value, data):
+    stored = bytearray(seal(key, value))
+    assert unseal("p", "t", key, bytes(stored)) == value
+    assert are_sealed([key, key], [bytes(stored), bytes(stored)])
+    stored[data.draw(st.integers(0, len(stored) - 1))] ^= 1 << data.draw(st.integers(0, 7))
+    with pytest.raises(Corrupt):
+        unseal("p", "t", key, bytes(stored))
+    assert not are_sealed([key, key], [seal(key, value), bytes(stored)])
