@@ -37,8 +37,12 @@ class FakeSpace:
         self.kept: dict[int, bytes] = {}
         self.history: dict[int, bytes] = {0: b""}
         self.wal: list[dict[str, Any]] = []
+        self.versions: dict[int, int] = {}  # by page
         self.policy: dict[str, Any] = {}
         self.created = f"2026-01-01T00:00:00.{next(_NUMBERS):09d}Z"  # no two clusters make a space in the same moment
+
+    def touch(self, start: int, stop: int) -> None:
+        self.versions |= dict.fromkeys(range(start // PAGE, -(-stop // PAGE)), self.lvc)
 
     def pages(self) -> int:
         content = self.content
@@ -173,6 +177,7 @@ class FakeCluster:
             source = self.find(other["from"]["space"])
             found.content = source.kept[self.snap(source, other["from"]["snapshot"])["id"]]
             found.history[0] = found.content
+            found.touch(0, len(found.content))
         if space.startswith("."):  # a hidden one lives as long as its last snapshot
             self.op_createSnapshot(space)
         return 201, found.shown()
@@ -221,8 +226,12 @@ class FakeCluster:
             content = content[:size] + bytes(max(0, size - len(content)))
         if not writes:
             self._log(found, 0, 0, b"", tx_id)
-        found.content = bytes(content)
         found.lvc += 1
+        for write in writes:
+            found.touch(write["offset"], write["offset"] + len(write["data"]))
+        if len(content) < len(found.content):
+            found.touch(len(content), len(found.content))
+        found.content = bytes(content)
         if len(content) < 1 << 20:
             found.history[found.lvc] = found.content
         return {"lvc": found.lvc, "epoch": found.epoch, "log_seq": len(found.wal), "tx_id": tx_id or f"t{found.lvc}"}
@@ -287,8 +296,8 @@ class FakeCluster:
 
     def op_getPages(self, space: str, limit: int = 100, **other: Any) -> Any:
         first, found = other.get("from", 0), self.find(space)
-        pages = range(first, min(first + limit, -(-len(found.content) // PAGE)))
-        return [{"page": page, "version": found.lvc, "digest": None, "dirty": False} for page in pages]
+        pages = sorted(page for page in found.versions if page >= first)[:limit]
+        return [{"page": page, "version": found.versions[page], "digest": None, "dirty": False} for page in pages]
 
     # -------------------------------------------------------- snapshots
 
@@ -371,6 +380,7 @@ class FakeCluster:
         from_lvc, found.content = found.lvc, content
         found.lvc, found.epoch = found.lvc + 1, found.epoch + 1
         found.history[found.lvc] = content
+        found.versions |= {page: found.lvc for page, _ in ranges}
         done = {"lvc": found.lvc, "epoch": found.epoch, "from_lvc": from_lvc, "left_snapshot": left["id"]}
         done |= {"to_lvc": lvc if target is None else target["lvc"], "snapshot": target and target["id"]}
         return done | {"pages_reverted": len(ranges), "verified": True, "took_ms": 1.5}
@@ -385,6 +395,7 @@ class FakeCluster:
         left, from_lvc = self.op_createSnapshot(space)[1], found.lvc
         found.content = source.kept[self.snap(source, other["from"]["snapshot"])["id"]]
         found.lvc, found.epoch = found.lvc + 1, found.epoch + 1
+        found.touch(0, max(len(found.content), len(found.history[from_lvc])))
         done = {"lvc": found.lvc, "epoch": found.epoch, "from_lvc": from_lvc, "to_lvc": 0, "snapshot": None}
         return done | {"left_snapshot": left["id"], "pages_reverted": 1, "verified": True, "took_ms": 1.5}
 

@@ -1,13 +1,11 @@
-"""Commits and loads against a space in memory, whose answers can be lost at will."""
+"""Commits and loads against the fake cluster, whose answers can be lost at will. Real nodes: tests/cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import shutil
-from collections.abc import Awaitable, Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -15,42 +13,75 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import lastgood
 from lastgood.arena import Arena, ArenaBusy, ArenaError, SyncArena
 from lastgood.arena.link import TX_BYTES_MAX, TX_RANGES_MAX, transactions
 from lastgood.errors import Conflict, LastgoodError, NoLeader, StaleEpoch, UnknownOutcome
-from tests.unit.sdk.arena import scenarios
-from tests.unit.sdk.arena.fake_space import PAGE, FakeSpace, State
-from tests.unit.sdk.arena.scenarios import PAGES, made
+from tests.effort import first
+from tests.unit.sdk.fake_cluster import PAGE, FakeCluster
+
+PAGES = 64
 
 
-@pytest.mark.parametrize("scenario", scenarios.ALL, ids=lambda scenario: scenario.__name__)
-async def test_together(scenario: Callable[..., Awaitable[None]], tmp_path: Path) -> None:
-    state = State(uid=5, epoch=5)
+def made(opened: Any, folder: Path | None = None, **settings: Any) -> Arena:
+    path = None if folder is None else str(folder / "arena")
+    return Arena(opened, PAGES * PAGE, path=path, tracking="compare", **settings)
 
-    async def open_space() -> Any:
-        return FakeSpace(state)
 
-    await scenario(open_space, tmp_path)
+class Room:
+    """One space. `lose`: what is lost of the next transactions, `request` or `answer`. `sent` counts those applied."""
+
+    def __init__(self, store: lastgood.Store, cluster: FakeCluster) -> None:
+        self._store, self._cluster = store, cluster
+        self.lose: list[str] = []
+        self.sent = 0
+
+    @property
+    def content(self) -> bytes:
+        return self._cluster.spaces["room"].content
+
+    async def open(self, **options: Any) -> Any:
+        """Returns another handle."""
+        space: Any = await self._store.space("room", create=True, **options)
+        real = space.tx
+
+        async def tx(*given: Any, **named: Any) -> lastgood.Written:
+            fate = self.lose.pop(0) if self.lose else ""
+            if fate == "request":
+                raise UnknownOutcome("lost on its way")
+            written: lastgood.Written = await real(*given, **named)
+            self.sent += 1
+            if fate == "answer":
+                raise UnknownOutcome("the answer was lost")
+            return written
+
+        space.tx = tx
+        return space
+
+
+@pytest.fixture
+def room(store: lastgood.Store, cluster: FakeCluster) -> Room:
+    return Room(store, cluster)
 
 
 @pytest.mark.parametrize("fate", ["request", "answer"])
-async def test_a_lost_answer_is_found_out(fate: str) -> None:
-    space = FakeSpace()
-    arena = await made(space)
+async def test_a_lost_answer_is_found_out(room: Room, fate: str) -> None:
+    space = await room.open()
+    arena = made(space)
     arena.memory[0] = 1
     for lost in range(3):
         arena.memory[lost * PAGE] = 1
-        space.lose = [fate]
+        room.lose = [fate]
         with pytest.raises(UnknownOutcome):
             await arena.commit()
     done = await arena.commit()
-    assert (done.pages, len(space.sent)) == ((3, 1) if fate == "request" else (0, 3))
-    assert bytes(space.state.content) == bytes(arena.memory)
+    assert (done.pages, room.sent) == ((3, 1) if fate == "request" else (0, 3))
+    assert room.content == bytes(arena.memory)
 
 
-async def test_a_cancelled_commit_is_found_out() -> None:
-    space = FakeSpace()
-    arena = await made(space)
+async def test_a_cancelled_commit_is_found_out(room: Room) -> None:
+    space = await room.open()
+    arena = made(space)
     arena.memory[0] = 1
     arrived = asyncio.Event()
     real = space.tx
@@ -60,20 +91,20 @@ async def test_a_cancelled_commit_is_found_out() -> None:
         arrived.set()
         await asyncio.Event().wait()
 
-    space.tx = slow  # type: ignore[method-assign]
+    space.tx = slow
     task = asyncio.create_task(arena.commit())
     await arrived.wait()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    space.tx = real  # type: ignore[method-assign]
+    space.tx = real
     assert (await arena.commit()).pages == 0
 
 
-async def test_a_transaction_that_arrives_late_is_no_conflict() -> None:
+async def test_a_transaction_that_arrives_late_is_no_conflict(room: Room) -> None:
     """Given up while on its way, it arrives after the next commit asked where the space is."""
-    space = FakeSpace()
-    arena = await made(space)
+    space = await room.open()
+    arena = made(space)
     arena.memory[0] = 1
     await arena.commit()
     late: list[Any] = []
@@ -89,62 +120,60 @@ async def test_a_transaction_that_arrives_late_is_no_conflict() -> None:
         return await real(*given, **named)
 
     arena.memory[0] = 2
-    space.tx = slow  # type: ignore[method-assign]
+    space.tx = slow
     with pytest.raises(UnknownOutcome):
         await arena.commit()
     arena.memory[0] = 3
-    space.tx = overtaken  # type: ignore[method-assign]
+    space.tx = overtaken
     assert (await arena.commit()).pages == 1
-    assert space.state.content[0] == 3 and len(space.sent) == 3
+    assert room.content[0] == 3 and room.sent == 3
 
 
-async def test_conflicts_without_end_are_told() -> None:
-    space = FakeSpace()
-    arena = await made(space)
+async def test_conflicts_without_end_are_told(room: Room) -> None:
+    space = await room.open()
+    arena = made(space)
     tries = []
 
     async def refused(*given: Any, **named: Any) -> Any:
         tries.append(1)
         raise Conflict("for another reason")
 
-    space.tx = refused  # type: ignore[method-assign]
+    space.tx = refused
     arena.memory[0] = 1
     with pytest.raises(Conflict, match="another reason"):
         await arena.commit()
     assert len(tries) == 5
 
 
-async def test_a_killed_process_finds_its_own_writes(tmp_path: Path) -> None:
+async def test_a_killed_process_finds_its_own_writes(room: Room, tmp_path: Path) -> None:
     """The answer was lost and the process with it: its successor knows the transaction by its identity."""
-    state = State(uid=5, epoch=5)
-    space = FakeSpace(state)
-    arena = await made(space, tmp_path)
+    space = await room.open()
+    arena = made(space, tmp_path)
     arena.memory[0] = 1
-    space.lose = ["answer"]
+    room.lose = ["answer"]
     with pytest.raises(UnknownOutcome):
         await arena.commit()
     arena.memory[PAGE] = 2
     arena.snapshot()
     arena.close()
-    again = await made(FakeSpace(state), tmp_path)
+    again = made(await room.open(), tmp_path)
     assert (await again.commit()).pages == 1
-    assert bytes(state.content) == bytes(again.memory)
+    assert room.content == bytes(again.memory)
     again.close()
 
 
 @pytest.mark.parametrize("snapshots", [0, 20])
-async def test_files_of_an_earlier_time(tmp_path: Path, snapshots: int) -> None:
+async def test_files_of_an_earlier_time(room: Room, tmp_path: Path, snapshots: int) -> None:
     """A folder from a backup: its own later transactions hold what it never saw, however far it counts by itself."""
-    state = State(uid=5, epoch=5)
-    with await made(FakeSpace(state), tmp_path) as arena:
+    with made(await room.open(), tmp_path) as arena:
         arena.memory[0] = 1
         await arena.commit()
     shutil.copytree(tmp_path / "arena", tmp_path / "older" / "arena")
-    with await made(FakeSpace(state), tmp_path) as arena:
+    with made(await room.open(), tmp_path) as arena:
         for value in range(2, 10):
             arena.memory[0] = value
             await arena.commit()
-    with await made(FakeSpace(state), tmp_path / "older") as arena:
+    with made(await room.open(), tmp_path / "older") as arena:
         for value in range(snapshots):
             arena.memory[PAGE] = value
             arena.snapshot()
@@ -155,15 +184,15 @@ async def test_files_of_an_earlier_time(tmp_path: Path, snapshots: int) -> None:
         assert arena.memory[0] == 9
         arena.memory[PAGE] = 7
         assert (await arena.commit()).pages == 1
-        assert bytes(state.content) == bytes(arena.memory)
+        assert room.content == bytes(arena.memory)
 
 
-async def test_what_fails_behind_is_told_once(tmp_path: Path) -> None:
-    space = FakeSpace()
-    arena = await made(space)
+async def test_what_fails_behind_is_told_once(room: Room, tmp_path: Path) -> None:
+    space = await room.open()
+    arena = made(space)
     arena.memory[0] = 1
     await arena.commit()
-    await FakeSpace(space.state).write(0, b"other")
+    await (await room.open()).write(0, b"other")
     arena.memory[1] = 2
     await arena.commit(wait=False)
     with pytest.raises(Conflict):
@@ -173,7 +202,7 @@ async def test_what_fails_behind_is_told_once(tmp_path: Path) -> None:
     assert bytes(arena.memory[:5]) == b"other"
 
 
-def gate_of(space: FakeSpace) -> asyncio.Event:
+def gate_of(space: Any) -> asyncio.Event:
     """Transactions get no further before it is set."""
     gate = asyncio.Event()
     real = space.tx
@@ -182,14 +211,14 @@ def gate_of(space: FakeSpace) -> asyncio.Event:
         await gate.wait()
         return await real(*given, **named)
 
-    space.tx = held  # type: ignore[method-assign]
+    space.tx = held
     return gate
 
 
-async def test_at_most_one_transaction_ahead() -> None:
+async def test_at_most_one_transaction_ahead(room: Room) -> None:
     """While one is on its way, any number of commits become one."""
-    space = FakeSpace()
-    arena = await made(space)
+    space = await room.open()
+    arena = made(space)
     gate = gate_of(space)
     for value in range(1, 40):
         arena.memory[value * PAGE] = value
@@ -197,14 +226,14 @@ async def test_at_most_one_transaction_ahead() -> None:
         await asyncio.sleep(0)
     gate.set()
     await arena.flush()
-    assert len(space.sent) == 2
-    assert bytes(space.state.content) == bytes(arena.memory)
+    assert room.sent == 2
+    assert room.content == bytes(arena.memory)
 
 
-async def test_what_is_sent_is_of_one_moment() -> None:
+async def test_what_is_sent_is_of_one_moment(room: Room) -> None:
     """Writes, snapshots and rollbacks while a commit waits change nothing of what it sends."""
-    space = FakeSpace()
-    arena = await made(space, ring=2, ring_bytes_max=PAGES * PAGE)
+    space = await room.open()
+    arena = made(space, ring=2, ring_bytes_max=PAGES * PAGE)
     arena.memory[:] = b"1" * (PAGES * PAGE)
     real = space.info
 
@@ -225,37 +254,37 @@ async def test_what_is_sent_is_of_one_moment() -> None:
         sent.extend(piece for _, piece in writes)
         return await plain(writes, **named)
 
-    space.tx = watched  # type: ignore[method-assign]
+    space.tx = watched
     await arena.commit()
     assert b"".join(sent) == b"2" * (PAGES * PAGE)
     assert arena._holds.orphans == 0 and len(arena._holds) == 0
 
 
 @pytest.mark.parametrize("wait", [True, False])
-async def test_a_commit_is_of_the_moment_of_its_call(wait: bool) -> None:
+async def test_a_commit_is_of_the_moment_of_its_call(room: Room, wait: bool) -> None:
     """The program goes on, into the middle of its next tick, before anything is asked of the cluster."""
-    space = FakeSpace()
-    arena = await made(space)
+    space = await room.open()
+    arena = made(space)
     real = space.info
 
     async def meanwhile() -> Any:
         arena.memory[0] = 2
         return await real()
 
-    space.info = meanwhile  # type: ignore[method-assign]
+    space.info = meanwhile
     arena.memory[0] = 1
     await arena.commit(wait=wait)
     arena.memory[0] = 2
     await arena.flush()
-    assert space.state.content[0] == 1
-    assert (await arena.commit()).pages == 1 and space.state.content[0] == 2
+    assert room.content[0] == 1
+    assert (await arena.commit()).pages == 1 and room.content[0] == 2
 
 
-async def test_what_waits_is_sent_by_whoever_comes_next() -> None:
+async def test_what_waits_is_sent_by_whoever_comes_next(room: Room) -> None:
     """Two calls wait while a third sends: the newest moment goes, once, also when the sender fails."""
-    space = FakeSpace()
-    arena = await made(space)
-    space.lose = ["request"]
+    space = await room.open()
+    arena = made(space)
+    room.lose = ["request"]
     gate = gate_of(space)
     calls = []
     for value in (1, 2, 3):
@@ -265,41 +294,38 @@ async def test_what_waits_is_sent_by_whoever_comes_next() -> None:
     gate.set()
     lost, *others = await asyncio.gather(*calls, return_exceptions=True)
     assert isinstance(lost, UnknownOutcome) and [done.pages for done in others] == [1, 0]
-    assert space.state.content[0] == 3 and len(space.sent) == 1 and len(arena._holds) == 0
+    assert room.content[0] == 3 and room.sent == 1 and len(arena._holds) == 0
 
 
-async def test_a_load_is_not_undone_by_what_waited() -> None:
-    state = State(uid=5, epoch=5)
-    await FakeSpace(state).tx([(0, b"there")], size=PAGES * PAGE)
-    arena = await made(FakeSpace(state))
+async def test_a_load_is_not_undone_by_what_waited(room: Room) -> None:
+    await (await room.open()).tx([(0, b"there")], size=PAGES * PAGE)
+    arena = made(await room.open())
     arena.memory[0] = 1
     load = asyncio.create_task(arena.load())
     await asyncio.sleep(0)
     await arena.commit(wait=False)
     await load
     await arena.flush()
-    assert bytes(state.content[:5]) == bytes(arena.memory[:5]) == b"there"
+    assert room.content[:5] == bytes(arena.memory[:5]) == b"there"
 
 
-async def test_a_load_raises_what_a_read_raised(monkeypatch: pytest.MonkeyPatch) -> None:
-    state = State(uid=5, epoch=5)
-    await FakeSpace(state).tx([(0, b"there")], size=PAGES * PAGE)
-    arena = await made(FakeSpace(state))
+async def test_a_load_raises_what_a_read_raised(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+    await (await room.open()).tx([(0, b"there")], size=PAGES * PAGE)
+    arena = made(await room.open())
 
     async def refused(*_: Any, **__: Any) -> bytes:
         raise NoLeader("no leader")
 
-    monkeypatch.setattr(FakeSpace, "read", refused)
+    monkeypatch.setattr(lastgood.Space, "read", refused)
     with pytest.raises(NoLeader):
         await arena.load()
 
 
-async def test_a_load_waits_for_writers_to_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    state = State(uid=5, epoch=5)
-    await FakeSpace(state).tx([(0, b"there")], size=PAGES * PAGE)
-    space = FakeSpace(state)
-    arena = await made(space)
-    read, turn = FakeSpace.read, 0
+async def test_a_load_waits_for_writers_to_pause(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+    await (await room.open()).tx([(0, b"there")], size=PAGES * PAGE)
+    space = await room.open()
+    arena = made(space)
+    read, turn = lastgood.Space.read, 0
 
     async def meddled(*given: Any, **named: Any) -> bytes:
         nonlocal turn
@@ -307,7 +333,7 @@ async def test_a_load_waits_for_writers_to_pause(monkeypatch: pytest.MonkeyPatch
         arena.memory[turn * PAGE] = 1
         return await read(*given, **named)
 
-    monkeypatch.setattr(FakeSpace, "read", meddled)
+    monkeypatch.setattr(lastgood.Space, "read", meddled)
     arena.memory[60 * PAGE] = 1
     with pytest.raises(ArenaBusy, match="pause"):
         await arena.load()
@@ -316,27 +342,22 @@ async def test_a_load_waits_for_writers_to_pause(monkeypatch: pytest.MonkeyPatch
     assert bytes(arena.memory) == b"there" + bytes(PAGES * PAGE - 5)
 
 
-async def test_what_can_not_be_one_is_refused() -> None:
-    space = FakeSpace()
-    space.page_size = 8192
+async def test_what_can_not_be_one_is_refused(room: Room, store: lastgood.Store) -> None:
     with pytest.raises(ValueError, match="8192"):
-        await made(space)
+        made(await store.space("wide", create=True, page_size=8192))
     with pytest.raises(ArenaError, match="no space"):
         await Arena(None, PAGE, tracking="compare").commit()
-    large = FakeSpace()
+    large = await room.open()
     await large.tx([], size=(PAGES + 1) * PAGE)
     with pytest.raises(ArenaError, match="266240"):
-        await (await made(large)).load()
+        await made(large).load()
 
 
 @pytest.mark.parametrize("kind", [Arena, SyncArena])
-def test_a_refused_space_leaves_the_folder_free(tmp_path: Path, kind: Any) -> None:
-    space: Any = FakeSpace()
-    space.page_size = 8192
-    if kind is SyncArena:
-        space = SimpleNamespace(_twin=space, _worker=SimpleNamespace(run=lambda make: asyncio.run(make())))
-    with pytest.raises(ValueError, match="8192"):
-        kind(space, PAGE, path=str(tmp_path / "arena"), tracking="compare")
+def test_a_refused_space_leaves_the_folder_free(url: str, tmp_path: Path, kind: Any) -> None:
+    with lastgood.sync.connect(url) as store, pytest.raises(ValueError, match="8192"):
+        space = store.space("wide", create=True, page_size=8192)
+        kind(space if kind is SyncArena else space._twin, PAGE, path=str(tmp_path / "arena"), tracking="compare")
     Arena(None, PAGE, path=str(tmp_path / "arena"), tracking="compare").close()
 
 
@@ -353,8 +374,8 @@ def test_every_page_is_sent_once_and_within_bounds(starts: set[int], length: int
     for ranges in parts:
         assert 0 < len(ranges) <= TX_RANGES_MAX
         assert sum(count for _, count in ranges) * page_size <= TX_BYTES_MAX
-        for first, count in ranges:
-            sent.extend(range(first, first + count))
+        for start, count in ranges:
+            sent.extend(range(start, start + count))
     assert set(pages.tolist()) <= set(sent) and len(sent) == len(set(sent))
 
 
@@ -369,28 +390,27 @@ def test_scattered_pages_are_one_transaction() -> None:
     assert transactions(np.arange(16385), PAGE) == [[(0, 16384)], [(16384, 1)]]
 
 
-@pytest.mark.parametrize("seed", range(20))
-async def test_against_plain_bytes(seed: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", first(5, range(20)))
+async def test_against_plain_bytes(room: Room, seed: int, tmp_path: Path) -> None:
     """Random writes, commits with lost answers, rollbacks here and there, restarts: no mixture ever."""
     chance = random.Random(seed)
-    state = State(uid=5, epoch=5)
-    space = FakeSpace(state)
-    arena = await made(space, tmp_path, ring=4)
+    space = await room.open()
+    arena = made(space, tmp_path, ring=4)
     for _ in range(120):
         act = chance.random()
         if act < 0.5:
             page = chance.randrange(PAGES)
             arena.memory[page * PAGE + chance.randrange(PAGE)] = chance.randrange(256)
         elif act < 0.75:
-            space.lose = [chance.choice(["", "", "request", "answer"])]
+            room.lose = [chance.choice(["", "", "request", "answer"])]
             try:
                 if (await arena.commit()).parts:  # with nothing to send it asks nobody
-                    assert bytes(state.content) == bytes(arena.memory)[: len(state.content)]
+                    assert room.content == bytes(arena.memory)[: len(room.content)]
             except UnknownOutcome:
                 pass
             except (StaleEpoch, Conflict):
                 await arena.load()
-                assert bytes(state.content).ljust(PAGES * PAGE, b"\0") == bytes(arena.memory)
+                assert room.content.ljust(PAGES * PAGE, b"\0") == bytes(arena.memory)
         elif act < 0.85:
             arena.rollback(chance.choice(arena.snapshots()))
         elif act < 0.9:
@@ -399,23 +419,24 @@ async def test_against_plain_bytes(seed: int, tmp_path: Path) -> None:
             arena.snapshot()
             before = bytes(arena.memory)
             arena.close()
-            space = FakeSpace(state)
-            arena = await made(space, tmp_path, ring=4)
+            space = await room.open()
+            arena = made(space, tmp_path, ring=4)
             assert bytes(arena.memory) == before
         else:
-            other = FakeSpace(state)
-            if state.snapshots and chance.random() < 0.5:
-                await other.rollback(chance.choice(list(state.snapshots.values()))[0])
+            other = await room.open()
+            kept = [one async for one in other.snapshots()]
+            if kept and chance.random() < 0.5:
+                await other.rollback(chance.choice(kept))
             elif chance.random() < 0.5:
                 await other.write(chance.randrange(PAGES) * PAGE, b"other")
             else:
                 await other.snapshot()
-    space.lose = []
+    room.lose = []
     arena.memory[0] ^= 1
     try:
         await arena.commit()
     except LastgoodError:
         await arena.load()
         await arena.commit()
-    assert bytes(state.content).ljust(PAGES * PAGE, b"\0") == bytes(arena.memory)
+    assert room.content.ljust(PAGES * PAGE, b"\0") == bytes(arena.memory)
     arena.close()
