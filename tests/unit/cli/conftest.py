@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,8 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from lastgood_server.tools.cli.main import cli
-from tests.unit.sdk.fake_cluster import FakeCluster
-from tests.unit.sdk.fake_node import FakeNode
+from tests.unit.sdk.conftest import cluster, url  # noqa: F401 - fixtures
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -46,27 +43,7 @@ Run = Callable[..., Done]
 
 
 @pytest.fixture
-def cluster() -> FakeCluster:
-    return FakeCluster()
-
-
-@pytest.fixture
-def url(cluster: FakeCluster) -> Iterator[str]:
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    node = FakeNode(cluster, 0)
-    asyncio.run_coroutine_threadsafe(node.start(), loop).result()
-    cluster.urls = [node.url]
-    yield node.url
-    asyncio.run_coroutine_threadsafe(node.stop(), loop).result()
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    loop.close()
-
-
-@pytest.fixture
-def run(url: str, tmp_path: Path) -> Run:
+def run(url: str, tmp_path: Path) -> Run:  # noqa: F811
     """Runs a command in this process."""
 
     def call(*args: object, input: bytes | None = None, env: dict[str, str] | None = None) -> Done:
@@ -80,7 +57,7 @@ def run(url: str, tmp_path: Path) -> Run:
 
 
 @pytest.fixture
-def process(url: str, tmp_path: Path) -> Run:
+def process(url: str, tmp_path: Path) -> Run:  # noqa: F811
     """Runs a command as a user does: a process of its own, its output in pipes."""
 
     def call(*args: object, input: bytes | None = None, env: dict[str, str] | None = None) -> Done:

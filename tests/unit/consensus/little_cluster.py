@@ -61,18 +61,42 @@ class SlowJob:
         return self.machine.finish(self.entry) if self.machine.jobs_may_end else None
 
 
-class Member(CoreIO):
+class Host(CoreIO):
+    """The part of a core's host that does not depend on its peers. Fetches of a state are only noted."""
+
+    core: ConsensusCore
+    log: RaftJournal
+
+    def __init__(self, rng: Random, disk: SimDisk) -> None:
+        self.rng, self.disk, self.machine = rng, disk, ListMachine()
+        self.fetches: list[tuple[Base, str, Callable[[Base], None]]] = []
+
+    def random(self) -> float:
+        return self.rng.random()
+
+    def fetch(self, base: Base, source: str, done: Callable[[Base], None]) -> None:
+        self.fetches.append((base, source, done))
+
+    def init_command(self, incarnations: Mapping[str, str]) -> bytes:
+        return encode_command([InitCluster("test", dict(incarnations))], stamp_ms=0, wall_ms=0)
+
+    def open_command(self) -> bytes:
+        return encode_command([Tick()], stamp_ms=0, wall_ms=0)
+
+    def sync(self) -> None:
+        self.log.sync_now()
+        self.core.on_durable()
+
+
+class Member(Host):
     """One core with its disk. Its journal becomes durable when `sync` is called (at once if `auto_sync`)."""
 
     def __init__(self, cluster: LittleCluster, node_id: str, **settings: Any) -> None:
         self.cluster, self.id = cluster, node_id
-        self.disk = SimDisk(seed=1)
+        super().__init__(Random(node_id), SimDisk(seed=1))
         self.settings = settings
-        self.machine = ListMachine()
         self.auto_sync = True
-        self.rng = Random(node_id)
         self.incarnation = f"{node_id}-1"
-        self.fetches: list[tuple[Base, str, Callable[[Base], None]]] = []
         self.start()
 
     def start(self) -> None:
@@ -90,9 +114,6 @@ class Member(CoreIO):
     def now(self) -> float:
         return self.cluster.now
 
-    def random(self) -> float:
-        return self.rng.random()
-
     def send(self, peer: str, cid: int, message: Message) -> None:
         self.cluster.sent.append((self.id, peer, message))
         link = self.cluster.links.get((self.id, peer))
@@ -103,19 +124,6 @@ class Member(CoreIO):
         link = self.cluster.links.get((self.id, peer))
         if link is not None and link[0] == cid:
             self.cluster.hung_up.append((self.id, peer))
-
-    def fetch(self, base: Base, source: str, done: Callable[[Base], None]) -> None:
-        self.fetches.append((base, source, done))
-
-    def init_command(self, incarnations: Mapping[str, str]) -> bytes:
-        return encode_command([InitCluster("test", dict(incarnations))], stamp_ms=0, wall_ms=0)
-
-    def open_command(self) -> bytes:
-        return encode_command([Tick()], stamp_ms=0, wall_ms=0)
-
-    def sync(self) -> None:
-        self.log.sync_now()
-        self.core.on_durable()
 
 
 class LittleCluster:

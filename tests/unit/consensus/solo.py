@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from random import Random
 from typing import Any
 
@@ -10,21 +9,19 @@ from msgspec.structs import astuple
 
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.consensus.core import ConsensusCore
-from lastgood_server.cluster.consensus.seams import Base, CoreIO, CoreSettings, Message
-from lastgood_server.node.commands import InitCluster, Tick, encode_command
+from lastgood_server.cluster.consensus.seams import Base, CoreSettings, Message
 from lastgood_server.wal.journal import RaftJournal
-from tests.unit.consensus.little_cluster import SMALL, ListMachine, over_the_wire
+from tests.unit.consensus.little_cluster import SMALL, Host, over_the_wire
 
 
-class Solo(CoreIO):
+class Solo(Host):
     """Core `me` with peers that are connected.  Nothing is durable before `sync()`."""
 
     def __init__(self, me: str = "a", peers: tuple[str, ...] = ("b", "c"), **settings: Any) -> None:
-        self.time, self.rng, self.disk = 10.0, Random(7), SimDisk(seed=3)
+        super().__init__(Random(7), SimDisk(seed=3))
+        self.time = 10.0
         self.sent: list[tuple[str, Message]] = []
         self.hung_up: list[tuple[str, int]] = []
-        self.fetches: list[tuple[Base, str, Callable[[Base], None]]] = []
-        self.machine = ListMachine()
         self.settings = CoreSettings(node_id=me, peers=peers, incarnation=f"{me}-1", **settings)
         self.seq = 0
         self.boot()
@@ -49,28 +46,13 @@ class Solo(CoreIO):
     def now(self) -> float:
         return self.time
 
-    def random(self) -> float:
-        return self.rng.random()
-
     def send(self, peer: str, cid: int, message: Message) -> None:
         self.sent.append((peer, over_the_wire(message)))
 
     def hang_up(self, peer: str, cid: int, reason: str) -> None:
         self.hung_up.append((peer, cid))
 
-    def fetch(self, base: Base, source: str, done: Callable[[Base], None]) -> None:
-        self.fetches.append((base, source, done))
-
-    def init_command(self, incarnations: Mapping[str, str]) -> bytes:
-        return encode_command([InitCluster("test", dict(incarnations))], stamp_ms=0, wall_ms=0)
-
-    def open_command(self) -> bytes:
-        return encode_command([Tick()], stamp_ms=0, wall_ms=0)
-
     # the test's hands
-    def sync(self) -> None:
-        self.log.sync_now()
-        self.core.on_durable()
 
     def tick(self, after: float = 0.0) -> None:
         self.time += after

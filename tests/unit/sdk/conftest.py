@@ -62,6 +62,7 @@ def url(cluster: FakeCluster) -> Iterator[str]:
     thread.start()
     node = FakeNode(cluster, 0)
     asyncio.run_coroutine_threadsafe(node.start(), loop).result()
+    cluster.urls = [node.url]
     yield node.url
     asyncio.run_coroutine_threadsafe(node.stop(), loop).result()
     loop.call_soon_threadsafe(loop.stop)
