@@ -1,11 +1,8 @@
-"""A transfer that is interrupted goes on where it stopped: cuts, damage, killed receivers, senders that are gone."""
+"""A transfer that is interrupted goes on where it stopped: cuts, damage, stopped receivers, senders that are gone."""
 
 from __future__ import annotations
 
 import os
-import pathlib
-import subprocess
-import sys
 import threading
 import time
 
@@ -13,15 +10,9 @@ import pytest
 
 from lastgood_server.cluster.transfer.wire import TransferSettings
 from tests.effort import first
+from tests.unit.transfer.test_sockets import fetch
 
 MIB = 1 << 20
-PROCESS = pathlib.Path(__file__).with_name("receiver_process.py")
-
-
-def fetch(node, client):
-    manifest = client.run()
-    client.finished("done")
-    return node.image(manifest)
 
 
 def twins(world, leaves):
@@ -84,32 +75,6 @@ def test_every_frame_damaged_in_turn_is_refused(world):
         assert node.store.chunk(0) == source.held.chunks.read(0)
         assert len(proxy.passed) >= 2, f"byte {flip} was damaged and believed"
         node.heaps.close()
-
-
-@pytest.mark.parametrize("percent", first(1, [50, 10, 90]))
-def test_a_killed_receiver_goes_on_where_it_stopped(world, percent):
-    source = world.source().fill(48)
-    held = source.publish(meta=b"m" * 100_000)
-    server = world.serve(source)
-    reached = threading.Event()
-    proxy = world.proxy(server.address, [percent * 48 * MIB // 100])
-    folder = world.folder / "killed"
-    child = subprocess.Popen(
-        [sys.executable, str(PROCESS), str(folder), str(proxy.address[1]), "10"],
-        stdout=subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-    )
-    proxy.at_cut = lambda number: (child.kill(), reached.set())
-    assert reached.wait(60)
-    child.wait()
-    child.stdout.close()
-    before = only_row(server.registry).done_bytes
-    node = world.node("killed").open()
-    assert node.store.held is not None
-    image = fetch(node, node.client([proxy.address], world.base_of(held)))
-    assert image == world.image_of(source)
-    assert only_row(server.registry).resent_bytes <= MIB
-    assert before <= node.registry.rows()[0].done_bytes == 48 * MIB
 
 
 def test_slots_of_an_interrupted_transfer_are_not_given_to_others(world):

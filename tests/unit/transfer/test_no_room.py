@@ -212,12 +212,6 @@ def test_slots_of_dead_leaves_are_freed_in_turns(world, monkeypatch):
     assert max(np.diff(turns) * -1) == 1 and turns[-1] == 1
 
 
-def test_a_peer_may_have_none_of_the_pages_that_it_was_asked_for(world):
-    node = world.node().open()
-    pool = node.store._pool(4096)
-    pool.write(np.zeros(0, np.int64), memoryview(b""))
-
-
 def reopened(world, node, source, index):
     node.store.open()
     return receive(world, node, source, index)

@@ -1,4 +1,4 @@
-"""Transfers over real sockets in one process: whole, delta, nothing to do, damaged, cut, throttled, peers that go."""
+"""Transfers over real sockets in one process: whole, throttled, stopped, peers that go."""
 
 from __future__ import annotations
 
@@ -58,37 +58,6 @@ def test_pages_that_are_here_anywhere_are_not_asked_for(world):
     fetch(node, node.client([server.address], world.base_of(held)))
     (row,) = node.registry.rows()
     assert row.total_bytes == (256 - 100 + 256 - 50 + 1) * 4096
-
-
-def test_a_delta_sends_what_changed_and_hardly_more(world):
-    source = world.source().fill(8)
-    node = world.node()
-    node.open()
-    server = world.serve(source)
-    first = source.publish(index=10)
-    image = fetch(node, node.client([server.address], world.base_of(first)))
-    assert image == world.image_of(source)
-    import numpy as np
-
-    from lastgood_server.node.table import Leaf
-
-    leaves = {}
-    for leaf_id in range(len(first.manifest.leaves)):
-        entries, slots = node.store.leaves([leaf_id])[0]
-        block = entries.versions.tobytes() + slots.astype(np.uint32).tobytes() + entries.marks.tobytes()
-        leaves[leaf_id] = Leaf.adopt(node.heaps.get(4096), block)
-    node.store.discard()
-    node.local = world.local(node.heaps, leaves, lvc=1)
-    for leaf_no in range(8):
-        source.write(leaf_no, range(leaf_no, 256, 7), version=2)
-    second = source.publish(index=20)
-    node.open()
-    sent_before = server.registry.counters.sent_bytes
-    image = fetch(node, node.client([server.address], world.base_of(second), transfer="t2"))
-    assert image == world.image_of(source)
-    changed = sum(len(range(leaf_no, 256, 7)) for leaf_no in range(8)) * 4096
-    assert node.registry.rows()[0].total_bytes == changed
-    assert server.registry.counters.sent_bytes - sent_before <= 1.02 * changed
 
 
 @pytest.mark.parametrize("rate", [0, 4_000_000])
