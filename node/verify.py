@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -71,7 +71,7 @@ class _Verifier:
     def __init__(self, disk: Disk, folder: Path, progress: Callable[[VerifyReport], None] | None) -> None:
         self.disk = disk
         self.folder = folder
-        self.report = VerifyReport()
+        self.report = inspect_journal(disk, str(folder / JOURNAL_FOLDER))
         self._progress = progress
         self._store: CheckpointStore | None = None
         self._leaves: dict[int, tuple[int, bytes]] = {}  # id -> page size, digest
@@ -79,10 +79,6 @@ class _Verifier:
 
     def run(self) -> VerifyReport:
         report = self.report
-        log = inspect_log(self.disk, str(self.folder / JOURNAL_FOLDER), Purpose.JOURNAL)
-        report.journal_segments, report.journal_frames, report.journal_bytes = log.segments, log.frames, log.nbytes
-        report.torn = log.torn
-        report.damages += log.damages
         place = self.folder / CHECKPOINT_FOLDER
         if (place / "data.mdb").exists():
             try:
@@ -269,29 +265,17 @@ class _Verifier:
 HEADER_READ_BYTES = 4096
 
 
-@dataclass
-class LogReport:
-    """Counts and damage of one log. A torn tail is no damage: it was never acknowledged, and the next start cuts it
-    off."""
-
-    segments: int = 0
-    frames: int = 0
-    nbytes: int = 0
-    torn: TornTail | None = None
-    damages: list[Corrupt] = field(default_factory=list)
-
-
-def inspect_log(disk: Disk, folder: str, purpose: Purpose) -> LogReport:
+def inspect_journal(disk: Disk, folder: str) -> VerifyReport:
     """Checks every frame of the segments in `folder`. A missing folder counts as an empty log."""
-    report = LogReport()
+    report = VerifyReport()
     if not disk.exists(folder):
         return report
     names = [name for name in disk.listdir(folder) if name.endswith(SUFFIX)]
-    opened: list[tuple[File, SegmentHead | None]] = [_open(disk, f"{folder}/{name}", purpose, report) for name in names]
+    opened: list[tuple[File, SegmentHead | None]] = [_open(disk, f"{folder}/{name}", report) for name in names]
     expected_id: int | None = None
     for at, (file, head) in enumerate(opened):
         found_id = int(names[at][: -len(SUFFIX)], 16)
-        if expected_id is not None and found_id != expected_id and purpose is Purpose.JOURNAL:
+        if expected_id is not None and found_id != expected_id:
             path = f"{folder}/{expected_id:016x}{SUFFIX}"
             report.damages.append(Corrupt(path, 0, "a segment", "no file"))
         expected_id = found_id + 1
@@ -302,13 +286,12 @@ def inspect_log(disk: Disk, folder: str, purpose: Purpose) -> LogReport:
     return report
 
 
-def _open(disk: Disk, path: str, purpose: Purpose, report: LogReport) -> tuple[File, SegmentHead | None]:
-    report.segments += 1
+def _open(disk: Disk, path: str, report: VerifyReport) -> tuple[File, SegmentHead | None]:
+    report.journal_segments += 1
     file = disk.open(path)
     try:
-        head = unpack_segment_head(file.pread(HEADER_READ_BYTES, 0), path, purpose)
-        if purpose is Purpose.JOURNAL:
-            require_whole(file, head)
+        head = unpack_segment_head(file.pread(HEADER_READ_BYTES, 0), path, Purpose.JOURNAL)
+        require_whole(file, head)
         return file, head
     except Corrupt as damage:
         report.damages.append(damage)
@@ -316,16 +299,14 @@ def _open(disk: Disk, path: str, purpose: Purpose, report: LogReport) -> tuple[F
 
 
 def _read_segment(
-    file: File, head: SegmentHead, following: SegmentHead | None, *, last: bool, report: LogReport
+    file: File, head: SegmentHead, following: SegmentHead | None, *, last: bool, report: VerifyReport
 ) -> None:
     """Reads frames up to the end. After a damaged one it continues at the next whole one."""
     scan = SegmentScan(file, head)
     while True:
         for frame in scan:
-            report.frames += 1
-            report.nbytes += HEAD_BYTES + len(frame.payload)
-        if head.purpose == Purpose.UNDO:
-            return  # only the checkpoint tells which records live, and so where the log must not end
+            report.journal_frames += 1
+            report.journal_bytes += HEAD_BYTES + len(frame.payload)
         if last:
             try:
                 report.torn = scan.check_end()

@@ -16,7 +16,7 @@ from lastgood_server.cluster.transfer.store import (
     ProgressRecord,
     decode_plan,
 )
-from lastgood_server.node.verify import inspect_log
+from lastgood_server.node.verify import inspect_journal
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.frame import SEGMENT_HEADER_BYTES, Purpose, SegmentHead, pack_head, pack_segment_head
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
@@ -34,7 +34,7 @@ def _open_journal(raw: bytes, *, sums_hold: bool) -> None:
     disk = SimDisk()
     disk.makedirs("/j")
     disk.open(SEGMENT, create=True).pwrite(raw, 0)
-    report = inspect_log(disk, "/j", Purpose.JOURNAL)
+    report = inspect_journal(disk, "/j")
     try:
         journal = RaftJournal.open(disk, "/j", CONFIG)
     except Corrupt as damage:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.node.verify import inspect_log
-from lastgood_server.wal.frame import Purpose
+from lastgood_server.node.verify import inspect_journal
 from lastgood_server.wal.journal import RaftJournal
 from tests.unit.wal.twin import SMALL
 
@@ -22,11 +21,11 @@ def test_whole():
     journal = filled(disk, 200)
     journal.close()
     effects = disk.effects
-    report = inspect_log(disk, "/j", Purpose.JOURNAL)
+    report = inspect_journal(disk, "/j")
     assert disk.effects == effects
-    assert (report.segments, report.frames) == (len(journal.segments), 201)
+    assert (report.journal_segments, report.journal_frames) == (len(journal.segments), 201)
     assert report.damages == [] and report.torn is None
-    assert report.nbytes == sum(segment.end - 4096 for segment in journal.segments)
+    assert report.journal_bytes == sum(segment.end - 4096 for segment in journal.segments)
 
 
 def test_every_damage_is_named():
@@ -42,16 +41,16 @@ def test_every_damage_is_named():
     hurt.append((journal.segments[4].path, 0))
     disk.rename(journal.segments[6].path, "/j/aside")
     hurt.append((journal.segments[6].path, 0))
-    report = inspect_log(disk, "/j", Purpose.JOURNAL)
+    report = inspect_journal(disk, "/j")
     assert {(damage.path, damage.offset) for damage in report.damages} >= set(hurt)
-    assert 140 < report.frames < 160
+    assert 140 < report.journal_frames < 160
 
 
 def test_torn_tail_and_nothing_at_all():
     disk = SimDisk()
     journal = filled(disk, 3)
     disk.flip(journal.segments[0].path, journal.segments[0].offsets[-1] + 40)
-    report = inspect_log(disk, "/j", Purpose.JOURNAL)
+    report = inspect_journal(disk, "/j")
     assert report.damages == []
     assert report.torn.offset == journal.segments[0].offsets[-1]
-    assert inspect_log(disk, "/none", Purpose.JOURNAL).segments == 0
+    assert inspect_journal(disk, "/none").journal_segments == 0
