@@ -128,12 +128,8 @@ def local_cluster(folder: str | None, *, fabric: Fabric | None = None, **options
     """A fresh three-node cluster in a `scratch` folder, whose nodes talk through `fabric`. `options`: see
     `LocalCluster.create`."""
     with scratch(folder) as root:
-        if fabric is not None:
-            options = {"peers_of": fabric.peers_of, **options}
-        cluster = LocalCluster.create(f"{root}/cluster", **options)
-        if fabric is not None:
-            fabric.start()
-        with cluster.up():
+        create = LocalCluster.create if fabric is None else fabric.cluster
+        with create(f"{root}/cluster", **options).up() as cluster:
             yield cluster
 
 

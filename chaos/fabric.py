@@ -1,10 +1,8 @@
 """The network between the nodes of a local cluster, in a proxy process of its own, as tests and scenarios handle it.
 
-    fabric = Fabric()
-    cluster = LocalCluster.create(folder, peers_of=fabric.peers_of)
-    fabric.start()
-    fabric.isolate("n1")
-    fabric.heal()
+    with Fabric() as fabric, fabric.cluster(folder).up() as cluster:
+        fabric.isolate("n1")
+        fabric.heal()
 
 Clients stand outside: they talk to the nodes' own HTTP ports and are never cut off.
 """
@@ -13,11 +11,12 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any
 
 from lastgood_server.chaos.fabricbase import LISTENERS, BaseFabric, Carrier, FabricError
 from lastgood_server.cluster.config import Peer
-from lastgood_server.tools.local import HOST, PROXY_PORTS, free_ports
+from lastgood_server.tools.local import HOST, PROXY_PORTS, LocalCluster, free_ports
 from lastgood_server.tools.localfiles import LocalNode
 
 __all__ = ["LISTENERS", "Fabric", "FabricError"]
@@ -48,6 +47,12 @@ class Fabric(BaseFabric):
         self._proxies: Carrier | None = None
 
     # ------------------------------------------------------------------ set-up
+
+    def cluster(self, folder: str | Path, **options: Any) -> LocalCluster:
+        """Creates a cluster whose nodes dial each other through proxies, and starts the proxies, not the nodes."""
+        made = LocalCluster.create(folder, **{"peers_of": self.peers_of, **options})
+        self.start()
+        return made
 
     def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
         """For LocalCluster.create: what `node_id` is to dial, proxies for the others and its own for itself."""

@@ -10,8 +10,6 @@ import json
 import random
 import shutil
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,9 +18,8 @@ from typing import Any, Final
 import lastgood
 from lastgood_server.chaos.damage.kinds import LEFTOVER, PLANTED, NotPossible, damage
 from lastgood_server.tools.local import LocalCluster
-from lastgood_server.tools.probe import wait_until
+from lastgood_server.tools.probe import fetch, wait_until
 
-DIRECT: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # this machine is behind no proxy
 SETTINGS: Final[Mapping[str, Any]] = {
     "journal_bytes_max": 512 << 10,
     "segment_bytes": 64 << 10,
@@ -114,13 +111,8 @@ class Bench:
 
     def get(self, node_id: str, path: str, timeout_s: float = 15.0) -> tuple[int, bytes]:
         """Status and body; 0 when there is no answer."""
-        try:
-            with DIRECT.open(f"{self.cluster.node(node_id).http}{path}", timeout=timeout_s) as answer:
-                return answer.status, answer.read()
-        except urllib.error.HTTPError as error:
-            return error.code, error.read()
-        except OSError as error:
-            return 0, str(error).encode()
+        answer = fetch(self.cluster.node(node_id).http, path, timeout_s=timeout_s)
+        return (0, b"") if answer is None else (answer.status, answer.body)
 
     def get_whole(self, node_id: str, path: str) -> tuple[int, bytes]:
         """The same, asked again while the node refuses by name what is damaged here: it must put that right itself."""

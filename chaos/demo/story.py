@@ -52,11 +52,10 @@ def tell(original: Path | None, *, keep: bool, as_json: bool, say: Callable[[str
     folder = Path(tempfile.mkdtemp(prefix="lastgood-demo-"))
     started = time.monotonic()
     fabric = Fabric()
-    cluster = LocalCluster.create(folder / "cluster", settings=SETTINGS, peers_of=fabric.peers_of)
+    cluster = fabric.cluster(folder / "cluster", settings=SETTINGS)
     played: list[Shown] = []
     holds = kept = False
     try:
-        fabric.start()
         holds = asyncio.run(_play(folder, fabric, cluster, original, say, played))
         if keep:
             say("\nThe nodes start again without what cut their links.")

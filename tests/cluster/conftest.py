@@ -1,9 +1,9 @@
-"""The cluster that the tests of the contract share, a client for it, and a space to try things on."""
+"""Clusters for tests: one that files share, one for a file, one for a test. Clients, and a space to try things on."""
 
 from __future__ import annotations
 
 import itertools
-import time
+from contextlib import ExitStack
 
 import pytest
 
@@ -12,6 +12,8 @@ from lastgood_server.node.levels import LEVEL
 from lastgood_server.tools.local import LocalCluster
 from tests.cluster import forks
 from tests.cluster.contract_client import Client
+from tests.cluster.users import User
+from tests.waiting import until
 
 SETTINGS = {
     "events_kept": 64,
@@ -32,28 +34,41 @@ def nodes_start_as_forks():
 
 @pytest.fixture(scope="session")
 def contract_cluster(tmp_path_factory):
-    made = LocalCluster.create(tmp_path_factory.mktemp("contract"), nodes=3, settings=SETTINGS)
-    made.start()
-    try:
-        made.wait_ready(timeout_s=60)
+    with LocalCluster.create(tmp_path_factory.mktemp("contract"), settings=SETTINGS).up() as made:
         yield made
-    finally:
-        made.stop()
 
 
 @pytest.fixture(scope="module")
 def running(request, tmp_path_factory):
-    """Three nodes for the tests of one file, or as many as its NODES says, at the newest feature level."""
-    made = LocalCluster.create(tmp_path_factory.mktemp("running"), nodes=getattr(request.module, "NODES", 3))
-    made.start()
-    try:
-        made.wait_ready()
+    """Three nodes for the tests of one file, at the newest feature level. The file may name NODES and NODE_SETTINGS."""
+    nodes, settings = getattr(request.module, "NODES", 3), getattr(request.module, "NODE_SETTINGS", None)
+    with LocalCluster.create(tmp_path_factory.mktemp("running"), nodes=nodes, settings=settings).up() as made:
         with lastgood.sync.connect(made.endpoints) as store:
-            while store.cluster().cluster_version < LEVEL:
-                time.sleep(0.02)
+            until(lambda: store.cluster().cluster_version >= LEVEL, "the level is not raised")
         yield made
-    finally:
-        made.stop()
+
+
+@pytest.fixture
+def whole(running):
+    """The cluster of the file, with all nodes back that an earlier test has paused or killed."""
+    for node_id in running.ids:
+        running.resume(node_id)
+    running.start()
+    running.wait_ready()
+    return running
+
+
+@pytest.fixture
+def started(tmp_path):
+    """`started(**options)` returns a ready cluster that ends with the test. Options: see `LocalCluster.create`."""
+    with ExitStack() as clusters:
+        folders = (tmp_path / f"cluster-{number}" for number in itertools.count(1))
+        yield lambda **options: clusters.enter_context(LocalCluster.create(next(folders), **options).up())
+
+
+@pytest.fixture
+def user(contract_cluster, tmp_path):
+    return User(contract_cluster, tmp_path)
 
 
 @pytest.fixture(scope="session")

@@ -10,16 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.tools.local import LocalCluster
 from tests.cluster.contract_client import Client
-from tests.cluster.test_streams import User
+from tests.cluster.users import User
 
 pytestmark = pytest.mark.cluster
-
-
-@pytest.fixture
-def user(contract_cluster: LocalCluster, tmp_path: Path) -> User:
-    return User(contract_cluster, tmp_path)
 
 
 def policy(api: Client, space: str) -> dict[str, object]:

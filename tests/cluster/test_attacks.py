@@ -18,6 +18,7 @@ from lastgood_server.cluster.transfer import frames as bulk
 from lastgood_server.tools.local import LocalCluster
 from tests.cluster.attacks import FRAMES, GET, REQUESTS, UPGRADE
 from tests.cluster.contract_client import Client
+from tests.cluster.users import resident_bytes
 
 pytestmark = pytest.mark.cluster
 HELD = 2_000  # connections
@@ -31,11 +32,6 @@ Address = tuple[str, int]
 def address_of(text: str) -> Address:
     host, _, port = urlsplit(text if "//" in text else f"//{text}").netloc.rpartition(":")
     return host, int(port)
-
-
-def resident_bytes(pid: int) -> int:
-    with open(f"/proc/{pid}/statm", encoding="ascii") as statm:
-        return int(statm.read().split()[1]) * 4096
 
 
 def answer_to(address: Address, raw: bytes, wait_s: float = 5.0) -> tuple[bytes, bool]:
@@ -67,7 +63,7 @@ class Watched:
     def __init__(self, cluster: LocalCluster, api: Client) -> None:
         self.cluster, self.api = cluster, api
         self.view = self.cluster_view()
-        self.memory = {node.id: resident_bytes(cluster.pid_of(node.id) or 0) for node in cluster.nodes}
+        self.memory = {node.id: resident_bytes(cluster, node.id) for node in cluster.nodes}
 
     def cluster_view(self) -> tuple[str, int]:
         body = self.api.ask("GET", "/v1/cluster").body
@@ -87,7 +83,7 @@ class Watched:
         assert self.cluster.running() == self.cluster.ids, "a node has ended"
         assert self.cluster_view() == self.view, "the attack has cost the leader its place"
         for node in self.cluster.nodes:
-            grown = resident_bytes(self.cluster.pid_of(node.id) or 0) - self.memory[node.id]
+            grown = resident_bytes(self.cluster, node.id) - self.memory[node.id]
             assert grown < GROWN_MAX, f"{node.id} has grown by {grown} bytes"
             metrics = self.api.raw("GET", "/metrics", node=node.id).body.decode()
             assert re.findall(r'lastgood_requests_total\{op="[^"]*",status="500"\}.*', metrics) == []

@@ -22,21 +22,12 @@ from lastgood_server.tools.streams.backups import make
 from lastgood_server.tools.streams.begun import Begun, begin
 from lastgood_server.tools.streams.objects import FolderObjects
 from lastgood_server.tools.streams.repository import Repository, moment_of, prefix_of
-from tests.cluster.test_streams import User, fill
+from tests.cluster.test_streams import fill
+from tests.cluster.users import User
 from tests.unit.streams.bucket_server import KEY_ID, SECRET, BucketServer, serving
 
 pytestmark = pytest.mark.cluster
-
-
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    made = LocalCluster.create(tmp_path_factory.mktemp("backup"), nodes=1)
-    made.start()
-    try:
-        made.wait_ready()
-        yield made
-    finally:
-        made.stop()
+NODES = 1
 
 
 @pytest.fixture

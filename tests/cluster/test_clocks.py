@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import os
-import signal
 import sys
 import time
 import urllib.parse
@@ -12,12 +9,10 @@ import urllib.request
 from datetime import timedelta
 
 import pytest
-from click.testing import CliRunner
 
 import lastgood
 import lastgood.sqlite
-from lastgood_server.tools.cli.main import cli
-from lastgood_server.tools.local import LocalCluster
+from tests.cluster.users import User, get_json
 
 pytestmark = pytest.mark.cluster
 NODE = """
@@ -32,64 +27,53 @@ sys.exit(main())
 STEP_S = 4.0  # a busy machine takes a second for a question
 
 
-def test_a_length_of_time_by_every_door(tmp_path):
-    cluster = LocalCluster.create(tmp_path / "cluster", command=(sys.executable, "-c", NODE))
-    cluster.start()
-    try:
-        cluster.wait_ready()
-        with lastgood.sync.connect(cluster.endpoints) as store:
-            store.move_leader("n1")
-            room, shop = store.space("room-1", create=True), store.space("shop", create=True)
-            made_s = []
-            for gold in (1, 17, -1):
-                room.save({"gold": gold})
-                store.kv.put("config/gold", str(gold))
-                with lastgood.sqlite.connect(store, "shop") as db:
-                    db.execute("create table if not exists t(gold)")
-                    with db:
-                        db.execute("delete from t")
-                        db.execute("insert into t values(?)", (gold,))
-                made_s.append(time.monotonic())
-                time.sleep(STEP_S)
-
-            def ago(gold: int = 17) -> timedelta:
-                """Till it was that for half of its time."""
-                return timedelta(seconds=time.monotonic() - made_s[(1, 17, -1).index(gold)] - STEP_S / 2)
-
-            def text() -> str:
-                return f"{round(ago().total_seconds())}s ago"
-
-            for node in cluster.nodes:
-                with lastgood.sync.connect(node.http) as one:
-                    assert one.space("room-1").load(at=ago()) == {"gold": 17}, node.id
-                    assert one.space("room-1").rollback_dry_run(text()).pages_changed == 1
-                query = urllib.parse.urlencode({"at": text(), "path": "/gold"})
-                with urllib.request.urlopen(f"{node.http}/v1/spaces/room-1/state?{query}") as answer:
-                    assert json.load(answer) == 17, node.id
-                for words in (
-                    ["state", "show", f"room-1@{text()}", "gold"],
-                    ["sql", f"shop@{text()}", "select gold from t"],
-                ):
-                    told = CliRunner().invoke(cli, [*words, "--endpoints", node.http])
-                    assert "17" in told.output, (node.id, words, told.output)
-            body = json.dumps({"prefix": "config/", "at": text()}).encode()
-            asked = urllib.request.Request(
-                f"{cluster.nodes[1].http}/v1/keys/rollback", body, {"Content-Type": "application/json"}
-            )
-            with urllib.request.urlopen(asked) as answer:
-                assert json.load(answer)["keys"] == 1
-            assert store.kv.get("config/gold").value == b"17"
-            assert store.rollback("room-", to=ago()).changed == 1 and room.load() == {"gold": 17}
-            shop.rollback(ago(1))
+def test_a_length_of_time_by_every_door(started, tmp_path):
+    cluster = started(command=(sys.executable, "-c", NODE))
+    user = User(cluster, tmp_path)
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        store.move_leader("n1")
+        room, shop = store.space("room-1", create=True), store.space("shop", create=True)
+        made_s = []
+        for gold in (1, 17, -1):
+            room.save({"gold": gold})
+            store.kv.put("config/gold", str(gold))
             with lastgood.sqlite.connect(store, "shop") as db:
-                assert db.execute("select gold from t").fetchall() == [(1,)]
+                db.execute("create table if not exists t(gold)")
+                with db:
+                    db.execute("delete from t")
+                    db.execute("insert into t values(?)", (gold,))
+            made_s.append(time.monotonic())
+            time.sleep(STEP_S)
 
-            # The next leader's clock is right, so its log shows the last 40 s once more.
-            os.kill(next(node.pid for node in cluster.nodes if node.id == "n1"), signal.SIGKILL)
-            room = store.space("room-1")
-            room.save({"gold": 18})
-            with pytest.raises(lastgood.OutsideWindow, match="the leader's clock was set back since"):
-                room.rollback(ago())
-            assert room.load() == {"gold": 18}
-    finally:
-        cluster.stop(grace_s=5)
+        def ago(gold: int = 17) -> timedelta:
+            """Till it was that for half of its time."""
+            return timedelta(seconds=time.monotonic() - made_s[(1, 17, -1).index(gold)] - STEP_S / 2)
+
+        def text() -> str:
+            return f"{round(ago().total_seconds())}s ago"
+
+        for node in cluster.nodes:
+            with lastgood.sync.connect(node.http) as one:
+                assert one.space("room-1").load(at=ago()) == {"gold": 17}, node.id
+                assert one.space("room-1").rollback_dry_run(text()).pages_changed == 1
+            query = urllib.parse.urlencode({"at": text(), "path": "/gold"})
+            assert get_json(f"{node.http}/v1/spaces/room-1/state?{query}") == 17, node.id
+            for words in (
+                ["state", "show", f"room-1@{text()}", "gold"],
+                ["sql", f"shop@{text()}", "select gold from t"],
+            ):
+                assert "17" in user.run(*words, "--endpoints", node.http), (node.id, words)
+        assert get_json(f"{cluster.nodes[1].http}/v1/keys/rollback", {"prefix": "config/", "at": text()})["keys"] == 1
+        assert store.kv.get("config/gold").value == b"17"
+        assert store.rollback("room-", to=ago()).changed == 1 and room.load() == {"gold": 17}
+        shop.rollback(ago(1))
+        with lastgood.sqlite.connect(store, "shop") as db:
+            assert db.execute("select gold from t").fetchall() == [(1,)]
+
+        # The next leader's clock is right, so its log shows the last 40 s once more.
+        cluster.kill("n1")
+        room = store.space("room-1")
+        room.save({"gold": 18})
+        with pytest.raises(lastgood.OutsideWindow, match="the leader's clock was set back since"):
+            room.rollback(ago())
+        assert room.load() == {"gold": 18}

@@ -29,13 +29,10 @@ def endpoint(tmp_path_factory):
     folder = tmp_path_factory.mktemp("console")
     lines = [f"{role} {hashlib.sha256(token.encode()).hexdigest()} {role}-only\n" for role, token in TOKENS.items()]
     (folder / "tokens").write_text("".join(lines))
-    cluster = LocalCluster.create(folder / "cluster", nodes=1, settings={"token_file": str(folder / "tokens")})
-    cluster.start()
-    try:
-        cluster.wait_ready(timeout_s=60)
+    with LocalCluster.create(
+        folder / "cluster", nodes=1, settings={"token_file": str(folder / "tokens")}
+    ).up() as cluster:
         yield cluster.endpoints[0]
-    finally:
-        cluster.stop()
 
 
 @pytest.fixture

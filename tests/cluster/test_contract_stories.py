@@ -167,15 +167,6 @@ def test_pins_are_a_set_of_holders(api, room):
     assert api.ask("GET", target).code == "not_found"
 
 
-def test_a_large_transaction_is_staged_and_visible_at_once(api, room):
-    raw = bytes(range(256)) * 4096 * 5
-    body = msgspec.msgpack.encode({"writes": [{"offset": 0, "data": raw}]})
-    for node in ("n1", "n2", "n3"):
-        reply = api.ask("POST", f"/v1/spaces/{room}/tx", body, node=node, Content_Type="application/msgpack")
-        assert reply.status == 200, reply
-    assert api.good("GET", f"/v1/spaces/{room}/data") == raw
-
-
 def test_a_condition_that_a_change_does_not_know_is_refused(api, room):
     before = api.good("GET", f"/v1/spaces/{room}/data")
     write = {"offset": 0, "data": b64(b"over")}

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import urllib.error
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -14,26 +11,14 @@ import lastgood
 from lastgood_server.chaos.damage.bench import SETTINGS
 from lastgood_server.chaos.run import PLANTED_COMMAND
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster
+from tests.cluster.users import get, metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
 
-def get(url: str):
-    try:
-        with urllib.request.urlopen(url, timeout=15) as answer:
-            return answer.status, answer.read()
-    except urllib.error.HTTPError as error:
-        return error.code, error.read()
-
-
-def metric(url: str, name: str) -> float:
-    lines = get(f"{url}/metrics")[1].decode().splitlines()
-    return sum(float(line.split()[1]) for line in lines if line.startswith(f"lastgood_{name}"))
-
-
 @pytest.fixture
-def planted(tmp_path: Path):
+def planted(started):
     """Three nodes, of which n3 writes wrong bytes where a transaction's id says so."""
 
     def launch(node_id, command, environ):
@@ -41,13 +26,7 @@ def planted(tmp_path: Path):
             command = [*PLANTED_COMMAND, "state-differs", *command[len(NODE_COMMAND) :]]
         return command, environ
 
-    made = LocalCluster.create(tmp_path / "cluster", settings={**SETTINGS, "audit_interval_ms": 200}, launch=launch)
-    try:
-        made.start()
-        made.wait_ready()
-        yield made
-    finally:
-        made.stop(grace_s=5)
+    return started(settings={**SETTINGS, "audit_interval_ms": 200}, launch=launch)
 
 
 def test_a_node_that_differs_takes_itself_out_and_comes_back(planted: LocalCluster) -> None:
@@ -56,7 +35,7 @@ def test_a_node_that_differs_takes_itself_out_and_comes_back(planted: LocalClust
         room = store.space("room", create=True)
         for number in range(40):
             room.write(number * 5000, b"%05d" % number * 1000)
-        move_to(planted, "n3")  # the worst place to differ
+        store.move_leader("n3")  # the worst place to differ
         with ThreadPoolExecutor(1) as watcher:
             watched = watcher.submit(get, f"{url}/v1/events?types=node.diverged&wait=8s")
             until(lambda: metric(url, "http_requests_open") >= 2, "nobody watches")  # the watcher, and who asks
@@ -76,13 +55,3 @@ def test_a_node_that_differs_takes_itself_out_and_comes_back(planted: LocalClust
         assert metric(url, "audits_diverged_total") == 1
     log = (planted.folder / "n3" / "node.log").read_text()
     assert '"node.diverged"' in log and '"state.fetched"' in log
-
-
-def move_to(cluster: LocalCluster, node_id: str) -> None:
-    """Until the leadership comes there."""
-    while (leader := cluster.leader()) != node_id:
-        if leader is not None:
-            cluster.kill(leader)
-            until(lambda gone=leader: cluster.leader() not in (None, gone), "no leader")
-            cluster.start([leader])
-            cluster.wait_ready()

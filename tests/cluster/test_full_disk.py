@@ -18,6 +18,7 @@ import lastgood
 from lastgood.errors import StorageFull, UnknownOutcome
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import ask
+from tests.cluster.contract_client import Client
 from tests.waiting import eventually
 
 MIB = 1 << 20
@@ -84,6 +85,9 @@ async def test_writes_are_refused_and_a_delete_makes_room(small_disks: LocalClus
         assert len(await room.read(0, written * MIB)) == written * MIB
         info = await room.info()
         assert (info.lvc, info.size) == (written, written * MIB), "what was refused left an effect"
+        api = Client({node.id: node.http for node in small_disks.nodes})
+        beyond = (f"/v1/spaces/big/data?offset={number * MIB}" for number in count(written))
+        await eventually(lambda: api.ask("PUT", next(beyond), os.urandom(MIB)).code == "storage_full", "no 507 by HTTP")
         assert (await store.space("big", create=True)).uid == room.uid, "a service can't start where nothing is missing"
         await room.delete()
         async with asyncio.timeout(60):

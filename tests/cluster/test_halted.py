@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import lastgood
-from lastgood_server.tools.local import LocalCluster, LocalClusterError
+from lastgood_server.tools.local import LocalClusterError
 from lastgood_server.tools.probe import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -43,70 +44,60 @@ sys.exit(main(sys.argv[1:]))
 
 
 @pytest.mark.full
-def test_a_request_that_halts_every_node_can_be_left_out(tmp_path: Path) -> None:
+def test_a_request_that_halts_every_node_can_be_left_out(started) -> None:
     """At each start they would halt again, half way through it."""
-    cluster = LocalCluster.create(tmp_path / "c", nodes=3, command=(sys.executable, "-c", FAULTY))
+    cluster = started(command=(sys.executable, "-c", FAULTY))
     reasons = [Path(node.data, "halted") for node in cluster.nodes]
 
-    def halts() -> bool:
-        """Whether two nodes have halted: the third may never hear of what was their end."""
-        return sum(path.exists() and bool(path.read_text()) for path in reasons) > 1
+    def halted(least: int) -> bool:
+        return sum(path.exists() and bool(path.read_text()) for path in reasons) >= least
 
-    try:
+    with lastgood.sync.connect(cluster.endpoints, timing=lastgood.Timing(timeout_s=2)) as store:
+        rooms = [store.space(name, create=True) for name in ("poison", "room")]
+        for room in rooms:
+            room.write(0, b"before")
+        with pytest.raises(lastgood.LastgoodError):
+            rooms[0].delete()
+    # The third node may never hear of what was the end of two, and halt only when these are back.
+    for name, least in (("looked at", 2), ("skip-it", 2), ("skip-it", 1), ("skip-it", 1)):
+        assert wait_until(partial(halted, least), timeout_s=30) or name == "skip-it"
+        for path in filter(Path.exists, reasons):
+            assert "can't be applied: KeyError: 'poison'" in path.read_text()
+            path.rename(path.with_name(name))
         cluster.start()
-        cluster.wait_ready()
-        with lastgood.sync.connect(cluster.endpoints, timing=lastgood.Timing(timeout_s=2)) as store:
-            rooms = [store.space(name, create=True) for name in ("poison", "room")]
-            for room in rooms:
-                room.write(0, b"before")
-            with pytest.raises(lastgood.LastgoodError):
-                rooms[0].delete()
-        for name in ("looked at", *["skip-it"] * 3):  # the third one may halt only when the others are back
-            assert wait_until(halts, timeout_s=30) or name == "skip-it"
-            for path in filter(Path.exists, reasons):
-                assert "can't be applied: KeyError: 'poison'" in path.read_text()
-                path.rename(path.with_name(name))
-            cluster.start()
-            if name == "skip-it":
-                with suppress(LocalClusterError):
-                    cluster.wait_ready()
-                    break
-        with lastgood.sync.connect(cluster.endpoints) as store:
-            for name in ("poison", "room"):
-                room = store.space(name)
-                assert room.read(0, 6) == b"before"
-                room.write(0, b"after!")
-    finally:
-        cluster.stop(grace_s=5)
+        if name == "skip-it":
+            with suppress(LocalClusterError):
+                cluster.wait_ready()
+                break
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        for name in ("poison", "room"):
+            room = store.space(name)
+            assert room.read(0, 6) == b"before"
+            room.write(0, b"after!")
 
 
 @pytest.mark.full
-def test_a_halted_node_says_why_at_every_start_until_it_is_allowed(tmp_path: Path) -> None:
+def test_a_halted_node_says_why_at_every_start_until_it_is_allowed(started, tmp_path: Path) -> None:
     broken = tmp_path / "broken"
-    cluster = LocalCluster.create(tmp_path / "c", nodes=1, command=(sys.executable, "-c", NODE, str(broken)))
+    cluster = started(nodes=1, command=(sys.executable, "-c", NODE, str(broken)))
     why = "status 70: .*the journal cannot be made durable"
-    try:
-        cluster.start()
+    hasty = lastgood.Timing(timeout_s=5)  # the outcome of the last write stays open
+    with lastgood.sync.connect(cluster.endpoints, timing=hasty) as store:
+        room = store.space("room", create=True)
+        room.write(0, b"before")
+        broken.touch()
+        with pytest.raises(lastgood.LastgoodError):
+            room.write(0, b"after!")
+    with pytest.raises(LocalClusterError, match=why):
         cluster.wait_ready()
-        hasty = lastgood.Timing(timeout_s=5)  # the outcome of the last write stays open
-        with lastgood.sync.connect(cluster.endpoints, timing=hasty) as store:
-            room = store.space("room", create=True)
-            room.write(0, b"before")
-            broken.touch()
-            with pytest.raises(lastgood.LastgoodError):
-                room.write(0, b"after!")
-        with pytest.raises(LocalClusterError, match=why):
+    broken.unlink()
+    mark = Path(cluster.node("n1").data, "halted")
+    for _ in range(2):  # as a supervisor does
+        cluster.start()
+        with pytest.raises(LocalClusterError, match=f"{why}.* delete {mark}"):
             cluster.wait_ready()
-        broken.unlink()
-        mark = Path(cluster.node("n1").data, "halted")
-        for _ in range(2):  # as a supervisor does
-            cluster.start()
-            with pytest.raises(LocalClusterError, match=f"{why}.* delete {mark}"):
-                cluster.wait_ready()
-        mark.unlink()
-        cluster.start()
-        cluster.wait_ready()
-        with lastgood.sync.connect(cluster.endpoints) as store:
-            assert store.space("room").read(0, 6) in (b"before", b"after!")
-    finally:
-        cluster.stop(grace_s=5)
+    mark.unlink()
+    cluster.start()
+    cluster.wait_ready()
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        assert store.space("room").read(0, 6) in (b"before", b"after!")

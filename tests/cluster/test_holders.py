@@ -66,13 +66,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.fixture
-def whole(running: LocalCluster) -> LocalCluster:
-    running.start()
-    running.wait_ready()
-    return running
-
-
 class Life:
     """One process of the service from start to kill, and what it said."""
 

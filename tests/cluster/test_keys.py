@@ -6,16 +6,16 @@ import asyncio
 import json
 import os
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import aiohttp
 import pytest
-from click.testing import CliRunner
 
 import lastgood
 from lastgood import KeyStep
-from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
+from tests.cluster.users import User
 
 pytestmark = pytest.mark.cluster
 
@@ -102,13 +102,8 @@ async def test_keys_survive_a_restart_of_all(running: LocalCluster, tmp_path: Pa
         assert await store.kv.put("r/8", b"x", cas=before.entries[7].modify_index + 1) is False
 
 
-def test_the_commands(running: LocalCluster) -> None:
-    def run(*words: str, status: int = 0, given: bytes = b"") -> str:
-        where = ["--endpoints", ",".join(running.endpoints)]
-        done = CliRunner().invoke(cli, ["kv", *words, *where], input=given)
-        assert done.exit_code == status, (words, done.output, done.exception)
-        return done.output
-
+def test_the_commands(running: LocalCluster, tmp_path: Path) -> None:
+    run = partial(User(running, tmp_path).run, "kv")
     run("put", "cli/a", "v1")
     run("put", "cli/b", "-", given=b"\x00from stdin")
     assert "wrote 2 bytes" in run("put", "cli/latin", os.fsdecode(b"\xfcb"))  # a word from a shell of another encoding
@@ -116,10 +111,10 @@ def test_the_commands(running: LocalCluster) -> None:
     run("delete", "cli/latin")
     before = json.loads(run("list", "cli/", "--json"))["index"]
     assert run("get", "cli/a") == "v1" and run("get", "cli/b") == "\x00from stdin"
-    assert "nothing was written" in run("put", "cli/a", "v2", "--cas", "0", status=1)
+    assert "nothing was written" in run("put", "cli/a", "v2", "--cas", "0", code=1)
     run("put", "cli/a", "v2", "--cas", str(json.loads(run("get", "cli/a", "--json"))["modify_index"]))
     run("delete", "cli/b")
-    assert "there is no key" in run("get", "cli/b", status=1)
+    assert "there is no key" in run("get", "cli/b", code=1)
     header, *rows = run("history", "cli/", "--limit", "2").splitlines()
     at = header.index("BECAME")
     assert [row[at:].split()[0] for row in rows] == ["-", "v2"]

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -15,6 +13,7 @@ from lastgood_server.chaos.builds import CANARY, release_of
 from lastgood_server.node.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 from tests.cluster.contract_client import Client
+from tests.cluster.users import Writer, metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -25,47 +24,13 @@ UP = "from lastgood_server.tools.cli.local import up; up()"
 IDS = ("n1", "n2", "n3")
 
 
-class Load:
-    """Writes through the SDK without a pause, and counts; a write that fails ends it."""
-
-    def __init__(self, endpoints: list[str]) -> None:
-        self.count = 0
-        self.failure: Exception | None = None
-        self._stop = threading.Event()
-        self._endpoints = endpoints
-        self._thread = threading.Thread(target=self._run)
-
-    def _run(self) -> None:
-        try:
-            with lastgood.sync.connect(self._endpoints) as store:
-                room = store.space("load", create=True)
-                while not self._stop.is_set():
-                    room.write(self.count % 500 * 100, b"%08d" % self.count)
-                    self.count += 1
-        except Exception as error:
-            self.failure = error
-
-    def __enter__(self) -> Load:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        self._thread.join()
-
-
 @pytest.fixture
-def clusters(tmp_path: Path) -> Iterator[tuple[LocalCluster, LocalCluster]]:
+def clusters(started) -> Iterator[tuple[LocalCluster, LocalCluster]]:
     """The same three nodes twice: as this build starts them, and as the next one does."""
-    old = LocalCluster.create(tmp_path / "c", nodes=3, settings={"audit_interval_ms": 200})
+    old = started(settings={"audit_interval_ms": 200})
     new = LocalCluster(old.folder, command=NEW)
-    old.start()
-    try:
-        old.wait_ready(timeout_s=60)
-        yield old, new
-    finally:
-        for cluster in (old, new):
-            cluster.stop(grace_s=5)
+    yield old, new
+    new.stop(grace_s=5)
 
 
 def change(cluster: LocalCluster, *node_ids: str) -> None:
@@ -74,11 +39,6 @@ def change(cluster: LocalCluster, *node_ids: str) -> None:
         cluster.stop([node_id])
         cluster.start([node_id])
         cluster.wait_ready(timeout_s=60, node_ids=[node_id])
-
-
-def metric(api: Client, node_id: str, name: str) -> float:
-    lines = api.raw("GET", "/metrics", node=node_id).body.decode().splitlines()
-    return sum(float(line.split()[1]) for line in lines if line.startswith(f"lastgood_{name}"))
 
 
 @pytest.mark.full
@@ -95,7 +55,7 @@ def test_a_rolling_upgrade(clusters: tuple[LocalCluster, LocalCluster]) -> None:
         target = f"/v1/spaces/room/data?offset={at}&length=3&consistency=stale"
         return {str(api.raw("GET", target, node=node_id).body) for node_id in IDS}
 
-    with lastgood.sync.connect(old.endpoints) as store, Load(old.endpoints) as load:
+    with lastgood.sync.connect(old.endpoints) as store, Writer(old.endpoints) as load:
         room = store.space("room", create=True)
 
         def canary(at: int) -> None:
@@ -125,19 +85,17 @@ def test_a_rolling_upgrade(clusters: tuple[LocalCluster, LocalCluster]) -> None:
         until(lambda: everywhere(30) == {"b'cba'"}, "not every node takes the new way")
 
         new.stop(["n2"])
-        before = load.count
         old.start(["n2"])
         refused = f"status 2: the cluster's feature level is {NEXT}, this build can do {LEVEL}"
         with pytest.raises(LocalClusterError, match=refused):
             old.wait_ready(timeout_s=60, node_ids=["n2"])
         change(new, "n2")
-        audited = max(metric(api, node_id, "applied_index") for node_id in IDS)
-        until(lambda: all(metric(api, name, "audit_index") > audited for name in IDS), "they never agreed")
-        assert load.count > before
-    assert load.failure is None
-    assert [metric(api, name, "audits_diverged_total") for name in IDS] == [0, 0, 0]
-    assert [metric(api, name, "states_lost_total") for name in IDS] == [0, 0, 0]
-    assert [metric(api, name, "feature_level") for name in IDS] == [NEXT] * 3
+        audited = max(metric(url, "applied_index") for url in old.endpoints)
+        until(lambda: all(metric(url, "audit_index") > audited for url in old.endpoints), "they never agreed")
+        load.goes_on()
+    assert [metric(url, "audits_diverged_total") for url in old.endpoints] == [0, 0, 0]
+    assert [metric(url, "states_lost_total") for url in old.endpoints] == [0, 0, 0]
+    assert [metric(url, "feature_level") for url in old.endpoints] == [NEXT] * 3
 
 
 def up(cluster: LocalCluster) -> str:
@@ -149,24 +107,17 @@ def up(cluster: LocalCluster) -> str:
 
 
 @pytest.mark.full
-def test_up_upgrades_a_cluster_that_serves(tmp_path: Path) -> None:
-    old = LocalCluster.create(tmp_path / "c", nodes=3, command=OLD)
-    old.start()
-    try:
-        old.wait_ready(timeout_s=60)
-        api = Client({node.id: node.http for node in old.nodes})
-        leader = api.good("GET", "/v1/cluster")["leader"]
-        with Load(old.endpoints) as load:
-            until(lambda: load.count, "nothing is written")
-            said = up(old)
-            before = load.count
-            until(lambda: load.count > before, "nothing is written any more")
-        assert load.failure is None
-        assert [line.split()[1] for line in said.splitlines()] == sorted(IDS, key=lambda node: node == leader)
-        assert {node["version"] for node in api.good("GET", "/v1/cluster")["nodes"]} == {RELEASE}
-        assert up(old) == ""
-    finally:
-        old.stop(grace_s=5)
+def test_up_upgrades_a_cluster_that_serves(started) -> None:
+    old = started(command=OLD)
+    api = Client({node.id: node.http for node in old.nodes})
+    leader = api.good("GET", "/v1/cluster")["leader"]
+    with Writer(old.endpoints) as load:
+        load.goes_on()
+        said = up(old)
+        load.goes_on()
+    assert [line.split()[1] for line in said.splitlines()] == sorted(IDS, key=lambda node: node == leader)
+    assert {node["version"] for node in api.good("GET", "/v1/cluster")["nodes"]} == {RELEASE}
+    assert up(old) == ""
 
 
 def test_up_leaves_nodes_of_a_newer_level(clusters: tuple[LocalCluster, LocalCluster]) -> None:

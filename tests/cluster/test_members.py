@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
-import subprocess
-import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +15,7 @@ from lastgood_server.chaos.judge import Judge
 from lastgood_server.chaos.workload import Shape, Workload
 from lastgood_server.tools.local import LocalCluster
 from tests.cluster.contract_client import Client
+from tests.cluster.users import User
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -26,17 +23,12 @@ SMALL = {"journal_bytes_max": 256 * 1024, "segment_bytes": 64 * 1024, "checkpoin
 
 
 @pytest.fixture
-def three(tmp_path: Path) -> Iterator[LocalCluster]:
+def three(started) -> LocalCluster:
     """Three members, and the files of two more nodes that nobody knows yet."""
-    made = LocalCluster.create(tmp_path / "c", nodes=3, settings=SMALL)
+    made = started(settings=SMALL)
     for _ in range(2):
         made.add_node()
-    made.start(["n1", "n2", "n3"])
-    try:
-        made.wait_ready(timeout_s=60, node_ids=["n1", "n2", "n3"])
-        yield made
-    finally:
-        made.stop(grace_s=5)
+    return made
 
 
 def at(cluster: LocalCluster, *node_ids: str) -> Client:
@@ -184,9 +176,7 @@ def test_a_dead_machine_is_replaced_and_what_is_wrong_is_refused(three: LocalClu
     until(lambda: there.ask("GET", "/readyz").status == 200)
     assert there.raw("GET", "/v1/spaces/room/data?consistency=stale").body == b"".join(blocks)
     assert any(row["direction"] == "in" for row in there.good("GET", "/v1/transfers")), "it came by an install"
-    command = [sys.executable, "-m", "lastgood_server.tools.cli.main", "members", "list", "--json", "--endpoints"]
-    shown = subprocess.run([*command, cluster.node("n1").http], capture_output=True, text=True, check=True)
-    assert [row["id"] for row in json.loads(shown.stdout)] == ["n1", "n2", "n3"]
+    assert [row["id"] for row in User(cluster, cluster.folder).json("members", "list")] == ["n1", "n2", "n3"]
 
 
 def test_a_node_with_an_older_journal_stands_in_for_nobody(three: LocalCluster) -> None:
@@ -247,21 +237,16 @@ def test_a_node_keeps_what_the_others_have_lost_until_it_joins_them_anew(three: 
     assert until(lambda: api.raw("GET", "/v1/spaces/room/data").body) == b"old"
 
 
-def test_one_becomes_two_and_one_again(tmp_path: Path) -> None:
-    cluster = LocalCluster.create(tmp_path / "c", nodes=1)
+def test_one_becomes_two_and_one_again(started) -> None:
+    cluster = started(nodes=1)
     cluster.add_node()
-    cluster.start(["n1"])
-    try:
-        cluster.wait_ready(node_ids=["n1"])
-        api = at(cluster, "n1")
-        while (refused := api.ask("DELETE", "/v1/cluster/members/n1")).status == 503:  # it is ready to read first
-            time.sleep(0.05)
-        assert refused.status == 409
-        join(cluster, api, "n2")
-        assert api.good("POST", "/v1/cluster/leader", {"id": "n2"})["leader"] == "n2"
-        assert patiently(api, "DELETE", "/v1/cluster/members/n1").status == 204
-        two = at(cluster, "n2")
-        assert set(roles(two)) == {"n2"}
-        two.good("PUT", "/v1/spaces/alone", {})
-    finally:
-        cluster.stop(grace_s=5)
+    api = at(cluster, "n1")
+    while (refused := api.ask("DELETE", "/v1/cluster/members/n1")).status == 503:  # it is ready to read first
+        time.sleep(0.05)
+    assert refused.status == 409
+    join(cluster, api, "n2")
+    assert api.good("POST", "/v1/cluster/leader", {"id": "n2"})["leader"] == "n2"
+    assert patiently(api, "DELETE", "/v1/cluster/members/n1").status == 204
+    two = at(cluster, "n2")
+    assert set(roles(two)) == {"n2"}
+    two.good("PUT", "/v1/spaces/alone", {})

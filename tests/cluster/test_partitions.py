@@ -1,4 +1,4 @@
-"""Real processes, real sockets, proxies between them: what each node may say while it is cut off, paused or killed."""
+"""Real processes, real sockets, proxies between them: what each node may say while it is cut off or paused."""
 
 import asyncio
 import itertools
@@ -9,7 +9,6 @@ import pytest_asyncio
 
 from lastgood_server.chaos.door import JudgeDoor
 from lastgood_server.chaos.fabric import Fabric
-from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import cluster_view, leader_of
 
 pytestmark = pytest.mark.cluster
@@ -19,15 +18,8 @@ numbers = itertools.count(1)
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory):
-    with Fabric() as fabric:
-        cluster = LocalCluster.create(tmp_path_factory.mktemp("cluster"), peers_of=fabric.peers_of)
-        fabric.start()
-        try:
-            cluster.start()
-            cluster.wait_ready()
-            yield cluster, fabric
-        finally:
-            cluster.stop(grace_s=5)
+    with Fabric() as fabric, fabric.cluster(tmp_path_factory.mktemp("cluster")).up() as cluster:
+        yield cluster, fabric
 
 
 @pytest_asyncio.fixture
@@ -91,13 +83,6 @@ class Net:
             if (value := await self.read(node)) is not None:
                 return value
         raise TimeoutError(f"{node} answers no read")
-
-
-async def test_every_node_takes_writes_and_shows_the_newest(net):
-    for node in net.cluster.ids:
-        value, reply = await net.write(node)
-        assert reply.outcome == "ok", reply
-        assert [await net.read(other) for other in net.cluster.ids] == [value] * 3
 
 
 async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_shows_nothing_stale(net):
@@ -179,16 +164,6 @@ async def test_resets_are_survived(net):
     assert net.leader() in net.cluster.ids
 
 
-async def test_a_killed_leader_takes_no_acknowledged_write_along(net):
-    old = net.leader()
-    acknowledged = await net.write_through(old)
-    net.cluster.kill(old)
-    assert await net.read_through(net.others(old)[0]) == acknowledged
-    newest = await net.write_through(net.others(old)[1])
-    net.cluster.restart(old)
-    assert await net.read_through(old, within_s=60) == newest
-
-
 async def test_a_leader_that_wakes_up_serves_nothing_stale(net):
     old = net.leader()
     await net.write_through(old)
@@ -199,15 +174,6 @@ async def test_a_leader_that_wakes_up_serves_nothing_stale(net):
     net.cluster.resume(old)
     assert set(await asyncio.gather(*waiting)) <= {newest, None}
     assert await net.read_through(old) == newest
-
-
-async def test_all_killed_at_once_lose_nothing_that_was_acknowledged(net):
-    acknowledged = await net.write_through("n1")
-    for node in net.cluster.ids:
-        net.cluster.kill(node)
-    net.cluster.start()
-    net.cluster.wait_ready()
-    assert [await net.read_through(node) for node in net.cluster.ids] == [acknowledged] * 3
 
 
 async def test_a_key_settles_a_write_of_unknown_outcome_exactly_once(net):

@@ -14,6 +14,7 @@ import pytest
 
 import lastgood
 from tests.cluster.contract_client import Client
+from tests.cluster.users import listens
 from tests.contract.test_nginx import NGINX, TEMPORARY
 
 pytestmark = [
@@ -22,11 +23,6 @@ pytestmark = [
 ]
 NODES = 1
 MANUAL = Path(__file__).parents[2] / "docs/operations.md"
-
-
-def listens(host: str, port: int) -> bool:
-    with socket.socket() as asked:
-        return asked.connect_ex((host, port)) == 0
 
 
 @pytest.fixture
@@ -47,7 +43,7 @@ def proxy(running, tmp_path: Path) -> Iterator[str]:
     )
     with subprocess.Popen([NGINX, "-p", tmp_path, "-c", tmp_path / "nginx.conf", "-e", "stderr"]) as process:
         try:
-            while not listens(host, port):
+            while not listens(port):
                 assert process.poll() is None
             yield f"http://{host}:{port}"
         finally:

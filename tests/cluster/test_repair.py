@@ -5,11 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import random
-import threading
-import urllib.error
-import urllib.request
-from collections.abc import Iterator
-from functools import partial
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -20,13 +16,14 @@ from lastgood_server.node.checkpoint_rows import LEAF, TABLES
 from lastgood_server.node.checkpoint_store import CheckpointStore
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
+from tests.cluster.users import get, get_json, metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 PAGE = 4096
 PAGES = 48
 ROTTEN = 20  # fewer than half: more would be taken for another heap file
-SETTINGS = {
+NODE_SETTINGS = {
     "checkpoint_interval_ms": 100,
     "ballast_bytes": 0,
     "segment_bytes": 1 << 20,
@@ -34,17 +31,6 @@ SETTINGS = {
     "scrub_bytes_per_s": 0,
 }
 NAMES = (f"room-{number}" for number in itertools.count(1))
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory) -> Iterator[LocalCluster]:
-    made = LocalCluster.create(tmp_path_factory.mktemp("repair"), nodes=3, settings=SETTINGS)
-    try:
-        made.start()
-        made.wait_ready()
-        yield made
-    finally:
-        made.stop(grace_s=5)
 
 
 class Room:
@@ -60,11 +46,7 @@ class Room:
             self.checkpointed(space.snapshot(label="before").index)
 
     def checkpointed(self, index: int, ids: tuple[str, ...] = ("n1", "n2", "n3")) -> None:
-        for node_id in ids:
-            until(partial(self._reached, self.url(node_id), index))
-
-    def _reached(self, url: str, index: int) -> bool:
-        return metric(url, "checkpoint_index") >= index
+        until(lambda: all(metric(self.url(node_id), "checkpoint_index") >= index for node_id in ids))
 
     def url(self, node_id: str) -> str:
         return self.cluster.node(node_id).http
@@ -101,41 +83,15 @@ def flipped(page: bytes) -> bytes:
 
 
 @pytest.fixture
-def room(cluster: LocalCluster) -> Room:
-    return Room(cluster)
+def room(running: LocalCluster) -> Room:
+    return Room(running)
 
 
-def get(url: str, timeout_s: float = 60.0) -> tuple[int, bytes]:
-    try:
-        with urllib.request.urlopen(url, timeout=timeout_s) as answer:
-            return answer.status, answer.read()
-    except urllib.error.HTTPError as error:
-        return error.code, error.read()
-
-
-def metric(url: str, name: str) -> float:
-    for line in get(f"{url}/metrics")[1].decode().splitlines():
-        if line.startswith(f"lastgood_{name} "):
-            return float(line.split()[1])
-    raise AssertionError(f"no lastgood_{name}")
-
-
-def events_of(url: str, found: list) -> threading.Thread:
-    """Collects the next page.repaired events of that node."""
-
-    def wait() -> None:
-        found.extend(json.loads(get(f"{url}/v1/events?types=page.repaired&index=0&wait=15s", 30)[1]))
-
-    thread = threading.Thread(target=wait)
-    thread.start()
-    return thread
-
-
-def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(cluster: LocalCluster, room: Room) -> None:
-    cluster.kill("n2")
+def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(running: LocalCluster, room: Room) -> None:
+    running.kill("n2")
     room.rot("n2", list(range(ROTTEN)))
-    cluster.start(["n2"])
-    cluster.wait_ready()
+    running.start(["n2"])
+    running.wait_ready()
     url = room.url("n2")
     assert room.read("n2") == (200, room.content)
     assert room.snapshot("n2", "before") == room.content
@@ -143,26 +99,26 @@ def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(cluster: Local
     assert metric(url, "pages_rotten") == 0
 
 
-def test_rot_of_a_running_node_is_never_returned(cluster: LocalCluster, room: Room) -> None:
+def test_rot_of_a_running_node_is_never_returned(running: LocalCluster, room: Room) -> None:
     """What was read and verified before rots too: it is compared again."""
-    for number, node in enumerate(cluster.nodes):
+    for number, node in enumerate(running.nodes):
         assert room.read(node.id) == (200, room.content)
         room.rot(node.id, [3 + 10 * number, 4 + 10 * number])
-    found: list[dict] = []
-    watcher = events_of(room.url("n1"), found)
-    until(lambda: metric(room.url("n1"), "http_requests_open") >= 2)  # the watcher asks
-    for node in cluster.nodes:
-        before = metric(node.http, "pages_repaired_total")
-        assert room.read(node.id) == (200, room.content)
-        assert metric(node.http, "pages_repaired_total") == before + 2
-    watcher.join()
+    with ThreadPoolExecutor(1) as watcher:
+        watched = watcher.submit(get_json, f"{room.url('n1')}/v1/events?types=page.repaired&index=0&wait=15s")
+        until(lambda: metric(room.url("n1"), "http_requests_open") >= 2)  # the watcher asks
+        for node in running.nodes:
+            before = metric(node.http, "pages_repaired_total")
+            assert room.read(node.id) == (200, room.content)
+            assert metric(node.http, "pages_repaired_total") == before + 2
+        found = watched.result()
     facts = [found[0][name] for name in ("type", "node", "space", "page")]
     assert facts == ["page.repaired", "n1", room.name, 3] and found[0]["peer"] in ("n2", "n3")
 
 
-def test_entries_that_meet_rot_wait_for_the_repair(cluster: LocalCluster, room: Room) -> None:
+def test_entries_that_meet_rot_wait_for_the_repair(running: LocalCluster, room: Room) -> None:
     """The others have long written over those pages: what they were is made from their before-images."""
-    cluster.kill("n3")
+    running.kill("n3")
     room.rot("n3", list(range(ROTTEN)))
     expected = bytearray(room.content)
     with lastgood.sync.connect([room.url("n1"), room.url("n2")]) as store:
@@ -174,21 +130,21 @@ def test_entries_that_meet_rot_wait_for_the_repair(cluster: LocalCluster, room: 
             expected[at : at + 25] = b"written while n3 was away"
         index = space.snapshot(label="after").index
         space.write(0, bytes(PAGES * PAGE))
-        delete(f"{room.url('n1')}/v1/spaces/{room.name}/snapshots/@before")
+        get_json(f"{room.url('n1')}/v1/spaces/{room.name}/snapshots/@before", method="DELETE")
     room.checkpointed(index + 2, ("n1", "n2"))
     before = [metric(room.url(name), "pages_repaired_total") for name in ("n1", "n2")]
-    cluster.start(["n3"])
-    cluster.wait_ready()
+    running.start(["n3"])
+    running.wait_ready()
     assert room.read("n3") == (200, bytes(PAGES * PAGE))
     assert room.snapshot("n3", "after") == bytes(expected)
     assert metric(room.url("n3"), "pages_repaired_total") == ROTTEN
     assert [metric(room.url(name), "pages_repaired_total") for name in ("n1", "n2")] == before
     path = f"/v1/spaces/{room.name}/snapshots/@after?consistency=stale"
-    assert len({json.loads(get(node.http + path)[1])["root"] for node in cluster.nodes}) == 1
+    assert len({json.loads(get(node.http + path)[1])["root"] for node in running.nodes}) == 1
 
 
-def test_what_is_rotten_everywhere_is_refused_by_name_until_a_copy_is_back(cluster: LocalCluster, room: Room) -> None:
-    for node in cluster.nodes:
+def test_what_is_rotten_everywhere_is_refused_by_name_until_a_copy_is_back(running: LocalCluster, room: Room) -> None:
+    for node in running.nodes:
         room.rot(node.id, [9])
     status, body = room.read("n1", 9 * PAGE, 20)
     problem = json.loads(body)
@@ -196,7 +152,7 @@ def test_what_is_rotten_everywhere_is_refused_by_name_until_a_copy_is_back(clust
     assert f"page 9 of space {room.name!r}" in problem["detail"] and "snapshot 1" in problem["detail"]
     assert "n2" in problem["detail"] and "n3" in problem["detail"]
     assert room.read("n1", 10 * PAGE, PAGE) == (200, room.page(10))
-    with lastgood.sync.connect(cluster.endpoints) as store:
+    with lastgood.sync.connect(running.endpoints) as store:
         store.space(room.name).write(10 * PAGE, b"others go on")
     states = {row["id"]: row["state"] for row in json.loads(get(f"{room.url('n1')}/v1/cluster")[1])["nodes"]}
     assert states["n1"] == "repairing"
@@ -205,14 +161,9 @@ def test_what_is_rotten_everywhere_is_refused_by_name_until_a_copy_is_back(clust
     until(lambda: metric(room.url("n1"), "pages_rotten") == 0)
 
 
-def delete(url: str) -> None:
-    with urllib.request.urlopen(urllib.request.Request(url, method="DELETE"), timeout=10) as answer:
-        assert answer.status == 204
-
-
-def test_verify_reads_all_that_running_nodes_have_and_repairs_what_it_can(cluster: LocalCluster, room: Room) -> None:
+def test_verify_reads_all_that_running_nodes_have_and_repairs_what_it_can(running: LocalCluster, room: Room) -> None:
     def verify() -> tuple[int, dict]:
-        done = CliRunner().invoke(cli, ["verify", "--endpoints", ",".join(cluster.endpoints), "--json"])
+        done = CliRunner().invoke(cli, ["verify", "--endpoints", ",".join(running.endpoints), "--json"])
         return done.exit_code, json.loads(done.stdout)
 
     code, report = verify()
@@ -220,7 +171,7 @@ def test_verify_reads_all_that_running_nodes_have_and_repairs_what_it_can(cluste
     for node in report["nodes"]:
         assert node["pages"] >= PAGES and node["rows"] > 5 and node["undo_records"] >= 1 and node["damages"] == []
     room.rot("n2", [5, 6])  # nobody reads them
-    damage_checkpoint(Path(cluster.node("n3").data))
+    damage_checkpoint(Path(running.node("n3").data))
     code, report = verify()
     assert [node["pages_rotten"] for node in report["nodes"]] == [0, 2, 0]
     assert (code, [node["whole"] for node in report["nodes"]]) == (1, [True, True, False])

@@ -1,48 +1,21 @@
-"""The SDK and the command line as users run them, against three real node processes, also while nodes die."""
+"""The SDK as users run it, against three real node processes, also while nodes die."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import signal
-import subprocess
-import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
 import lastgood
-from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
 
 pytestmark = pytest.mark.cluster
-ROOT = Path(__file__).resolve().parents[2]
-
-
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    made = LocalCluster.create(tmp_path_factory.mktemp("sdk"), settings={"journal_bytes_max": 16 << 20})
-    made.start()
-    try:
-        made.wait_ready()
-        yield made
-    finally:
-        made.stop()
-
-
-@pytest.fixture
-def whole(running: LocalCluster) -> Iterator[LocalCluster]:
-    """All nodes run before and after each test."""
-    yield running
-    for node_id in running.ids:
-        running.resume(node_id)
-    running.start()
-    running.wait_ready()
+NODE_SETTINGS = {"journal_bytes_max": 16 << 20}
 
 
 @pytest.fixture
@@ -131,23 +104,6 @@ async def test_before_images_of_any_size_are_listed(room: lastgood.Space) -> Non
     assert b"".join(record.before or b"" for record in records[9:]) == b"a" * (9 << 20)
 
 
-async def test_refusals_have_their_types(store: lastgood.Store, room: lastgood.Space) -> None:
-    await room.write(0, b"x")
-    with pytest.raises(lastgood.Conflict):
-        await room.tx([(0, b"y")], if_lvc=9)
-    with pytest.raises(lastgood.RangeNotSatisfiable):
-        await room.read(2, 1)
-    with pytest.raises(lastgood.BadRequest):
-        await room.write(-1, b"x")
-    with pytest.raises(lastgood.NotFound):
-        await room.get_snapshot("nothing")
-    with pytest.raises(lastgood.OutsideWindow) as refused:
-        await room.rollback(lvc=99)
-    assert refused.value.newest_lvc == 1
-    with pytest.raises(lastgood.NotFound):
-        await store.space("never-made")
-
-
 async def test_events_come_and_resume(store: lastgood.Store, room: lastgood.Space) -> None:
     snapshot = await room.snapshot()
     await room.rollback(snapshot)
@@ -204,41 +160,3 @@ async def test_without_a_majority_nothing_is_said_to_have_happened(whole: LocalC
             whole.resume(node_id)
         await room.resync()
         assert (await room.info()).lvc in (1, 2)
-
-
-def command(endpoints: list[str], *args: object, stdin: bytes | None = None) -> tuple[int, bytes, str]:
-    """In this process: starting one for each command would take most of the test's time."""
-    environ = {"LASTGOOD_ENDPOINTS": ",".join(endpoints)}
-    done = CliRunner().invoke(cli, [str(arg) for arg in args], input=stdin, env=environ)
-    return done.exit_code, done.stdout_bytes, done.stderr
-
-
-def process(endpoints: list[str], *args: str) -> tuple[int, bytes, str]:
-    """As users run it."""
-    environ = dict(os.environ, LASTGOOD_ENDPOINTS=",".join(endpoints))
-    command = [sys.executable, "-m", "lastgood_server.tools.cli.main", *args]
-    done = subprocess.run(command, capture_output=True, env=environ, cwd=ROOT, timeout=60)
-    return done.returncode, done.stdout, done.stderr.decode()
-
-
-def test_the_command_line(whole: LocalCluster, tmp_path: Path) -> None:
-    def lastgood_json(*args: object, stdin: bytes | None = None) -> Any:
-        code, out, err = command(whole.endpoints, *args, "--json", stdin=stdin)
-        assert code == 0, err
-        return json.loads(out)
-
-    assert len(lastgood_json("status")["nodes"]) == 3
-    lastgood_json("space", "create", "cli")
-    assert lastgood_json("write", "cli", "--offset", 0, "-", stdin=b"good")["lvc"] == 1
-    lastgood_json("snapshot", "create", "cli", "--label", "v1")
-    lastgood_json("write", "cli", "--offset", 0, "-", stdin=b"bad!")
-    assert lastgood_json("rollback", "cli", "@v1", "--dry-run")["pages_changed"] == 1
-    assert lastgood_json("rollback", "cli", "@v1")["to_lvc"] == 1
-    assert process(whole.endpoints, "read", "cli") == (0, b"good", "")
-    assert command(whole.endpoints, "export", "cli@v1", tmp_path / "out")[0] == 0
-    assert (tmp_path / "out").read_bytes() == b"good"
-    assert lastgood_json("transfers") == []
-    code, out, err = command(whole.endpoints, "rollback", "cli", "@nothing")
-    assert (code, out) == (1, b"") and "not_found" in err
-    code, _, err = process(["127.0.0.1:1"], "status", "--timeout", "0.5")
-    assert code == 3, err

@@ -9,8 +9,6 @@ import json
 import os
 import socket
 import ssl
-import subprocess
-import sys
 import traceback
 from datetime import timedelta
 from pathlib import Path
@@ -18,7 +16,6 @@ from typing import Any
 
 import aiohttp
 import pytest
-from click.testing import CliRunner
 
 import lastgood
 from lastgood.api import OPERATIONS
@@ -32,16 +29,15 @@ from lastgood_server.cluster.tokens import ROLES
 from lastgood_server.cluster.transfer import frames as bulk
 from lastgood_server.tools import certs
 from lastgood_server.tools.cli.client import Client
-from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.tools.local import LocalCluster, node_environ
 from lastgood_server.tools.localfiles import write_atomically
-from lastgood_server.tools.probe import ask
+from lastgood_server.tools.probe import ask, fetch
 from tests.cluster.forks import FROM_SCRATCH
+from tests.cluster.users import User, metric
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
-ROOT = Path(__file__).resolve().parents[2]
 SMALL = {"journal_bytes_max": 512 * 1024, "checkpoint_bytes": 128 * 1024, "checkpoint_interval_ms": 200}
 RANK = {None: 0, "read": 1, "write": 2, "admin": 3}
 REFUSALS: list[str] = []  # what was told to those who were turned away: looked through for secrets at the end
@@ -49,15 +45,16 @@ REFUSALS: list[str] = []  # what was told to those who were turned away: looked 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    made = LocalCluster.create(
-        tmp_path_factory.mktemp("secured") / "c", secure=True, settings=SMALL, command=FROM_SCRATCH
-    )
-    made.start()
-    try:
-        made.wait_ready()
+    folder = tmp_path_factory.mktemp("secured") / "c"
+    with LocalCluster.create(folder, secure=True, settings=SMALL, command=FROM_SCRATCH).up() as made:
         yield made
-    finally:
-        made.stop()
+
+
+@pytest.fixture
+def reading(cluster, tmp_path):
+    """The command line of somebody who may only read."""
+    token_file, cafile = f"{cluster.folder}/token.read", str(cluster.trust().cafile)
+    return User(cluster, tmp_path, LASTGOOD_TOKEN_FILE=token_file, LASTGOOD_CACERT=cafile)
 
 
 def connect(cluster, role="admin", endpoints=None, **rest):
@@ -77,7 +74,7 @@ def tls_client(folder, node_id, ca):
 # ---------------------------------------------------------------- those who may
 
 
-async def test_sdk_and_command_line_work_through_every_node(cluster):
+async def test_sdk_and_command_line_work_through_every_node(cluster, reading):
     async with connect(cluster, "write") as store:
         room = await store.space("room", create=True)
     for number, url in enumerate(cluster.endpoints):  # two of three pass it on
@@ -91,22 +88,12 @@ async def test_sdk_and_command_line_work_through_every_node(cluster):
     ) as store:
         assert store.space_info("room").lvc == 6
     assert room.name == "room"
-    environ = {**os.environ, "LASTGOOD_ENDPOINTS": ",".join(cluster.endpoints)}
-    environ |= {"LASTGOOD_TOKEN_FILE": f"{cluster.folder}/token.read", "LASTGOOD_CACERT": str(cluster.trust().cafile)}
-
-    def command(*arguments):
-        return subprocess.run(
-            [sys.executable, "-m", "lastgood_server.tools.cli.main", *arguments],
-            env=environ, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False,
-        )  # fmt: skip
-
-    refused = command("space", "delete", "room", "--json")
-    assert refused.returncode == 1 and json.loads(refused.stdout)["error"]["code"] == "forbidden", refused.stderr
-    shown = await asyncio.to_thread(CliRunner().invoke, cli, ["space", "show", "room", "--json"], env=environ)
-    assert json.loads(shown.stdout)["lvc"] == 6
+    refused = await asyncio.to_thread(reading.json, "space", "delete", "room", code=1)
+    assert refused["error"]["code"] == "forbidden"
+    assert (await asyncio.to_thread(reading.json, "space", "show", "room"))["lvc"] == 6
 
 
-async def test_a_reader_reads_as_much_as_there_is_and_of_one_moment(cluster, tmp_path):
+async def test_a_reader_reads_as_much_as_there_is_and_of_one_moment(cluster, reading, tmp_path):
     before, now = os.urandom((3 << 20) + 5), os.urandom((3 << 20) + 5)
     async with connect(cluster, "write") as writer, connect(cluster, "read") as reader:
         written = await writer.space("long", create=True)
@@ -124,32 +111,25 @@ async def test_a_reader_reads_as_much_as_there_is_and_of_one_moment(cluster, tmp
             assert b"".join([piece async for piece in stream_out(held)]) == now
             pages = await held.space.read_pages(source, [(0, 1), (768, 2)])
             assert pages.data == now[:4096] + now[768 * 4096 :].ljust(8192, b"\0")
-    environ = {"LASTGOOD_ENDPOINTS": ",".join(cluster.endpoints), "LASTGOOD_CACERT": str(cluster.trust().cafile)}
-    environ["LASTGOOD_TOKEN_FILE"] = f"{cluster.folder}/token.read"
-    words = ["read", "long", "--output", str(tmp_path / "read")]
-    done = await asyncio.to_thread(CliRunner().invoke, cli, words, env=environ)
-    assert done.exit_code == 0 and (tmp_path / "read").read_bytes() == before, done.output
-    edge = [sys.executable, "-m", "lastgood_server.tools.cli.main", "watch", "--exec", "sha256sum", "long"]
-    with subprocess.Popen(edge, env=os.environ | environ, stdout=subprocess.PIPE, text=True) as watcher:
+    await asyncio.to_thread(reading.run, "read", "long", "--output", "read")
+    assert (tmp_path / "read").read_bytes() == before
+    with reading.start("watch", "--exec", "sha256sum", "long", text=True) as watcher:
         assert (await asyncio.to_thread(watcher.stdout.readline)).split()[0] == hashlib.sha256(before).hexdigest()
         watcher.terminate()
 
 
-async def test_what_one_sends_to_a_colleague_has_no_secret_and_nothing_of_users(cluster, tmp_path):
+async def test_what_one_sends_to_a_colleague_has_no_secret_and_nothing_of_users(cluster, reading, tmp_path):
     async with connect(cluster, "write") as store:
         room = await store.space("anns-room", create=True)
         await room.save({"ann": "anns words"})
         await room.snapshot("anns label")
         await room.rollback("anns label", reason="anns reason")
         await room.wal().__anext__()
-    environ = {"LASTGOOD_ENDPOINTS": ",".join(cluster.endpoints), "LASTGOOD_CACERT": str(cluster.trust().cafile)}
-    environ["LASTGOOD_TOKEN_FILE"] = f"{cluster.folder}/token.read"
     named = [f"--{kind}={cluster.folder}/n1/node.{ending}" for kind, ending in (("config", "toml"), ("log", "log"))]
     for hidden in ([], ["--hide-names"]):
         path = tmp_path / f"told{len(hidden)}"
-        words = ["diagnose", str(path), *named, *hidden]
-        done = await asyncio.to_thread(CliRunner().invoke, cli, words, env=environ)
-        assert done.exit_code == 0 and path.stat().st_mode & 0o777 == 0o600, done.output
+        await asyncio.to_thread(reading.run, "diagnose", path, *named, *hidden)
+        assert path.stat().st_mode & 0o777 == 0o600
         text = path.read_text()
         assert ("anns-room" in text) == (not hidden)
         assert "anns" not in text.replace("anns-room", "")
@@ -308,7 +288,7 @@ def strangers(cluster, tmp_path):
 
 
 async def test_nobody_speaks_as_a_node_without_its_certificate(cluster, strangers):
-    failed = (await counted(cluster, "lastgood_tls_handshakes_failed_total"))[0]
+    failed = (await counted(cluster, "tls_handshakes_failed_total"))[0]
     first = cluster.node("n1")
     raft = encode_hello(Hello(PROTOCOL_VERSION, cluster.cluster_id, "n2", "n1", "0" * 32, "0f", 1 << 40, None))
     pull = bulk.encode_control(bulk.FrameKind.HELLO, bulk.TransferHello(cluster.cluster_id, "n2", "t", "install"))
@@ -323,7 +303,7 @@ async def test_nobody_speaks_as_a_node_without_its_certificate(cluster, stranger
     own = tls_client(certificates(cluster), "n2", certificates(cluster) / "ca.pem")
     assert b"n1" in await asyncio.to_thread(talk, first.bulk, own, pull)
     # Those on Raft are counted, and hardly logged: any stranger can make as many as he likes.
-    assert (await counted(cluster, "lastgood_tls_handshakes_failed_total"))[0] >= failed + 4
+    assert (await counted(cluster, "tls_handshakes_failed_total"))[0] >= failed + 4
     logged = (cluster.folder / "n1" / "node.log").read_text()
     assert "security.handshake_failed" in logged and '"library.message"' not in logged
 
@@ -408,21 +388,12 @@ class Load:
 
 async def counted(cluster, name):
     """A counter of every node; `/metrics` wants a token, so the newest."""
-    found = []
-    trust = cluster.trust()
-    context = ssl.create_default_context(cafile=trust.cafile)
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context)) as http:
-        for url in cluster.endpoints:
-            async with http.get(f"{url}/metrics", headers={"Authorization": f"Bearer {trust.token}"}) as answer:
-                text = await answer.text()
-            found.append(next(float(line.split()[1]) for line in text.splitlines() if line.startswith(name)))
-    return found
+    return [await asyncio.to_thread(metric, url, name, cluster.trust()) for url in cluster.endpoints]
 
 
-async def reloaded(cluster, before):
+async def counted_more(cluster, name, before):
     async def check():
-        now = await counted(cluster, "lastgood_security_reloads_total")
-        return all(new > old for new, old in zip(now, before, strict=True))
+        return all(new > old for new, old in zip(await counted(cluster, name), before, strict=True))
 
     await eventually(check)
 
@@ -436,14 +407,10 @@ async def test_tokens_certificates_and_the_authority_change_without_a_failed_req
     try:
 
         async def after(change):
-            before, written = await counted(cluster, "lastgood_security_reloads_total"), load.written
+            before, written = await counted(cluster, "security_reloads_total"), load.written
             change()
-            await reloaded(cluster, before)
-
-            async def went_on():
-                return load.written > written + 20
-
-            await eventually(went_on)
+            await counted_more(cluster, "security_reloads_total", before)
+            await eventually(lambda: load.written > written + 20)
 
         digest = hashlib.sha256(new.encode()).hexdigest()
         await after(lambda: write_atomically(table, table.read_text() + f"write {digest} game\n", mode=0o600))
@@ -474,16 +441,11 @@ async def test_tokens_certificates_and_the_authority_change_without_a_failed_req
 
 
 async def test_a_broken_file_is_refused_and_what_was_there_stays(cluster):
-    before = await counted(cluster, "lastgood_security_reloads_refused_total")
+    before = await counted(cluster, "security_reloads_refused_total")
     good = (cluster.folder / "tokens").read_text()
     secret = "this-is-no-digest"
     (cluster.folder / "tokens").write_text(good + f"admin {secret} oops\n")
-
-    async def refused():
-        now = await counted(cluster, "lastgood_security_reloads_refused_total")
-        return all(new > old for new, old in zip(now, before, strict=True))
-
-    await eventually(refused)
+    await counted_more(cluster, "security_reloads_refused_total", before)
     (cluster.folder / "tokens").write_text(good)
     logged = (cluster.folder / "n1" / "node.log").read_text()
     assert "security.reload_refused" in logged and "not the SHA-256 of a token" in logged and secret not in logged
@@ -506,7 +468,7 @@ def test_secrets_are_nowhere(cluster):
             places[f"{what} of {node.id}"] = Path(f"/proc/{node.pid}/{what}").read_bytes().decode(errors="replace")
         trust = cluster.trust()
         for path in ("/metrics", "/livez", "/readyz", "/v1/cluster", "/openapi.json", "/v1/transfers", "/nothing"):
-            places[f"{path} of {node.id}"] = raw(node.http + path, trust)
+            places[f"{path} of {node.id}"] = fetch(node.http, path, trust=trust, timeout_s=60).body.decode()
     places["cluster.json"] = (cluster.folder / "cluster.json").read_text()
     places["refusals"] = "\n".join(REFUSALS)
     places["reprs"] = reprs(cluster)
@@ -518,20 +480,6 @@ def test_secrets_are_nowhere(cluster):
     ]
     assert found == []
     assert len(REFUSALS) > 30 and "unauthorized" in places["refusals"]
-
-
-def raw(url, trust):
-    import urllib.request
-
-    asked = urllib.request.Request(url, headers={"Authorization": f"Bearer {trust.token}".encode().decode("latin-1")})
-    try:
-        with urllib.request.urlopen(
-            asked, context=ssl.create_default_context(cafile=trust.cafile), timeout=5
-        ) as answer:
-            return answer.read().decode(errors="replace")
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.read().decode(errors="replace")
 
 
 def reprs(cluster) -> str:
@@ -557,21 +505,16 @@ def reprs(cluster) -> str:
 # ---------------------------------------------------------------- tokens without TLS, on loopback
 
 
-async def test_tokens_alone_hold_on_loopback_and_nodes_still_pass_on(tmp_path):
+async def test_tokens_alone_hold_on_loopback_and_nodes_still_pass_on(started, tmp_path):
     table = tmp_path / "tokens"
     table.write_text(f"read {hashlib.sha256(b'r').hexdigest()} r\nwrite {hashlib.sha256(b'w').hexdigest()} w\n")
-    made = LocalCluster.create(tmp_path / "c", env={"LASTGOOD_TOKEN_FILE": str(table)})
-    made.start()
-    try:
-        made.wait_ready()
-        for number, url in enumerate(made.endpoints):
-            async with lastgood.connect([url], token="w") as store:
-                await (await store.space("a", create=True)).write(0, b"x")
-                assert (await store.space_info("a")).lvc == number + 1
-            assert ask(url, "/v1/spaces") is not None and ask(url, "/v1/spaces")[0] == 401
-            assert ask(url, "/readyz")[0] == 200
-        async with lastgood.connect(made.endpoints, token="r") as store:
-            with pytest.raises(lastgood.Forbidden):
-                await (await store.space("a")).write(0, b"y")
-    finally:
-        made.stop()
+    made = started(env={"LASTGOOD_TOKEN_FILE": str(table)})
+    for number, url in enumerate(made.endpoints):
+        async with lastgood.connect([url], token="w") as store:
+            await (await store.space("a", create=True)).write(0, b"x")
+            assert (await store.space_info("a")).lvc == number + 1
+        assert ask(url, "/v1/spaces") is not None and ask(url, "/v1/spaces")[0] == 401
+        assert ask(url, "/readyz")[0] == 200
+    async with lastgood.connect(made.endpoints, token="r") as store:
+        with pytest.raises(lastgood.Forbidden):
+            await (await store.space("a")).write(0, b"y")

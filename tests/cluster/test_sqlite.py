@@ -26,7 +26,7 @@ from lastgood.blocking import Worker
 from lastgood_server.tools.local import LocalCluster
 from tests.cluster import sqlite_child
 from tests.cluster.contract_client import Client
-from tests.cluster.test_streams import User
+from tests.cluster.users import User
 from tests.effort import effort
 
 pytestmark = pytest.mark.cluster

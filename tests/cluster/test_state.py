@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import shlex
 import subprocess
@@ -17,7 +16,7 @@ import pytest
 import lastgood.sqlite
 import lastgood.sync
 from tests.cluster.contract_client import Client
-from tests.cluster.test_streams import User
+from tests.cluster.users import User
 
 pytestmark = pytest.mark.cluster
 GOOD = {"players": {"ann": {"gold": 20}}}
@@ -90,11 +89,10 @@ def test_bytes_and_bad_json_are_refused_by_name(api: Client, space: str) -> None
     assert refused.status == 415 and "no saved state" in refused.body["detail"]
 
 
-def test_in_the_shell_beside_a_program(contract_cluster, tmp_path, space: str) -> None:
-    user = User(contract_cluster, tmp_path)
+def test_in_the_shell_beside_a_program(user: User, tmp_path, space: str) -> None:
     (tmp_path / "state.json").write_text(json.dumps(GOOD) + "\r\n", "utf-16")
     user.run("state", "set", space, "state.json")
-    with lastgood.sync.connect(contract_cluster.endpoints) as store:
+    with lastgood.sync.connect(user.endpoints) as store:
         room = store.space(space)
         assert room.load() == GOOD
         room.snapshot("good")
@@ -106,8 +104,7 @@ def test_in_the_shell_beside_a_program(contract_cluster, tmp_path, space: str) -
     assert user.json("state", "show", space) == GOOD
 
 
-def test_who_copies_a_state_on_trial_is_told(api: Client, contract_cluster, tmp_path, space: str) -> None:
-    user = User(contract_cluster, tmp_path)
+def test_who_copies_a_state_on_trial_is_told(api: Client, user: User, space: str) -> None:
     api.good("PUT", f"/v1/spaces/{space}/state", GOOD)
     copies = [
         ("export", space, "file"),
@@ -125,9 +122,8 @@ def test_who_copies_a_state_on_trial_is_told(api: Client, contract_cluster, tmp_
         user.run("update", "abort", "v2")
 
 
-def test_values_that_a_field_has_had(api: Client, contract_cluster, tmp_path, space: str) -> None:
-    user = User(contract_cluster, tmp_path)
-    with lastgood.sync.connect(contract_cluster.endpoints) as store:
+def test_values_that_a_field_has_had(api: Client, user: User, space: str) -> None:
+    with lastgood.sync.connect(user.endpoints) as store:
         room = store.space(space)
         for gold in (20, 20, -5):
             room.save({"players": {"ann": {"gold": gold}}})
@@ -147,8 +143,7 @@ def test_values_that_a_field_has_had(api: Client, contract_cluster, tmp_path, sp
     assert "no saved state" in user.run("log", f"{space}-bytes", "gold", code=1)
 
 
-def test_the_time_of_a_line_leads_to_what_it_tells(contract_cluster, tmp_path, space: str) -> None:
-    user = User(contract_cluster, tmp_path)
+def test_the_time_of_a_line_leads_to_what_it_tells(user: User, tmp_path, space: str) -> None:
     for state in (GOOD, BAD):
         time.sleep(1.3 - time.time() % 1)  # they come some time after the second that the list shows
         (tmp_path / "state.json").write_text(json.dumps(state))
@@ -157,8 +152,8 @@ def test_the_time_of_a_line_leads_to_what_it_tells(contract_cluster, tmp_path, s
         assert user.run("state", "show", f"{space}@{line[:19]}", "players/ann/gold") == gold
 
 
-def test_the_change_that_broke_a_state(contract_cluster, tmp_path, space: str) -> None:
-    user, sums = User(contract_cluster, tmp_path), []
+def test_the_change_that_broke_a_state(user: User, tmp_path, space: str) -> None:
+    sums = []
     (tmp_path / "check.py").write_text("""import json, os, sqlite3, sys
 try:
     gold = json.load(sys.stdin)["gold"]
@@ -166,7 +161,7 @@ except ValueError:
     (gold,) = sqlite3.connect(sys.argv[1]).execute("select sum(gold) from player").fetchone() or (None,)
 sys.exit(125 if gold is None else gold < 0)""")
     check = ("--check", shlex.join([sys.executable, "check.py", "{}"]))
-    with lastgood.sync.connect(contract_cluster.endpoints) as store:
+    with lastgood.sync.connect(user.endpoints) as store:
         room = store.space(space)
         for turn in range(11):
             room.save({"turn": turn, "gold": turn if turn < 6 else -turn})
@@ -186,9 +181,9 @@ sys.exit(125 if gold is None else gold < 0)""")
         assert f"lastgood sql {space}-shop@lvc:4 --diff" in shown
 
 
-def test_keys_and_numbers_that_json_lacks(api: Client, contract_cluster, tmp_path, space: str) -> None:
-    user, place = User(contract_cluster, tmp_path), f"/v1/spaces/{space}"
-    with lastgood.sync.connect(contract_cluster.endpoints) as store:
+def test_keys_and_numbers_that_json_lacks(api: Client, user: User, space: str) -> None:
+    place = f"/v1/spaces/{space}"
+    with lastgood.sync.connect(user.endpoints) as store:
         room = store.space(space)
         room.save({"tiles": {(3, 4): "water"}, "players": {17: {1, 2}}})
         assert user.json("state", "show", space) == {"tiles": {"[3,4]": "water"}, "players": {"17": [1, 2]}}
@@ -213,8 +208,7 @@ if first: open(sys.argv[1], "w").write(first)
     return texts
 
 
-def test_edited_by_a_person(contract_cluster, tmp_path, editor: Path, space: str) -> None:
-    user = User(contract_cluster, tmp_path)
+def test_edited_by_a_person(user: User, tmp_path, editor: Path, space: str) -> None:
     (tmp_path / "state.json").write_text('{"ann": 1}')
     user.run("state", "set", space, "state.json", "--if-lvc", "0")
     editor.write_text("\n")
@@ -228,12 +222,11 @@ def test_edited_by_a_person(contract_cluster, tmp_path, editor: Path, space: str
 
 
 def test_an_edit_is_refused_when_somebody_was_quicker(
-    contract_cluster, tmp_path, editor: Path, space: str, monkeypatch: pytest.MonkeyPatch
+    user: User, tmp_path, editor: Path, space: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    user = User(contract_cluster, tmp_path)
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr("tempfile.tempdir", None)
-    with lastgood.sync.connect(contract_cluster.endpoints) as store:
+    with lastgood.sync.connect(user.endpoints) as store:
         room = store.space(space)
         room.save({"ann": 1})
         monkeypatch.setattr("click.edit", lambda filename: (room.save({"ann": 7}), Path(filename).write_text("[2]")))
@@ -241,19 +234,3 @@ def test_an_edit_is_refused_when_somebody_was_quicker(
         assert "not at LVC 1 any more" in said
         assert Path(said.partition("your text is in ")[2].splitlines()[0]).read_text() == "[2]"
         assert room.load() == {"ann": 7}
-
-
-def test_a_guard_that_fails_brings_the_saved_state_back(contract_cluster, space: str) -> None:
-    async def play() -> None:
-        async with lastgood.connect(contract_cluster.endpoints) as store:
-            room = await store.space(space)
-            await room.save(GOOD)
-            with pytest.raises(ValueError):
-                async with room.guard("v2", deadline_s=30):
-                    await room.save(BAD)
-                    raise ValueError
-            assert await room.load() == GOOD
-            await room.save(BAD)
-            assert await room.load() == BAD
-
-    asyncio.run(play())

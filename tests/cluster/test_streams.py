@@ -7,57 +7,23 @@ import asyncio
 import contextlib
 import fcntl
 import json
-import os
 import random
 import subprocess
-import sys
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
 import lastgood
-from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
+from tests.cluster.users import User
 from tests.unit.streams.made import frames, head
 
 pytestmark = pytest.mark.cluster
 PAGE = 65536
 MIB = 1 << 20
-
-
-class User:
-    """The command line in processes of its own, on one cluster."""
-
-    def __init__(self, running: LocalCluster, folder: Path) -> None:
-        self.folder = folder
-        self.endpoints = running.endpoints
-
-    def start(self, *words: str, **options: Any) -> subprocess.Popen[bytes]:
-        options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
-        call = [sys.executable, "-m", "lastgood_server.tools.cli.main", *words]
-        environment = {**os.environ, "LASTGOOD_ENDPOINTS": ",".join(self.endpoints)}
-        return subprocess.Popen(call, env=environment, cwd=self.folder, **options)
-
-    def run(self, *words: str, code: int = 0) -> str:
-        """In this process, which is quicker."""
-        with contextlib.chdir(self.folder):
-            done = CliRunner().invoke(cli, words, env={"LASTGOOD_ENDPOINTS": ",".join(self.endpoints)})
-        assert done.exit_code == code, (words, done.output, done.exception)
-        return done.output
-
-    def json(self, *words: str, code: int = 0) -> Any:
-        said = [line for line in self.run(*words, "--json", code=code).splitlines() if line[:1] in "{["]
-        return json.loads(said[-1] if code == 0 else said[0])
-
-    def names(self) -> set[str]:
-        return {space["name"] for space in self.json("space", "list")}
-
-    def root(self, space: str) -> str:
-        return self.json("snapshot", "create", space)["root"]
 
 
 @pytest.fixture
@@ -360,16 +326,10 @@ async def hidden(endpoints: list[str]) -> list[list[lastgood.Snapshot]]:
         return [[one async for one in (await store.space(name)).snapshots()] for name in names]
 
 
-def test_straight_into_another_cluster(user: User, tmp_path: Path) -> None:
+def test_straight_into_another_cluster(user: User, started, tmp_path: Path) -> None:
     fill(user.endpoints, "i", 2, seed=7, page_size=4096)
-    other = LocalCluster.create(tmp_path / "other", nodes=1)
-    other.start()
-    try:
-        other.wait_ready()
-        there = ("--to", ",".join(other.endpoints))
-        user.run("send", "i@one", *there)
-        assert user.json("send", "i@two", "--from", "@one", *there)["pages"] < 30
-        found = User(other, tmp_path)
-        assert found.root("i") == user.root("i")
-    finally:
-        other.stop()
+    other = User(started(nodes=1), tmp_path)
+    there = ("--to", ",".join(other.endpoints))
+    user.run("send", "i@one", *there)
+    assert user.json("send", "i@two", "--from", "@one", *there)["pages"] < 30
+    assert other.root("i") == user.root("i")

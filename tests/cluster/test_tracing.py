@@ -6,7 +6,6 @@ import json
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -62,15 +61,8 @@ def collector() -> Iterator[Collector]:
 
 
 @pytest.fixture
-def cluster(collector: Collector, tmp_path: Path) -> Iterator[LocalCluster]:
-    to = f"http://127.0.0.1:{collector.server_port}/"
-    made = LocalCluster.create(tmp_path / "c", settings={"trace_to": to, "trace_ratio": 0.0})
-    made.start()
-    try:
-        made.wait_ready()
-        yield made
-    finally:
-        made.stop()
+def cluster(collector: Collector, started) -> LocalCluster:
+    return started(settings={"trace_to": f"http://127.0.0.1:{collector.server_port}/", "trace_ratio": 0.0})
 
 
 async def test_a_write_shows_where_it_waited(cluster: LocalCluster, collector: Collector) -> None:

@@ -4,7 +4,6 @@ import asyncio
 import json
 import random
 import re
-import urllib.request
 
 import pytest
 from click.testing import CliRunner
@@ -13,7 +12,8 @@ import lastgood
 from lastgood_server.chaos.fabric import Fabric
 from lastgood_server.chaos.scenarios.base import SMALL
 from lastgood_server.tools.cli.main import cli as main
-from lastgood_server.tools.local import LocalCluster
+from tests.cluster.contract_client import Client
+from tests.cluster.users import get_json, metric
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
@@ -21,19 +21,21 @@ MIB = 1 << 20
 BYTES = 16 * MIB
 RATE = MIB
 FIELDS = [b"\0\0\0\0\0\0\0\0", b"\x01\0\0\0\0\0\0\0", b"position"]
+CODECS = ("raw", "lz4", "zstd")
+
+
+@pytest.fixture
+def world(tmp_path):
+    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=SMALL).up() as cluster:
+        yield cluster, fabric
 
 
 def game_like(rng, nbytes):
     return b"".join(rng.choice(FIELDS) if rng.random() < 0.8 else rng.randbytes(8) for _ in range(nbytes // 8))
 
 
-def ask(node, path):
-    with urllib.request.urlopen(f"{node.http}{path}", timeout=60) as answer:
-        return answer.read()
-
-
 def rows(node, direction):
-    return [row for row in json.loads(ask(node, "/v1/transfers")) if row["direction"] == direction]
+    return [row for row in get_json(f"{node.http}/v1/transfers") if row["direction"] == direction]
 
 
 def cli(node):
@@ -43,11 +45,6 @@ def cli(node):
         CliRunner().invoke(main, ["transfers", "--endpoints", node.http, *more]).output for more in (["--json"], [])
     ]
     return shown[1], next(row for row in json.loads(shown[0]) if row["total_bytes"] >= BYTES // 2)
-
-
-def metric(node, name):
-    text = ask(node, "/metrics").decode()
-    return next(float(line.rsplit(" ", 1)[1]) for line in text.splitlines() if line.startswith(f"{name} "))
 
 
 async def fill(store, make):
@@ -71,43 +68,36 @@ async def install(victim, looked):
     return seen
 
 
-async def test_a_slow_link_packs_and_all_that_is_shown_agrees(tmp_path):
-    with Fabric() as fabric:
-        cluster = LocalCluster.create(tmp_path / "cluster", settings=SMALL, peers_of=fabric.peers_of)
-        fabric.start()
-        try:
-            cluster.start()
-            cluster.wait_ready()
-            leader = cluster.leader()
-            victim, third = (cluster.node(node_id) for node_id in cluster.ids if node_id != leader)
-            others = [leader, third.id]
-            await asyncio.to_thread(fabric.isolate, victim.id)
-            async with lastgood.connect([cluster.node(leader).http]) as store:
-                await fill(store, game_like)
-            for other in others:
-                fabric.shape(other, victim.id, rate=RATE, listeners=["bulk"])
-            before = sum(fabric.sent(other, victim.id, "bulk") for other in others)
-            looked, told = [], []
-            async with lastgood.connect([victim.http]) as watching:
-                watch = asyncio.ensure_future(collect(watching, told, "started", "resumed", "link", "finished"))
-                await eventually(lambda: metric(victim, "lastgood_event_streams") >= 1, "events are followed")
-                await asyncio.to_thread(fabric.heal)
-                seen = await asyncio.wait_for(install(victim, lambda: looked.append(cli(victim))), 60)
-                await eventually(lambda: caught_up(cluster.node(leader), victim), "it has caught up")
-                await eventually(lambda: finished(told, seen[-1]), "its end is told")
-                watch.cancel()
-            carried = sum(fabric.sent(other, victim.id, "bulk") for other in others) - before
-            told_too([event for event in told if event.facts["id"] == seen[-1]["id"]], seen[-1])
-            agree(seen, looked, carried, victim, [cluster.node(other) for other in others])
-        finally:
-            cluster.stop(grace_s=5)
+async def test_a_slow_link_packs_and_all_that_is_shown_agrees(world):
+    cluster, fabric = world
+    leader = cluster.leader()
+    victim, third = (cluster.node(node_id) for node_id in cluster.ids if node_id != leader)
+    others = [leader, third.id]
+    await asyncio.to_thread(fabric.isolate, victim.id)
+    async with lastgood.connect([cluster.node(leader).http]) as store:
+        await fill(store, game_like)
+    for other in others:
+        fabric.shape(other, victim.id, rate=RATE, listeners=["bulk"])
+    before = sum(fabric.sent(other, victim.id, "bulk") for other in others)
+    looked, told = [], []
+    async with lastgood.connect([victim.http]) as watching:
+        watch = asyncio.ensure_future(collect(watching, told, "started", "resumed", "link", "finished"))
+        await eventually(lambda: metric(victim.http, "event_streams") >= 1, "events are followed")
+        await asyncio.to_thread(fabric.heal)
+        seen = await asyncio.wait_for(install(victim, lambda: looked.append(cli(victim))), 60)
+        await eventually(lambda: caught_up(cluster.node(leader), victim), "it has caught up")
+        await eventually(lambda: finished(told, seen[-1]), "its end is told")
+        watch.cancel()
+    carried = sum(fabric.sent(other, victim.id, "bulk") for other in others) - before
+    told_too([event for event in told if event.facts["id"] == seen[-1]["id"]], seen[-1])
+    agree(seen, looked, carried, victim, [cluster.node(other) for other in others])
 
 
 def caught_up(source, victim):
     """All installs are over, and the log has brought the rest."""
-    return {row["state"] for row in rows(victim, "in")} == {"done"} and metric(
-        victim, "lastgood_applied_index"
-    ) >= metric(source, "lastgood_commit_index")
+    return {row["state"] for row in rows(victim, "in")} == {"done"} and metric(victim.http, "applied_index") >= metric(
+        source.http, "commit_index"
+    )
 
 
 async def overwrite(store, rng):
@@ -126,46 +116,40 @@ def open_to_one(cluster, fabric, victim, other):
 
 
 @pytest.mark.full
-async def test_an_install_that_writes_outrun_says_so_and_ends_when_they_stop(tmp_path):
+async def test_an_install_that_writes_outrun_says_so_and_ends_when_they_stop(world):
     """While the first state is on its way all of it is written anew, and the journal is cut: another install follows,
     which has to bring as much. Only one node ever serves it: another one would go on with a newer state instead."""
-    with Fabric() as fabric:
-        cluster = LocalCluster.create(tmp_path / "cluster", settings=SMALL, peers_of=fabric.peers_of)
-        fabric.start()
-        try:
-            cluster.start()
-            cluster.wait_ready()
-            source = cluster.node(cluster.leader())
-            victim, third = (node for node in cluster.nodes if node.id != source.id)
-            await asyncio.to_thread(fabric.isolate, victim.id)
-            async with (
-                lastgood.connect([source.http]) as store,
-                lastgood.connect([victim.http]) as watching,
-            ):
-                told, rng = [], random.Random(2)
-                watch = asyncio.ensure_future(collect(watching, told, "started", "resumed", "outrun"))
-                await eventually(lambda: metric(victim, "lastgood_event_streams") >= 1, "events are followed")
-                await overwrite(store, rng)
-                open_to_one(cluster, fabric, victim, third)
-                fabric.cut_after(source.id, victim.id, "bulk", MIB)
-                cluster.resume(victim.id)
-                await eventually(lambda: fabric.tripped(source.id, victim.id, "bulk"), "it began")
-                index = metric(source, "lastgood_commit_index")
-                await overwrite(store, rng)
-                await eventually(
-                    lambda: all(metric(node, "lastgood_journal_first_index") > index + 1 for node in (source, third)),
-                    "nobody has what follows the first state",
-                )
-                open_to_one(cluster, fabric, victim, third)
-                cluster.resume(victim.id)
-                await eventually(lambda: any(event.type == "transfer.outrun" for event in told), "it is said")
-                await eventually(lambda: caught_up(source, victim), "it has caught up")
-                watch.cancel()
-            text, _ = await asyncio.to_thread(cli, victim)
-            check_outrun(rows(victim, "in"), told, text, metric(victim, "lastgood_transfers_outrun_total"))
-            assert "transfer.outrun" in (cluster.folder / victim.id / "node.log").read_text()
-        finally:
-            cluster.stop(grace_s=5)
+    cluster, fabric = world
+    source = cluster.node(cluster.leader())
+    victim, third = (node for node in cluster.nodes if node.id != source.id)
+    await asyncio.to_thread(fabric.isolate, victim.id)
+    async with (
+        lastgood.connect([source.http]) as store,
+        lastgood.connect([victim.http]) as watching,
+    ):
+        told, rng = [], random.Random(2)
+        watch = asyncio.ensure_future(collect(watching, told, "started", "resumed", "outrun"))
+        await eventually(lambda: metric(victim.http, "event_streams") >= 1, "events are followed")
+        await overwrite(store, rng)
+        open_to_one(cluster, fabric, victim, third)
+        fabric.cut_after(source.id, victim.id, "bulk", MIB)
+        cluster.resume(victim.id)
+        await eventually(lambda: fabric.tripped(source.id, victim.id, "bulk"), "it began")
+        await asyncio.to_thread(says_that_it_installs, victim)
+        index = metric(source.http, "commit_index")
+        await overwrite(store, rng)
+        await eventually(
+            lambda: all(metric(node.http, "journal_first_index") > index + 1 for node in (source, third)),
+            "nobody has what follows the first state",
+        )
+        open_to_one(cluster, fabric, victim, third)
+        cluster.resume(victim.id)
+        await eventually(lambda: any(event.type == "transfer.outrun" for event in told), "it is said")
+        await eventually(lambda: caught_up(source, victim), "it has caught up")
+        watch.cancel()
+    text, _ = await asyncio.to_thread(cli, victim)
+    check_outrun(rows(victim, "in"), told, text, metric(victim.http, "transfers_outrun_total"))
+    assert "transfer.outrun" in (cluster.folder / victim.id / "node.log").read_text()
 
 
 async def collect(store, told, *kinds):
@@ -218,11 +202,11 @@ def agree(seen, looked, carried, victim, senders):
     assert sum(row["wire_bytes"] for row in sent) == pytest.approx(wire_bytes, rel=0.02)
     assert sum(row["done_bytes"] for row in sent) == done_bytes
     # Metrics.
-    packed = {codec: metric(victim, f'lastgood_transfer_page_bytes_total{{codec="{codec}"}}') for codec in CODECS}
+    packed = {codec: metric(victim.http, f'transfer_page_bytes_total{{codec="{codec}"}}') for codec in CODECS}
     assert packed[end["codec"]] > 0 and end["lag_entries"] > 0
     undo_bytes = done_bytes - sum(packed.values())
     assert 0 <= undo_bytes < BYTES / 100 and packed["raw"] < done_bytes / 2
-    assert metric(victim, "lastgood_transfer_resent_bytes_total") == sum(row["resent_bytes"] for row in came)
+    assert metric(victim.http, "transfer_resent_bytes_total") == sum(row["resent_bytes"] for row in came)
     # The command line, on its way.
     text, row = looked[0]
     first = next(other for other in seen if other["done_bytes"] > BYTES // 16)
@@ -233,4 +217,9 @@ def agree(seen, looked, carried, victim, senders):
     assert re.search(r"install +in +n[123] +\w+ +(raw|lz4|zstd) +[0-9.]+ MiB +[0-9.]+ MiB .* [0-9.]+ [KM]?i?B/s", line)
 
 
-CODECS = ("raw", "lz4", "zstd")
+def says_that_it_installs(node):
+    api = Client({node.id: node.http})
+    refused = api.ask("GET", "/v1/spaces/big")
+    assert (refused.status, refused.code, refused.body["retryable"]) == (503, "installing", True)
+    ready = api.ask("GET", "/readyz")
+    assert ready.status == 503 and not {check["name"]: check["ok"] for check in ready.body}["installing"]

@@ -8,13 +8,15 @@ import socket
 import subprocess
 import sys
 import time
-import urllib.error
-import urllib.request
 
 import pytest
+from click.testing import CliRunner
 
+from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, NotReady, free_ports
 from lastgood_server.tools.localfiles import ClusterFile, LocalNode, last_endpoints, note_last, write_cluster
+from tests.cluster.users import get, get_json
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -27,6 +29,11 @@ def command(name, *arguments):
 def run(name, *arguments, timeout=90):
     """A pipe's end comes only when nobody holds it: this also shows that nodes inherit no descriptor."""
     return subprocess.run(command(name, *arguments), capture_output=True, text=True, timeout=timeout, check=False)
+
+
+def foreground(folder, nodes):
+    call = command("up", "--data", folder, "--nodes", nodes, *ports())
+    return subprocess.Popen(call, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 def ports():
@@ -60,12 +67,8 @@ def test_up_again_and_down(folder):
     for node in raw["nodes"]:
         assert os.path.exists(f"{folder}/{node['id']}/node.log")
         os.kill(node["pid"], 0)
-    put = urllib.request.Request(
-        f"{urls[0]}/v1/spaces/s", data=b"{}", method="PUT", headers={"Content-Type": "application/json"}
-    )
-    assert urllib.request.urlopen(put, timeout=10).status == 201
-    write = urllib.request.Request(f"{urls[1]}/v1/spaces/s/data?offset=0", data=b"kept", method="PUT")
-    assert urllib.request.urlopen(write, timeout=10).status == 200
+    get_json(f"{urls[0]}/v1/spaces/s", {}, "PUT")
+    get_json(f"{urls[1]}/v1/spaces/s/state", "kept", "PUT")
 
     os.kill(raw["nodes"][1]["pid"], signal.SIGKILL)
     cluster = LocalCluster(folder)
@@ -87,17 +90,14 @@ def test_up_again_and_down(folder):
     assert json.loads(run("down", "--data", folder, "--json").stdout) == {"stopped": [], "killed": []}
 
     assert run("up", "--data", folder, "--detach").returncode == 0
-    with urllib.request.urlopen(f"{urls[2]}/v1/spaces/s/data", timeout=10) as answer:
-        assert answer.read() == b"kept"
+    assert get_json(f"{urls[2]}/v1/spaces/s/state") == "kept"
+
+    def nobody_lags():
+        view = get_json(f"{urls[0]}/v1/cluster")
+        return view["applied_index"] == view["commit_index"] and not any(node["lag_entries"] for node in view["nodes"])
+
     # Nothing was written since the election: the leader's own first entry counts as applied, so nobody lags.
-    deadline = time.monotonic() + 10
-    while True:
-        with urllib.request.urlopen(f"{urls[0]}/v1/cluster", timeout=10) as answer:
-            view = json.load(answer)
-        if view["applied_index"] == view["commit_index"] and not any(node["lag_entries"] for node in view["nodes"]):
-            break
-        assert time.monotonic() < deadline, view
-        time.sleep(0.1)
+    until(nobody_lags)
 
 
 def test_down_stops_no_cluster_that_is_not_meant(folder, tmp_path, monkeypatch):
@@ -114,43 +114,25 @@ def test_down_stops_no_cluster_that_is_not_meant(folder, tmp_path, monkeypatch):
     assert run("down").stdout == f"stopped n1 in {folder}\n"
 
 
-def test_a_node_that_lost_its_disk_is_shown_as_down(folder):
-    first = ports()
-    cluster = LocalCluster.create(folder, nodes=3, http_port=first[1], raft_port=first[3], bulk_port=first[5])
+def test_a_node_that_lost_its_disk_is_shown_as_down(started):
+    cluster = started()
+    cluster.kill("n3")
+    shutil.rmtree(cluster.node("n3").data)
     cluster.start()
-    cluster.wait_ready()
-    lost = cluster.nodes[2]
-    os.kill(lost.pid, signal.SIGKILL)
-    while cluster.pid_of(lost.id) is not None:
-        time.sleep(0.05)
-    shutil.rmtree(lost.data)
-    cluster.start()
-    deadline = time.monotonic() + 20
-    for node in cluster.nodes[:2]:  # it knows nothing of the cluster itself
-        while True:
-            with urllib.request.urlopen(f"{node.http}/v1/cluster", timeout=10) as answer:
-                states = {row["id"]: (row["reachable"], row["state"]) for row in json.load(answer)["nodes"]}
-            if states[lost.id] == (True, "down"):
-                break
-            assert time.monotonic() < deadline, states
-            time.sleep(0.1)
-    with pytest.raises(urllib.error.HTTPError) as refused:
-        urllib.request.urlopen(f"{lost.http}/readyz", timeout=10)
-    assert refused.value.code == 503
-    refused.value.close()
+
+    def seen_from(url):
+        return {row["id"]: (row["reachable"], row["state"]) for row in get_json(f"{url}/v1/cluster")["nodes"]}["n3"]
+
+    # It knows nothing of the cluster itself.
+    until(lambda: all(seen_from(url) == (True, "down") for url in cluster.endpoints[:2]))
+    assert get(f"{cluster.endpoints[2]}/readyz")[0] == 503
     with pytest.raises(NotReady, match=r"not ready: n3 \(.*`lastgood members remove n3`.*\); see"):
         cluster.wait_ready(timeout_s=0.2, node_ids=["n3", "n1"])
-    cluster.stop()
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_in_the_foreground_a_signal_stops_the_nodes(folder, number):
-    with subprocess.Popen(
-        command("up", "--data", folder, "--nodes", 1, *ports()),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    ) as process:
+    with foreground(folder, 1) as process:
         assert process.stdout.readline().startswith("ready http://")
         cluster = LocalCluster(folder)
         assert cluster.running() == ["n1"]
@@ -161,12 +143,7 @@ def test_in_the_foreground_a_signal_stops_the_nodes(folder, number):
 
 
 def test_in_the_foreground_it_ends_when_somebody_stops_the_cluster(folder):
-    with subprocess.Popen(
-        command("up", "--data", folder, "--nodes", 1, *ports()),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    ) as process:
+    with foreground(folder, 1) as process:
         process.stdout.readline()
         assert run("down", "--data", folder).returncode == 0
         process.communicate(timeout=30)
@@ -175,12 +152,7 @@ def test_in_the_foreground_it_ends_when_somebody_stops_the_cluster(folder):
 
 @pytest.mark.full
 def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
-    with subprocess.Popen(
-        command("up", "--data", folder, "--nodes", 2, *ports()),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    ) as process:
+    with foreground(folder, 2) as process:
         process.stdout.readline()
         cluster = LocalCluster(folder)
         for node_id in cluster.ids:  # as the `up` of a later release does
@@ -269,14 +241,13 @@ def test_a_secured_fleet(tmp_path, state):
     try:
         first = run("up", "--data", folder, "--clusters", 2, "--secure", "--detach", *ports())
         assert first.returncode == 0, first.stderr
-        client = [sys.executable, "-m", "lastgood_server.tools.cli.main"]
         for name in rooms:
-            subprocess.run([*client, "space", "create", name], check=True, stdout=subprocess.DEVNULL)
+            assert CliRunner().invoke(cli, ["space", "create", name]).exit_code == 0
         assert run("down").stdout.startswith("stopped a/n1, b/n1")
         again = run("up", "--data", folder, "--detach")
         assert again.stdout == first.stdout, again.stderr
         for words, there in (((), lambda found: found == 8), (("--cluster", "b"), lambda found: 0 < found < 8)):
-            listed = subprocess.run([*client, "space", "list", "--json", *words], check=True, stdout=subprocess.PIPE)
+            listed = CliRunner().invoke(cli, ["space", "list", "--json", *words])
             assert there(len(json.loads(listed.stdout)))
         assert run("up", "--data", folder, "--clusters", 3).returncode == 2
     finally:

@@ -21,10 +21,8 @@ NAMES = (f"room-{number}" for number in itertools.count(1))
 
 
 @pytest.fixture
-async def store(running: LocalCluster) -> AsyncIterator[lastgood.Store]:
-    running.start()
-    running.wait_ready()
-    async with lastgood.connect(running.endpoints, timeout_s=PATIENCE_S, unreachable_s=PATIENCE_S) as store:
+async def store(whole: LocalCluster) -> AsyncIterator[lastgood.Store]:
+    async with lastgood.connect(whole.endpoints, timeout_s=PATIENCE_S, unreachable_s=PATIENCE_S) as store:
         yield store
 
 

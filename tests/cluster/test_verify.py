@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import urllib.request
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,39 +12,24 @@ from click.testing import CliRunner, Result
 import lastgood
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
+from tests.cluster.users import metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
-def stopped(tmp_path: Path) -> Iterator[LocalCluster]:
+def stopped(started) -> LocalCluster:
     """One node that ran, took 40 pages of random bytes and a snapshot, and was stopped."""
-    made = LocalCluster.create(tmp_path / "cluster", nodes=1, settings={"checkpoint_interval_ms": 100})
-    try:
-        made.start()
-        made.wait_ready()
-        assert verify(made.node("n1").data).exit_code == 1  # in use
-        with lastgood.sync.connect(made.endpoints) as store:
-            room = store.space("room", create=True)
-            room.write(0, os.urandom(40 * 4096))
-            index = room.snapshot().index
-
-        def checkpointed() -> bool:
-            return checkpoint_index(made.endpoints[0]) >= index
-
-        until(checkpointed)
-    finally:
-        made.stop()
-    yield made
-
-
-def checkpoint_index(url: str) -> int:
-    with urllib.request.urlopen(f"{url}/metrics", timeout=60) as answer:
-        for line in answer.read().decode().splitlines():
-            if line.startswith("lastgood_checkpoint_index "):
-                return int(float(line.split()[1]))
-    raise AssertionError("no lastgood_checkpoint_index in /metrics")
+    made = started(nodes=1, settings={"checkpoint_interval_ms": 100})
+    assert verify(made.node("n1").data).exit_code == 1  # in use
+    with lastgood.sync.connect(made.endpoints) as store:
+        room = store.space("room", create=True)
+        room.write(0, os.urandom(40 * 4096))
+        index = room.snapshot().index
+    until(lambda: metric(made.endpoints[0], "checkpoint_index") >= index)
+    made.stop()
+    return made
 
 
 def verify(folder: object, *args: str) -> Result:

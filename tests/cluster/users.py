@@ -1,0 +1,137 @@
+"""Ways in which users reach real nodes: the command line, plain HTTP, metrics, a program that keeps writing."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final, Self
+
+from click.testing import CliRunner, Result
+
+import lastgood
+from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.probe import NO_TRUST, fetch
+from tests.waiting import until
+
+COMMAND: Final = (sys.executable, "-P", "-m", "lastgood_server.tools.cli.main")
+PATIENCE_S: Final = 60.0
+
+
+class User:
+    """The command line on one cluster, run in `folder`. `environ` is added to the environment."""
+
+    def __init__(self, cluster: LocalCluster, folder: Path, **environ: str) -> None:
+        self.folder = folder
+        self.endpoints = cluster.endpoints
+        self.environ = {"LASTGOOD_ENDPOINTS": ",".join(self.endpoints), **environ}
+
+    def start(self, *words: str, **options: Any) -> subprocess.Popen[bytes]:
+        """Starts a command as a process of its own."""
+        options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
+        return subprocess.Popen([*COMMAND, *words], env=os.environ | self.environ, cwd=self.folder, **options)
+
+    def invoke(self, *words: object, given: str | bytes | None = None) -> Result:
+        """Runs a command in this process, which saves a second. `given` is its standard input."""
+        with contextlib.chdir(self.folder):
+            return CliRunner().invoke(cli, list(map(str, words)), input=given, env=self.environ)
+
+    def run(self, *words: object, code: int = 0, given: str | bytes | None = None) -> str:
+        """Returns all that a command prints. It must end with `code`."""
+        done = self.invoke(*words, given=given)
+        assert done.exit_code == code, (words, done.output, done.exception)
+        return done.output
+
+    def json(self, *words: object, code: int = 0) -> Any:
+        """Returns the last document that a command prints with --json; of a command that fails, the first."""
+        said = [line for line in self.run(*words, "--json", code=code).splitlines() if line[:1] in "{["]
+        return json.loads(said[-1] if code == 0 else said[0])
+
+    def names(self) -> set[str]:
+        return {space["name"] for space in self.json("space", "list")}
+
+    def root(self, space: str) -> str:
+        return self.json("snapshot", "create", space)["root"]
+
+
+def get(url: str, body: Any = None, method: str | None = None) -> tuple[int, bytes]:
+    """Returns status and body of an answer. With `body`, which is sent as JSON, the usual method is POST."""
+    sent = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(url, sent, {"Content-Type": "application/json"}, method=method)
+    try:
+        with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
+            return answer.status, answer.read()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read()
+
+
+def get_json(url: str, body: Any = None, method: str | None = None) -> Any:
+    """Returns the document of an answer that must be a success."""
+    status, raw = get(url, body, method)
+    assert status < 300, (url, raw)
+    return json.loads(raw or "null")
+
+
+def metric(url: str, name: str, trust: Any = NO_TRUST) -> float:
+    """Returns a node's `lastgood_<name>`. The name includes the labels, if it has any."""
+    answer = fetch(url, "/metrics", trust=trust, timeout_s=PATIENCE_S)
+    assert answer is not None, f"{url} does not answer"
+    samples = dict(line.rsplit(" ", 1) for line in answer.body.decode().splitlines() if line[0] != "#")
+    return float(samples[f"lastgood_{name}"])
+
+
+def resident_bytes(cluster: LocalCluster, node_id: str) -> int:
+    return int(Path(f"/proc/{cluster.pid_of(node_id)}/statm").read_text().split()[1]) * 4096
+
+
+class Writer(threading.Thread):
+    """Counts up in a space of its own during a `with` block, by the SDK. No write may fail, be lost or count twice."""
+
+    def __init__(self, endpoints: Sequence[str], space: str = "load") -> None:
+        super().__init__()
+        self.count = 0
+        self._endpoints, self._space = endpoints, space
+        self._ended = threading.Event()
+        self._failure: BaseException | None = None
+
+    def run(self) -> None:
+        try:
+            with lastgood.sync.connect(self._endpoints) as store:
+                room = store.space(self._space, create=True)
+                while not self._ended.wait(0.002):
+                    done = room.write(0, b"%08d" % (self.count + 1))
+                    self.count += 1
+                    assert done.lvc == self.count, "a write was applied twice or not at all"
+                assert room.read() == b"%08d" % self.count
+        except BaseException as error:
+            self._failure = error
+
+    def goes_on(self) -> None:
+        """Waits for twenty more writes."""
+        before = self.count
+        until(lambda: self.count > before + 20 or not self.is_alive(), "nothing is written any more")
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._ended.set()
+        self.join()
+        if self._failure is not None:
+            raise self._failure
+
+
+def listens(port: int) -> bool:
+    with socket.socket() as asked:
+        return asked.connect_ex(("127.0.0.1", port)) == 0
