@@ -8,9 +8,9 @@ import time
 from struct import Struct
 from typing import Final
 
-import lastgood
+from lastgood.files import in_parallel
 from lastgood_server.chaos.demo.stage import DemoStage, Shown
-from lastgood_server.chaos.scenarios.transfer import incoming, install_with_cuts
+from lastgood_server.chaos.partition.lag import Install
 
 MIB: Final = 1 << 20
 BULK_RATE: Final = 6 * MIB
@@ -80,37 +80,23 @@ async def cut_copy(stage: DemoStage, shown: Shown) -> None:
     healed = time.monotonic()
     await arena.heal()
     stage.note(f"{victim} is back and has missed too much, so it copies the state, at {BULK_RATE // MIB} MiB/s.")
-    row, cuts = await install_with_cuts(arena, victim, known, (0.5,))
+    row, cuts = await Install(arena, victim, known).cut_at((0.5,))
     took = time.monotonic() - healed
     await asyncio.to_thread(stage.fabric.clear)
-    row = await incoming(arena, victim, known) or row
-    shown.claim(f"{victim} had to copy the state", row is not None)
-    if row is None:
-        return
+    shown.claim(f"{victim} had to copy the state", row["total_bytes"] > 0)
     shown.said = (
         f"{row['total_bytes'] / MIB:.1f} MiB were copied in {took:.1f} s, "
         f"{row['resent_bytes'] / MIB:.1f} MiB of them twice because of the cut."
     )
-    shown.claim("after the cut it went on by itself, and finished", cuts == 1 <= row["resumes"] and _done(row))
+    shown.claim(
+        "after the cut it went on by itself, and finished", cuts == 1 <= row["resumes"] and row["state"] == "done"
+    )
     shown.claim("it did not begin again: at most 1 MiB was sent twice", row["resent_bytes"] <= TWICE_BYTES_MAX * cuts)
-    for text in arena.failures:
-        shown.claim(text, False)
-
-
-def _done(row: dict[str, object]) -> bool:
-    return row["state"] == "done"
 
 
 async def _record_matches(stage: DemoStage) -> None:
     matches = await stage.store.space("matches", create=True)
-    window: set[asyncio.Future[lastgood.Written]] = set()
-    for number in range(AWAY_BYTES // CHUNK):
-        window.add(asyncio.ensure_future(matches.write(number * CHUNK, stage.arena.rng.randbytes(CHUNK))))
-        if len(window) >= 8:
-            done, window = await asyncio.wait(window, return_when=asyncio.FIRST_COMPLETED)
-            for write in done:
-                write.result()
-    await asyncio.gather(*window)
+    await in_parallel(range(0, AWAY_BYTES, CHUNK), 8, lambda at: matches.write(at, stage.arena.rng.randbytes(CHUNK)))
 
 
 async def equal_nodes(stage: DemoStage, shown: Shown) -> None:

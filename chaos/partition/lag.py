@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 import numpy as np
 
 import lastgood
+from lastgood.files import in_parallel
 from lastgood_server.chaos.arena import ArenaDrill
 
 MIB: Final = 1 << 20
 LOOK_S: Final = 0.02
 WAIT_S: Final = 90.0
+GOES_ON_S: Final = 15.0  # from the end of a cut to the next byte
+CUT_S: Final = (1.6, 2.4)  # longer than the silence after which a receiver dials again
+ENDED: Final = ("done", "failed")
 RAMP_S: Final = 0.15  # until a rate is steady
 # Journals that are gone long before the space is written, so that replaying them is no way back.
 SETTINGS: Final = {
@@ -28,18 +32,68 @@ SETTINGS: Final = {
 }
 
 
-class TooLate(Exception):
+class TooLate(RuntimeError):
     """What a case waits for did not come in time."""
 
 
-class Lag:
+class Install:
+    """The first incoming transfer of `victim` whose id is not among `known`. Writes meanwhile may lead to more."""
+
+    def __init__(self, arena: ArenaDrill, victim: str, known: set[str]) -> None:
+        self.arena, self.victim, self.known = arena, victim, known
+
+    async def row(self) -> dict[str, Any] | None:
+        """Returns the transfer as the victim shows it, None if there is none yet or nobody answers."""
+        reply = await self.arena.door.get(self.victim, "/v1/transfers", timeout_s=1.0)
+        rows = reply.body if reply.outcome == "ok" else ()
+        fresh = (row for row in rows if row["direction"] == "in" and row["id"] not in self.known)
+        return min(fresh, key=lambda row: row["started"], default=None)
+
+    async def until(self, share: float) -> dict[str, Any]:
+        """Waits for this share of the bytes, or for the end. Raises TooLate."""
+        return await self._wait_for(lambda done, total: total > 0 and done >= share * total, f"{share:.0%}")
+
+    async def done(self) -> dict[str, Any]:
+        """Waits for the end, good or bad. Raises TooLate."""
+        return await self._wait_for(lambda done, total: False, "end")
+
+    async def cut_at(self, shares: Sequence[float]) -> tuple[dict[str, Any], int]:
+        """Cuts the victim off at each of these shares. Returns the row at the end, and how many cuts came before it.
+
+        Raises TooLate, also if the install does not go on after a cut.
+        """
+        arena, cuts = self.arena, 0
+        for share in shares:
+            row = await self.until(share)
+            if row["state"] in ENDED:
+                break
+            arena.say(f"cut off at {share:.0%}: {row['done_bytes']:,} of {row['total_bytes']:,} bytes have arrived")
+            await arena.isolate(self.victim)
+            arena.faults += 1
+            cuts += 1
+            await asyncio.sleep(arena.rng.uniform(*CUT_S))
+            before = (await self.row() or row)["done_bytes"]
+            await arena.heal()
+            healed = time.monotonic()
+            await self._wait_for(lambda done, total, before=before: done > before, "more", GOES_ON_S)
+            arena.say(f"connected again, bytes flow after {time.monotonic() - healed:.2f} s")
+        return await self.done(), cuts
+
+    async def _wait_for(self, enough: Callable[..., bool], what: str, within_s: float = WAIT_S) -> dict[str, Any]:
+        async def there() -> dict[str, Any] | None:
+            row = await self.row()
+            return row if row and (row["state"] in ENDED or enough(row["done_bytes"], row["total_bytes"])) else None
+
+        return dict(await _true(there, f"no {what} of an install of {self.victim}", within_s))
+
+
+class Lag(Install):
     """`make` puts the follower `victim` behind; `carried` counts what goes to it on bulk links since."""
 
     def __init__(self, arena: ArenaDrill, store: lastgood.Store, victim: str, *, seed: int = 1) -> None:
-        self.arena, self.store, self.victim = arena, store, victim
+        super().__init__(arena, victim, set())
+        self.store = store
         self.others = [node_id for node_id in arena.ids if node_id != victim]
-        self.known: set[str] = set()
-        self.transfer: str | None = None  # the install that `make` led to
         self.healed: float | None = None  # when the last fault ended
         self._rng = random.Random(f"lag/{seed}")
         self._before = 0
@@ -51,7 +105,7 @@ class Lag:
         """The follower is away while the others write `count` bytes that no compression helps with; then it is back,
         on links that carry `rate` bytes per second together (0: as fast as it goes). They go to a new space in place of
         the one before, so that there are no before-images that would travel too."""
-        self.transfer = self.healed = None
+        self.healed = None
         self._points.clear()
         self.known = await self.arena.leave_behind(self.victim, lambda: self._write(count), rate=rate)
         self._before = await self._sent()
@@ -63,14 +117,9 @@ class Lag:
             await (await self.store.space(old.name)).delete()
         self._space = f"lag-{self._rng.getrandbits(48):012x}"
         space = await self.store.space(self._space, create=True)
-        gate = asyncio.Semaphore(4)
-
-        async def write(offset: int, chunk: bytes) -> None:
-            async with gate:
-                await space.write(offset, chunk)
-
-        chunks = ((offset, self._rng.randbytes(min(MIB, count - offset))) for offset in range(0, count, MIB))
-        await asyncio.gather(*(write(offset, chunk) for offset, chunk in chunks))
+        await in_parallel(
+            range(0, count, MIB), 4, lambda at: space.write(at, self._rng.randbytes(min(MIB, count - at)))
+        )
 
     async def _sent(self) -> int:
         counts = (asyncio.to_thread(self.arena.fabric.sent, other, self.victim, "bulk") for other in self.others)
@@ -90,37 +139,6 @@ class Lag:
     def ended(self) -> None:
         """The last fault has ended now."""
         self.healed = time.monotonic()
-
-    async def row(self) -> dict[str, Any] | None:
-        """The first incoming transfer of the follower since `make`, None if there is none yet or nobody answers. What
-        was written meanwhile may lead to another one after it."""
-        reply = await self.arena.door.get(self.victim, "/v1/transfers", timeout_s=1.0)
-        rows = [row for row in reply.body if row["direction"] == "in"] if reply.outcome == "ok" else []
-        if self.transfer is None:
-            fresh = (row for row in rows if row["id"] not in self.known)
-            self.transfer = min(fresh, key=lambda row: row["started"], default={"id": None})["id"]
-        return next((row for row in rows if row["id"] == self.transfer), None)
-
-    async def until(self, share: float) -> dict[str, Any]:
-        """Waits for this share of the install; the row then. Raises TooLate."""
-
-        def there(row: dict[str, Any] | None) -> bool:
-            return row is not None and row["total_bytes"] > 0 and row["done_bytes"] >= share * row["total_bytes"]
-
-        return await self._wait_for(there, f"{share:.0%} of an install")
-
-    async def done(self) -> dict[str, Any]:
-        """Waits for the end of the install. Raises TooLate."""
-        return await self._wait_for(lambda row: row is not None and row["state"] == "done", "a finished install")
-
-    async def _wait_for(self, holds: Callable[[dict[str, Any] | None], bool], what: str) -> dict[str, Any]:
-        deadline, row = time.monotonic() + WAIT_S, None
-        while time.monotonic() < deadline:
-            row = await self.row()
-            if row is not None and holds(row):
-                return row
-            await asyncio.sleep(LOOK_S)
-        raise TooLate(f"no {what} of {self.victim} in {WAIT_S:g} s: {row}")
 
     async def answers(self, node_id: str) -> None:
         """Waits until this node answers at all. Raises TooLate."""
@@ -183,11 +201,11 @@ class Lag:
         return float(last - first) / (stop - start)
 
 
-async def _true(ask: Callable[[], Awaitable[Any]], otherwise: str) -> Any:
-    deadline = time.monotonic() + WAIT_S
+async def _true(ask: Callable[[], Awaitable[Any]], otherwise: str, within_s: float = WAIT_S) -> Any:
+    deadline = time.monotonic() + within_s
     while time.monotonic() < deadline:
         reply = await ask()
         if reply is not None:
             return reply
         await asyncio.sleep(LOOK_S)
-    raise TooLate(f"{otherwise} after {WAIT_S:g} s")
+    raise TooLate(f"{otherwise} after {within_s:g} s")

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Sequence
-from typing import Any
 
 import lastgood
 from lastgood_server.chaos.arena import ArenaDrill
 from lastgood_server.chaos.faults.disks import cut_power
 from lastgood_server.chaos.partition.cases import Case, cut, run_case
-from lastgood_server.chaos.partition.lag import SETTINGS, Lag
+from lastgood_server.chaos.partition.lag import SETTINGS, Install, Lag
 from lastgood_server.chaos.scenarios.base import ON_DISKS, SMALL, Scenario
 from lastgood_server.chaos.workload import Shape
 
@@ -19,62 +16,12 @@ MIB = 1 << 20
 FILL_BYTES = 16 * MIB  # several journals of SMALL
 RATE = 16 * MIB  # bytes/s towards the follower, so that there is time to cut in the middle
 CUT_AT = (0.1, 0.5, 0.9)
-CUT_S = (1.6, 2.4)  # longer than the silence after which a receiver dials again
-INSTALL_WAIT_S = 60.0
 TWICE_BYTES_MAX = MIB
 POWER_FILL_BYTES = 48 * MIB
 POWER_RATE = 12 * MIB  # bytes/s, so that there is time for a power cut in the middle
 SILENT_RATE = 6 * MIB  # bytes/s: an install takes half of the run, and its link is silent for the other half
 SILENT_S = (3.0, 30.0)
 UNSYNCED_BYTES_MAX = 8 * MIB  # synced every 30 ms; this is for a disk that is busy, and a third of the install
-
-
-async def incoming(arena: ArenaDrill, node_id: str, known: set[str]) -> dict[str, Any] | None:
-    """The first incoming transfer of this node that is not among `known`, None if there is none. What is written
-    while it goes on may lead to another one after it."""
-    rows = [row for row in await arena.transfers(node_id) if row["direction"] == "in" and row["id"] not in known]
-    return min(rows, key=lambda row: row["started"], default=None)
-
-
-async def install_with_cuts(
-    arena: ArenaDrill, victim: str, known: set[str], cut_at: Sequence[float]
-) -> tuple[dict[str, Any] | None, int]:
-    """Waits for an install of `victim` and cuts it off at each share of the bytes. Returns the last look at the
-    transfer (None if none began) and how many cuts were made."""
-    row, cuts, waiting = None, 0, list(cut_at)
-    deadline = time.monotonic() + INSTALL_WAIT_S
-    while time.monotonic() < deadline:
-        row = await incoming(arena, victim, known) or row
-        if row is not None and row["state"] in ("done", "failed"):
-            return row, cuts
-        if waiting and row is not None and row["total_bytes"] and row["done_bytes"] >= waiting[0] * row["total_bytes"]:
-            share = waiting.pop(0)
-            arena.say(f"cut off at {share:.0%}: {row['done_bytes']:,} of {row['total_bytes']:,} bytes have arrived")
-            await arena.isolate(victim)
-            arena.faults += 1
-            cuts += 1
-            await asyncio.sleep(arena.rng.uniform(*CUT_S))
-            row = await incoming(arena, victim, known) or row
-            await arena.heal()
-            healed = time.monotonic()
-            moved = await _moves_on(arena, victim, known, row["done_bytes"])
-            arena.say(
-                f"connected again, bytes flow after {moved - healed:.2f} s" if moved else "connected, but nothing flows"
-            )
-            if moved is None:
-                arena.fail(f"the install of {victim} did not go on after the heal")
-        await asyncio.sleep(0.01)
-    return row, cuts
-
-
-async def _moves_on(arena: ArenaDrill, victim: str, known: set[str], done_bytes: int) -> float | None:
-    deadline = time.monotonic() + 15
-    while time.monotonic() < deadline:
-        row = await incoming(arena, victim, known)
-        if row is not None and (row["done_bytes"] > done_bytes or row["state"] == "done"):
-            return time.monotonic()
-        await asyncio.sleep(0.01)
-    return None
 
 
 async def transfer_cut(arena: ArenaDrill) -> None:
@@ -86,9 +33,9 @@ async def transfer_cut(arena: ArenaDrill) -> None:
         arena.faults += 1
         await arena.heal()
         arena.say("healed")
-        row, cuts = await install_with_cuts(arena, victim, known, CUT_AT)
+        row, cuts = await Install(arena, victim, known).cut_at(CUT_AT)
         await asyncio.to_thread(arena.fabric.clear)
-        if row is None or row["state"] != "done":
+        if row["state"] != "done":
             arena.fail(f"no finished install of {victim}: {row}")
             return
         arena.say(
@@ -125,17 +72,13 @@ async def transfer_power_cut(arena: ArenaDrill) -> None:
         victim = arena.rng.choice(await arena.followers())
         known = await arena.leave_behind(victim, lambda: arena.fill(POWER_FILL_BYTES, span_bytes=POWER_FILL_BYTES))
         await arena.heal()
-        before = await _share(arena, victim, known, arena.rng.uniform(0.3, 0.7))
-        if before is None:
-            arena.fail(f"no install of {victim} in {INSTALL_WAIT_S:g} s")
-            return
+        install = Install(arena, victim, known)
+        before = await install.until(arena.rng.uniform(0.3, 0.7))
         power_back = await cut_power(arena, [victim])
         arena.faults += 1
         await power_back()
-        known.discard(before["id"])
-        after = await _share(arena, victim, known, 0.0)
-        done = await _share(arena, victim, known, 1.0)
-        if after is None or done is None:
+        after = await install.until(0.0)
+        if (await install.done())["state"] != "done":
             arena.fail(f"the install of {victim} did not go on after the power came back")
             return
         arena.may_end.clear()
@@ -149,17 +92,6 @@ async def transfer_power_cut(arena: ArenaDrill) -> None:
             )
         await arena.pause_between(0.5, 1.0)
     arena.notes["asked for again after a power cut"] = f"at most {max(lost):,} bytes, {len(lost)} times"
-
-
-async def _share(arena: ArenaDrill, victim: str, known: set[str], share: float) -> dict[str, Any] | None:
-    """The row of the install once so much of it is there, None when that takes too long."""
-    deadline = time.monotonic() + INSTALL_WAIT_S
-    while time.monotonic() < deadline:
-        row = await incoming(arena, victim, known)
-        if row is not None and row["total_bytes"] and row["done_bytes"] >= share * row["total_bytes"]:
-            return row
-        await asyncio.sleep(0.01)
-    return None
 
 
 SCENARIOS = (

@@ -13,9 +13,7 @@ from lastgood_server.chaos.door import JudgeDoor
 from lastgood_server.chaos.fabric import Fabric
 from lastgood_server.chaos.partition.cases import CASES, run_case
 from lastgood_server.chaos.partition.lag import MIB, SETTINGS, Lag
-from lastgood_server.chaos.scenarios.transfer import install_with_cuts
 from lastgood_server.chaos.workload import Workload
-from lastgood_server.tools.local import LocalCluster
 
 pytestmark = pytest.mark.cluster
 CASE_BYTES = 96 * MIB
@@ -26,15 +24,8 @@ SLICE = {"receiver-killed": (), "cut-in-50": pytest.mark.full, "sender-killed": 
 
 @pytest.fixture
 def world(tmp_path):
-    with Fabric() as fabric:
-        cluster = LocalCluster.create(tmp_path / "cluster", settings=SETTINGS, peers_of=fabric.peers_of)
-        fabric.start()
-        try:
-            cluster.start()
-            cluster.wait_ready()
-            yield cluster, fabric
-        finally:
-            cluster.stop(grace_s=5)
+    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=SETTINGS).up() as cluster:
+        yield cluster, fabric
 
 
 @asynccontextmanager
@@ -55,7 +46,7 @@ async def test_one_install_cut_at_10_50_and_90_percent(world, mib):
     async with lagging(world) as lag:
         try:
             await lag.make(mib * MIB, rate=2 * RATE)
-            row, cuts = await install_with_cuts(lag.arena, lag.victim, lag.known, (0.1, 0.5, 0.9))
+            row, cuts = await lag.cut_at((0.1, 0.5, 0.9))
             carried = await lag.carried()
         finally:
             await lag.stop()
