@@ -1,6 +1,5 @@
 """Every row and every reachable code of the HTTP contract, against three real node processes."""
 
-import itertools
 import json
 import signal
 import time
@@ -10,8 +9,9 @@ from click.testing import CliRunner
 
 from lastgood.api import OPERATIONS
 from lastgood.codes import CODES
+from lastgood_server.cluster.api.requests import BINDERS
 from lastgood_server.tools.cli.main import cli
-from tests.cluster.contract_client import as_json, b64, snapshots, stream_all
+from tests.cluster.contract_client import ROUTER, as_json, b64, snapshots, stream_all
 
 pytestmark = pytest.mark.cluster
 
@@ -143,8 +143,8 @@ def fill(value, room):
     return json.loads(json.dumps(value).replace("{room}", room)) if isinstance(value, dict) else value
 
 
-@pytest.mark.parametrize("row", ROWS, ids=[f"{row[0]}-{place}" for place, row in enumerate(ROWS)])
-def test_row(api, room, row):
+def prepared(api, room, row):
+    """Makes what the row needs. Returns its method, target, body and status for this room."""
     _, method, target, body, status = row
     if "{state}" in target:
         api.good("PUT", f"/v1/spaces/{room}-state")
@@ -165,7 +165,13 @@ def test_row(api, room, row):
         put_route(api, "contract")
     if row[0] == "getKv":
         api.good("PUT", f"/v1/kv/{room}/a/b", b"1")
-    reply = api.ask(method, target, fill(body, room))
+    return method, target, fill(body, room), status
+
+
+@pytest.mark.parametrize("row", ROWS, ids=[f"{row[0]}-{place}" for place, row in enumerate(ROWS)])
+def test_row(api, room, row):
+    method, target, body, status = prepared(api, room, row)
+    reply = api.ask(method, target, body)
     assert reply.status == status, reply
     if "/v1/spaces/" in target and row[0] != "deleteSpace":
         assert int(reply.headers["x-lastgood-lvc"]) >= 0
@@ -211,94 +217,23 @@ def test_every_operation_has_a_row():
     assert {row[0] for row in ROWS} | {"stream"} == {operation.id for operation in OPERATIONS}
 
 
-def test_every_operation_of_the_stream(api, contract_cluster, room):
-    requests = {
-        "getCluster": {},
-        "getTime": {"ago_ms": 60_000},
-        "putSpace": {"space": f"{room}-s"},
-        "patchSpace": {"space": f"{room}-s", "policy": {"ring": 3}},
-        "listSpaces": {"limit": 3},
-        "getSpace": {"space": room},
-        "putData": {"space": room, "offset": 3, "data": b"\x00\xff"},
-        "postTx": {"space": room, "writes": [{"offset": 3, "data": b"\x00\xff"}], "size": 99},
-        "getData": {"space": room, "offset": 0, "length": 4},
-        "getMoment": {"space": room, "at": "lvc:1"},
-        "getReach": {"space": room},
-        "getPages": {"space": room, "from": 0},
-        "getWal": {"space": room, "limit": 5},
-        "listVersions": {"space": room, "before": 3},
-        "takeTurn": {"space": room, "holder": "h", "state": "ended"},
-        "takeOver": {"space": room, "leave": True},
-        "watchSpaces": {"space": room, "index": 1},
-        "createSnapshot": {"space": room, "label": "s"},
-        "listSnapshots": {"space": room},
-        "getSnapshot": {"space": room, "snapshot": "@s"},
-        "pinSnapshot": {"space": room, "snapshot": "@s"},
-        "unpinSnapshot": {"space": room, "snapshot": "@s"},
-        "getSnapshotData": {"space": room, "snapshot": "@s", "offset": 0, "length": 9},
-        "getDigests": {"space": room, "snapshot": "@s"},
-        "readPages": {"space": room, "snapshot": "@s", "ranges": "0"},
-        "diffSnapshots": {"space": room, "a": "1", "b": "live"},
-        "createSnapshots": {"prefix": room, "label": "s"},
-        "postRollback": {"space": room, "to": 1},
-        "postRollbacks": {"prefix": f"{room}", "to": "@s", "dry_run": True},
-        "postAdopt": {"space": f"{room}-s", "from": {"space": room, "snapshot": "@s"}},
-        "deleteSnapshot": {"space": room, "snapshot": "@s"},
-        "openUpdate": {"space": room, "label": "u", "deadline_s": 60, "holder": HOLDER},
-        "listSpaceUpdates": {"space": room},
-        "getSpaceUpdate": {"space": room},
-        "holdUpdate": {},
-        "extendUpdate": {"spaces": [f"{room}-s"], "deadline_s": 90},
-        "holdSpaceUpdate": {"space": room},
-        "confirmSpaceUpdate": {"space": room},
-        "openUpdates": {"spaces": [room, f"{room}-s"], "label": "u", "deadline_s": 60.5},
-        "listUpdates": {},
-        "getUpdate": {},
-        "listUpdateSpaces": {},
-        "abortUpdate": {"reason": "red"},
-        "abortSpaceUpdate": {"space": room},
-        "confirmUpdate": {},
-        "postKeys": {"steps": [{"verb": "set", "key": room, "value": b"\x00\xff"}]},
-        "listKeys": {"key": room},
-        "listKeyChanges": {"prefix": room},
-        "postKeysRollback": {"prefix": room, "index": 1, "reason": "so"},
-        "postSession": {},
-        "getEvents": {"index": 0, "types": "rollback.confirmed"},
-        "tellTransfer": {"id": room, **TOLD},
-        "listHistory": {"limit": 5},
-        "getChanges": {"prefix": f"{room}", "since": "2020-01-01T00:00:00Z"},
-        "browseSpaces": {"sort": "size"},
-        "listSamples": {},
-        "listTransfers": {},
-        "postVerify": {},
-        "getVerify": {},
-        "getRoute": {"service": "contract", "user": "ann", "attr": {"group": "beta"}},
-        "deleteSpace": {"space": f"{room}-s"},
-        "listDeletedSpaces": {"prefix": room},
-        "restoreSpace": {"space": f"{room}-s"},
-        "getMember": {"id": "n1"},
-        "safeToRestart": {"id": "n1"},
-        "addMember": NINTH,
-        "removeMember": {"id": "n9"},
-        "moveLeader": {},
-    }
-    assert set(requests) == {row.id for row in OPERATIONS if row.stream}
-    put_route(api, "contract")
-    update = None
-    for (op, args), url in zip(requests.items(), itertools.cycle(contract_cluster.endpoints), strict=False):
-        if op in ("abortSpaceUpdate", "confirmUpdate"):
-            update = stream_all(url, [(1, "openUpdate", requests["openUpdate"])])[1][1]["id"]
-        if op.endswith(("Update", "UpdateSpaces")) and op != "openUpdate":
-            args = {**args, "id": update}
-        (status, body) = stream_all(url, [(1, op, args)])[1]
-        assert status < 300, (op, body)
-        if op in ("openUpdate", "openUpdates"):
-            update = body["id"]
-        if op in ("getData", "getSnapshotData", "getDigests", "readPages"):
-            assert set(body) == {"data", "offset", "size", "lvc", "epoch", "index", "uid", "etag"}
-            assert isinstance(body["data"], bytes)
-        else:
-            api.check_body(op, status, as_json(body))
+STREAMED = {operation.id for operation in OPERATIONS if operation.stream}
+
+
+@pytest.mark.parametrize("op", list(dict.fromkeys(row[0] for row in ROWS if row[0] in STREAMED)))
+def test_row_on_the_stream(api, room, op):
+    """The first row of each operation, with the arguments that HTTP would make of it."""
+    method, target, body, status = prepared(api, room, next(row for row in ROWS if row[0] == op))
+    path, _, query = target.partition("?")
+    raw, also = (b"", {"data": body}) if isinstance(body, bytes) else (json.dumps(body).encode() if body else b"", {})
+    args = BINDERS[op].bind(ROUTER.route(method, path).path_args, query, [], raw, **also)
+    found, answer = stream_all(api.endpoints[api.next_node()], [(1, op, args)])[1]
+    assert found == status, answer
+    if op in ("getData", "getSnapshotData", "getDigests", "readPages"):
+        assert set(answer) == {"data", "offset", "size", "lvc", "epoch", "index", "uid", "etag"}
+        assert isinstance(answer["data"], bytes)
+    else:
+        api.check_body(op, status, as_json(answer))
 
 
 def test_a_member_is_shown_the_same_at_every_door(api, contract_cluster):
@@ -507,5 +442,5 @@ def test_no_leader_without_a_majority(api, contract_cluster, room):
 def test_every_code_is_walked():
     here = {code for code, _ in CODES_HERE}
     elsewhere = {"method_not_allowed", "rate_limited", "unknown_outcome", "no_leader"}
-    alone = {"installing", "storage_full"}  # test_contract_codes.py
+    alone = {"installing", "storage_full"}  # test_transfers_seen.py, test_full_disk.py
     assert here | elsewhere | alone | set(NOT_REACHABLE) == set(CODES)
