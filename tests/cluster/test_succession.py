@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import closing, suppress
-from dataclasses import replace
 from pathlib import Path
 
 import apsw
@@ -13,30 +11,18 @@ import pytest
 import lastgood
 import lastgood.sqlite
 import lastgood.sync
-from lastgood_server.cluster.config import config_to_toml, load_config
 from lastgood_server.cluster.datalock import HALTED
-from lastgood_server.cluster.outside import real_outside
-from lastgood_server.tools.cli.recover import refound
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import fetch, wait_until
+from tests.cluster.recovering import recover
 
 pytestmark = pytest.mark.cluster
 PATIENCE_S = 60
 
 
 @pytest.fixture
-def games(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path).up() as cluster:
-        yield cluster
-
-
-def recover(cluster: LocalCluster, node_id: str, name: str) -> None:
-    """As an operator does it by the manual; the node is stopped."""
-    refound(real_outside(), str(cluster.node(node_id).data), name)
-    file = cluster.folder / node_id / "node.toml"
-    config = load_config(str(file), {})
-    alone = tuple(peer for peer in config.peers if peer.id == node_id)
-    file.write_text(config_to_toml(replace(config, cluster_id=name, peers=alone)))
+def games(started) -> LocalCluster:
+    return started()
 
 
 def test_lost_machines_halt_and_clients_stay_with_the_successor(games: LocalCluster) -> None:

@@ -3,34 +3,34 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import subprocess
-import sys
-from collections.abc import Callable, Iterator
+import tempfile
 from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.probe import ready, ready_checks
+from tests.cluster.recovering import edit, recover, set_cluster
+from tests.cluster.users import COMMAND
 from tests.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
-COMMAND = (sys.executable, "-P", "-m", "lastgood_server.tools.cli.main")
 
 
-def run(*words: object, status: int = 0, **options: Any) -> str:
-    done = subprocess.run([*COMMAND, *map(str, words)], capture_output=True, text=True, timeout=120, **options)
-    assert done.returncode == status, (words, done.stdout, done.stderr)
-    return done.stdout + done.stderr * (status != 0)
+def run(*words: object) -> str:
+    done = CliRunner().invoke(cli, list(map(str, words)))
+    assert done.exit_code == 0, (words, done.output)
+    return done.stdout
 
 
 @pytest.fixture
-def games(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster.create(tmp_path / "games").up() as cluster:
-        yield cluster
+def games(started) -> LocalCluster:
+    return started()
 
 
 def state(url: str, space: str) -> Any:
@@ -39,18 +39,9 @@ def state(url: str, space: str) -> Any:
 
 def save(url: str, space: str, value: Any) -> None:
     run("space", "create", space, "--endpoints", url)
-    run("state", "set", space, "-", "--endpoints", url, input=json.dumps(value))
-
-
-def edit(file: Path, change: Callable[[str], str]) -> None:
-    file.write_text(change(file.read_text()))
-
-
-def alone(text: str, node_id: str, cluster_id: str) -> str:
-    """Step 3 of "A majority is lost": the new `cluster_id`, and only the node itself in `peers`."""
-    head, *peers = text.split("[[peers]]")
-    own = [peer for peer in peers if f'id = "{node_id}"' in peer]
-    return "[[peers]]".join([re.sub("cluster_id = .*", f'cluster_id = "{cluster_id}"', head), *own])
+    with tempfile.NamedTemporaryFile(buffering=0) as file:
+        file.write(json.dumps(value).encode())
+        run("state", "set", space, file.name, "--endpoints", url)
 
 
 def test_what_only_the_old_nodes_have_is_brought_over(games: LocalCluster) -> None:
@@ -61,20 +52,17 @@ def test_what_only_the_old_nodes_have_is_brought_over(games: LocalCluster) -> No
     save(old, "room-17", {"gold": 18})
     save(old, "room-18", {"gold": 5})
     games.stop()
-    run("recover", games.node("n3").data, "--as", "games-2", "--yes")
-    edit(games.folder / "n3" / "node.toml", lambda text: alone(text, "n3", "games-2"))
+    recover(games, "n3", "games-2")
     games.start(["n3"])
     games.wait_ready(node_ids=["n3"])
     assert state(new, "room-17") == {"gold": 17}
     save(new, "room-19", {"gold": 1})
     games.start(["n1", "n2"])
     until(lambda: games.running() == ["n3"], "the old nodes did not halt")
+    known, nowhere = f'raft = "{games.node("n3").raft}"', 'raft = "127.0.0.1:1"'
 
     for node_id in ("n1", "n2"):
-        edit(
-            games.folder / node_id / "node.toml",
-            lambda text: text.replace(f'raft = "{games.node("n3").raft}"', 'raft = "127.0.0.1:1"'),
-        )
+        edit(games, node_id, lambda text: text.replace(known, nowhere))
         Path(games.node(node_id).data, "halted").unlink()
     games.start(["n1", "n2"])
     games.wait_ready(node_ids=["n1", "n2"])
@@ -92,9 +80,8 @@ def test_what_only_the_old_nodes_have_is_brought_over(games: LocalCluster) -> No
     for node_id in ("n1", "n2"):
         node = games.node(node_id)
         shutil.rmtree(node.data)
-        peers = (games.folder / "n3" / "node.toml").read_text().partition("[[peers]]")[2]
-        edit(games.folder / node_id / "node.toml", lambda text, id=node_id: alone(text, id, "games-2"))
-        edit(games.folder / node_id / "node.toml", lambda text, peers=peers: f"{text}\n[[peers]]{peers}")
+        edit(games, node_id, lambda text: text.replace(nowhere, known))
+        set_cluster(games, node_id, "games-2", "n3")
         games.start([node_id])
         places = ("--raft", node.raft, "--bulk", node.bulk, "--http", node.http)
         run("members", "add", node_id, *places, "--wait", 60, "--endpoints", new)
@@ -124,9 +111,9 @@ def test_a_copy_of_the_node_that_has_more_becomes_a_cluster(games: LocalCluster,
 
     run("members", "remove", "n3", "--endpoints", first.http)
     games.stop(["n3"])
-    run("recover", last.data, "--as", "saved", "--yes")
+    recover(games, "n3", "saved")
     settings, saved = games.folder / "n3" / "node.toml", "http://127.0.0.1:{}".format(*(ports := free_ports(3)))
-    text = alone(settings.read_text(), "n3", "saved")
+    text = settings.read_text()
     for address, port in zip((last.http, last.raft, last.bulk), ports, strict=True):  # that no client knows
         text = text.replace(address.rpartition(":")[2], str(port))
     settings.write_text(text)
