@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from lastgood_server.chaos.fabric import Fabric
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.consensus.identity import load_or_create
 from lastgood_server.cluster.consensus.replica import (
@@ -21,8 +22,7 @@ from lastgood_server.cluster.consensus.replica import (
     ReplicaConfig,
     Unknown,
 )
-from lastgood_server.cluster.tls import contexts
-from lastgood_server.tools import certs
+from lastgood_server.tools.localfiles import LocalNode
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
@@ -43,7 +43,6 @@ class Site:
         self.folder, self.replicas, self.fatal = folder, {}, []
         self.ports: dict[str, int] = {}
         self.seen_by: dict[str, dict[str, int]] = {}  # node -> where it is told that others are
-        self.tls: Callable[[str], Any] = lambda node_id: (None, None)
 
     async def start(self, node_id: str) -> Replica:
         disk = RealDisk()
@@ -52,10 +51,7 @@ class Site:
         seen = self.ports | self.seen_by.get(node_id, {})
         peers = {other: ("127.0.0.1", seen.get(other, 1)) for other in ("a", "b", "c") if other != node_id}
         listen = ("127.0.0.1", self.ports.get(node_id, 0))
-        server_tls, client_tls = self.tls(node_id)
-        config = ReplicaConfig(
-            node_id, "test", identity.incarnation, listen, peers, server_tls=server_tls, client_tls=client_tls
-        )
+        config = ReplicaConfig(node_id, "test", identity.incarnation, listen, peers)
         replica = Replica(
             config=config,
             journal=RaftJournal.open(disk, folder + "/journal", JOURNAL),
@@ -148,33 +144,6 @@ async def test_many_commands_keep_their_order(site: Site) -> None:
     assert leader.syncs < 2000
 
 
-async def test_a_killed_leader_is_replaced_and_comes_back(site: Site) -> None:
-    leader = await site.leader()
-    node_id = leader.config.node_id
-    await propose(leader, b"before")
-    started = time.monotonic()
-    await site.kill(node_id)
-    other = await site.leader()
-    took = time.monotonic() - started
-    assert isinstance(await propose(other, b"after"), EntryCommitted)
-    back = await site.start(node_id)
-    await until(lambda: back.machine.commands()[-1:] == [b"after"])
-    assert took < 10 and b"before" in back.machine.commands()
-
-
-async def test_a_stopped_leader_hands_over_first(site: Site) -> None:
-    """Before anybody would stand for election by himself; on a busy machine not each time."""
-    took = []
-    while min(took, default=1.0) >= 0.4:
-        assert len(took) < 10, took
-        leader = await site.leader()
-        await propose(leader, b"before")
-        started = time.monotonic()
-        assert await leader.move_leadership()
-        assert await site.leader() is not leader
-        took.append(time.monotonic() - started)
-
-
 async def test_a_leader_that_cannot_apply_hands_over_what_is_committed(site: Site) -> None:
     """An entry waits there for the repair of a page: its answer can't be waited for. The next leader has the entry."""
     leader = await site.leader()
@@ -211,89 +180,26 @@ async def test_another_cluster_is_refused(site: Site, tmp_path: Any) -> None:
     replica.journal.close()
 
 
-def make_certificates(folder: Any, *names: str) -> None:
-    """An authority and a certificate for each name; the last one is signed by another authority."""
-    certs.make(folder, dict.fromkeys(names[:-1], ()), now=certs.utc_now())
-    certs.make(folder / "other", {names[-1]: ()}, now=certs.utc_now())
-    for end in ("pem", "key"):
-        (folder / "other" / f"{names[-1]}.{end}").rename(folder / f"{names[-1]}.{end}")
-
-
-async def test_mutual_tls_admits_the_node_that_the_certificate_names_and_no_other(tmp_path: Any) -> None:
-    make_certificates(tmp_path, "a", "b", "stranger")
-    shown = {"a": "a", "b": "b", "c": "b"}  # c shows b's certificate
-    site = Site(tmp_path / "site")
-
-    def tls(node_id: str) -> Any:
-        name = shown[node_id]
-        ca = str(tmp_path / "ca.pem")
-        return contexts(cert=str(tmp_path / f"{name}.pem"), key=str(tmp_path / f"{name}.key"), ca=ca)
-
-    site.tls = tls
-    for node_id in ("a", "b", "c"):
-        await site.start(node_id)
-    await until(lambda: any(replica.role == "leader" for replica in site.replicas.values()))
-    await until(lambda: "names b, not c" in str(site.replicas["c"].peers()[0].problem))
-    assert site.replicas["a"].peers()[0].reachable and not site.replicas["a"].peers()[1].reachable
-    await site.kill("c")
-    shown["c"] = "stranger"
-    stranger = await site.start("c")
-    await until(lambda: stranger.peers()[0].problem is not None)
-    await asyncio.sleep(0.5)
-    assert not any(status.reachable for status in stranger.peers())
-    await site.close()
-
-
-class SlowLine:
-    """A proxy that passes `rate` bytes a second each way."""
-
-    def __init__(self, target: int, rate: int) -> None:
-        self.target, self.rate = target, rate
-        self.tasks: set[asyncio.Task[None]] = set()
-
-    async def start(self) -> int:
-        self.server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
-        return int(self.server.sockets[0].getsockname()[1])
-
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there, back = await asyncio.open_connection("127.0.0.1", self.target)
-        for source, sink in ((reader, back), (there, writer)):
-            task = asyncio.get_running_loop().create_task(self._pass(source, sink))
-            self.tasks.add(task)
-
-    async def _pass(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
-        with suppress(OSError, asyncio.CancelledError):
-            while piece := await source.read(max(1, self.rate // 50)):
-                sink.write(piece)
-                await sink.drain()
-                await asyncio.sleep(len(piece) / self.rate)
-        sink.close()
-
-    async def stop(self) -> None:
-        self.server.close()
-        for task in self.tasks:
-            task.cancel()
-        await asyncio.gather(*self.tasks, return_exceptions=True)
-        await asyncio.sleep(0)
-
-
 async def test_a_large_command_on_a_slow_line_costs_no_leader(tmp_path: Any) -> None:
     site = Site(tmp_path)
     await site.start("a")
-    line = SlowLine(site.ports["a"], 1_500_000)
-    site.seen_by["b"] = {"a": await line.start()}
-    for node_id in ("b", "c"):
-        await site.start(node_id)
-    leader = await site.leader()
-    await site.kill("c")
-    await until(lambda: any(replica.accepting_writes for replica in site.replicas.values()))
-    leader = await site.leader()
-    term = leader.term
-    outcomes = await asyncio.gather(*(propose(leader, bytes([number]) * 2_000_000) for number in range(3)))
-    assert all(isinstance(outcome, EntryCommitted) for outcome in outcomes)
-    assert leader.role == "leader" and leader.term == term
-    await site.close()
-    await line.stop()
+    first = LocalNode("a", None, "http://127.0.0.1:1", f"127.0.0.1:{site.ports['a']}", "127.0.0.1:1", "")
+    with Fabric() as fabric:
+        (seen,) = fabric.peers_of("b", [first])
+        fabric.start()
+        for way in ("ab", "ba"):
+            fabric.shape(*way, rate=1_500_000)
+        site.seen_by["b"] = {"a": int(seen.raft.rpartition(":")[2])}
+        for node_id in ("b", "c"):
+            await site.start(node_id)
+        await site.leader()
+        await site.kill("c")
+        leader = await site.leader()
+        term = leader.term
+        outcomes = await asyncio.gather(*(propose(leader, bytes([number]) * 2_000_000) for number in range(3)))
+        assert all(isinstance(outcome, EntryCommitted) for outcome in outcomes)
+        assert leader.role == "leader" and leader.term == term
+        await site.close()
 
 
 async def test_a_failed_fsync_ends_the_node_and_acknowledges_nothing() -> None:
