@@ -34,7 +34,7 @@ import pytest
 
 # Of tests with real nodes: those that show each promise of docs/testing.md, and each feature once, for little time.
 PROMISES: Final = {
-    "nothing acknowledged is lost": ("test_partitions.py", "test_chaos.py::test_holds[mixed]"),
+    "nothing acknowledged is lost": ("test_partitions.py", "test_chaos.py::test_holds"),
     "nodes have equal states, or say so": ("test_diverged.py",),
     "damaged data is never returned": ("test_damage.py", "test_repair.py"),
     "an interrupted copy continues": ("test_install.py::test_one_install_cut_at_10_50_and_90_percent[64]",),
@@ -61,7 +61,7 @@ PROMISES: Final = {
     ),
     "no input crashes a node": ("test_api.py", "test_corpora.py"),
     "a step reaches all clusters of a fleet, or none": (),  # simulated: tests/sim/test_cluster_fleet.py
-    "the tests find bugs": (),  # planted in simulated nodes: tests/sim/test_cluster_plants.py
+    "the tests find bugs": ("test_judge.py",),  # and planted in simulated nodes: tests/sim/test_cluster_plants.py
     "what was released goes on working": ("test_released.py::test_stored_data_opens_whole",),
     "the features work together": (
         "test_contract.py",

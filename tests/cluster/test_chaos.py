@@ -50,15 +50,14 @@ def check(broken, told):
     assert not broken, told
 
 
-@pytest.mark.parametrize("name", [pytest.param("partition-leader", marks=FULL), "mixed"])
-def test_holds(name, tmp_path):
-    report, broken, told = hurt(name, 5, tmp_path)
+def test_holds(tmp_path):
+    report, broken, told = hurt("mixed", 5, tmp_path)
     check(broken, told)
     assert report.holds
 
 
 @pytest.mark.full
-def test_holds_when_all_are_killed_on_a_slow_disk(tmp_path):
+def test_all_is_there_when_all_are_killed_on_a_slow_disk(tmp_path):
     _, broken, told = hurt("kill-all", 4, tmp_path, **slow_disk())
     check(broken, told)
 
@@ -93,7 +92,7 @@ def test_the_command_says_it_by_its_exit_status(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     call = [sys.executable, "-c", "from lastgood_server.chaos.cli import chaos; chaos()", "run"]
     good = subprocess.run(
-        [*call, "partition-follower", "--seconds", "2", "--json"],
+        [*call, "partition-leader", "--seconds", "3", "--json"],
         capture_output=True,
         text=True,
         timeout=120,
