@@ -1,6 +1,6 @@
 """Runs with real faults hold, and a node that acknowledges before its disk has it is found by a power cut.
 
-A slice runs with `make test`; every scenario and a longer nemesis with `make faults`.
+A slice runs with `.ci/run`; every scenario and a longer nemesis with `make faults`.
 """
 
 from __future__ import annotations
@@ -39,12 +39,16 @@ def run(tmp_path, monkeypatch):
     return scenario
 
 
-@pytest.mark.full
-def test_a_slice_of_the_nemesis_holds(run, tmp_path):
-    status, broken, document = run("nemesis", 8, seed=5)
+def holds(status, broken, document):
     if broken and set(broken) <= OF_TIME:
         raise TimeoutError(document)  # a machine that was too slow for this run, not a promise that was broken
     assert (status, broken) == (0, {}), document
+
+
+@pytest.mark.full
+def test_a_slice_of_the_nemesis_holds(run, tmp_path):
+    status, broken, document = run("nemesis", 8, seed=5)
+    holds(status, broken, document)
     rows = [json.loads(line) for line in (tmp_path / "result" / "timeline.jsonl").read_text().splitlines()]
     assert {row["kind"] for row in rows} == {"fault", "leader", "load", "note", "sample", "window"}
     history = (tmp_path / "result" / "history.jsonl").read_text().splitlines()
@@ -56,6 +60,11 @@ def test_a_slice_of_the_nemesis_holds(run, tmp_path):
 def test_a_power_cut_finds_who_acknowledges_too_early(run):
     _, broken, document = run("power-cut-all", 4, "--plant", "no-barrier")
     assert {"linearizable", "acknowledged writes are there"} & set(broken), document
+
+
+@pytest.mark.full
+def test_a_power_cut_of_all_nodes_loses_nothing(run):
+    holds(*run("power-cut-all", 4))
 
 
 @pytest.mark.faults
