@@ -109,6 +109,7 @@ async def _mend(report: Report, cluster: LocalCluster, rooms: int, bad: int) -> 
         for _ in range(report.runs):
             await game.each(chance.sample(game.names, bad), game.spoil)
             writers = [asyncio.create_task(game.play(number)) for number in range(WRITERS)]
+            game.longest_s = 0.0
             await asyncio.sleep(2)
             usual.append(game.longest_s * 1000)
             game.longest_s = 0.0

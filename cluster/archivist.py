@@ -26,7 +26,7 @@ from lastgood_server.node.archive.store import FOREVER_MS, LEVELS, Place
 from lastgood_server.node.catalogue import is_receiving, unknown_space
 from lastgood_server.node.lineage import JUMP
 from lastgood_server.node.pinned import PinnedVersion
-from lastgood_server.node.results import Refusal
+from lastgood_server.node.results import Refusal, SnapshotInfo
 from lastgood_server.node.slices import STEPS_BYTES_MAX, STEPS_MAX, few_back
 from lastgood_server.node.space import SpaceState
 from lastgood_server.node.spaces import Deleted
@@ -231,14 +231,24 @@ class Archivist:
             self._known.popitem(last=False)
         if older is None:
             return [Pair(newer, None, 0)]
-        until_ms = self._until_ms(older, before_ms)
-        left = pasts.left_since(registry, space, older)
+        until_ms, left = self._until_ms(older, before_ms), pasts.left_since(space, older.lvc)
         if left is None:
             return [Pair(newer, older, until_ms)]
-        left_ms, left = left.at_ms, self._signed(left)
-        if newer.lvc == left.lvc + 1:  # for bulk operations the log has decided it some time before
-            newer = self._known[uid] = newer._replace(at_ms=left_ms)
-        return [Pair(left, older, min(until_ms, left.at_ms)), Pair(newer, left, left_ms)]
+        if left.lvc == older.lvc:
+            return [self._after_rollback(newer, older, left)]
+        # The state that was left is recorded by itself: the difference to the present one may be too large, and it is
+        # the one to look at to find out what went wrong.
+        between = self._signed(pasts.of_snapshot(registry.by_uid[uid], left))
+        return [Pair(between, older, min(until_ms, between.at_ms)), self._after_rollback(newer, between, left)]
+
+    def _after_rollback(self, newer: Seen, older: Seen, left: SnapshotInfo) -> Pair:
+        """Pairs the present state with the one that a rollback has left. For a bulk rollback the log has decided that
+        some time before the space followed."""
+        if newer.lvc == left.lvc + 1:
+            newer = newer._replace(at_ms=left.created_ms)
+            if newer.uid in self._known:
+                self._known[newer.uid] = newer
+        return Pair(newer, older, max(older.at_ms, left.created_ms - 1))
 
     def _signed(self, seen: Seen) -> Seen:
         """Adds the author of a state and the time at which it was made, if the undo window has them. A tick that takes
@@ -281,6 +291,9 @@ class Archivist:
             if self._known.get(newer.uid) is newer:
                 self._known[newer.uid] = newer._replace(at_ms=recorded.made_ms)
             return None
+        if recorded is not None and (left := pasts.left_since(space, recorded.lvc)) and left.lvc == recorded.lvc:
+            before = pasts.of_snapshot(registry.by_uid[newer.uid], left)
+            return self._after_rollback(newer, before._replace(at_ms=recorded.made_ms), left)
         if recorded is None or _present_lvc(window, recorded.lvc) < window.from_lvc:  # a new chain of deltas begins
             lvc = pasts.lvc_at_index(space, window, before_index)
             if lvc is None or lvc >= newer.lvc or space.created_ms > newer.at_ms - 2 * LOOK_MS:
@@ -336,8 +349,9 @@ class Archivist:
         is_open = before is not None and before.until_ms == FOREVER_MS
         if before and space and is_open and _present_lvc(space.window, before.lvc) < found.lvc_max:
             # The newest recorded state has ended, by changes that the undo window no longer has.
-            is_watched = known is not None and known.lvc == before.lvc
-            before = before._replace(until_ms=max(before.made_ms, recorded_ms if is_watched else 0))
+            left = pasts.left_since(space, before.lvc)
+            until_ms = recorded_ms if known is not None and known.lvc == before.lvc and left is None else 0
+            before = before._replace(until_ms=max(before.made_ms, until_ms, pasts.taken_ms(space, before.lvc)))
             after = after or Place(found.lvc_max, 0, 0)
         lvc = pasts.nearest(name, at_ms, before, after)
         if isinstance(lvc, Refusal) and not self._archive.is_open:

@@ -38,7 +38,6 @@ from lastgood_server.node.image import (
 from lastgood_server.node.results import PolicyRecord
 from lastgood_server.node.table import Leaf, Leaves, Small, few_entries
 from lastgood_server.node.undo_record import Context
-from lastgood_server.node.undone import Taken
 from lastgood_server.node.window import ENTRY, WEIGHTS, UndoWindow, columns_of
 from lastgood_server.wal.checks import Corrupt, invariant
 
@@ -157,7 +156,7 @@ class Brief(NamedTuple):
     seen: int
     taken: tuple[tuple[int, int], ...]
     away: Absences
-    snapshots: Mapping[int, Taken]
+    snapshots: dict[int, SnapshotMeta]
 
 
 class Due(NamedTuple):

@@ -229,6 +229,7 @@ AT_ONCE: Final = 8  # spaces processed at the same time
 BYTES_MAX: Final = 1 << 30  # of pages that differ from now, in all spaces
 TOLD_MAX: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
 TOLD_BYTES: Final = 256 << 10
+SETTLING_S: Final = 0.02
 RECALLED_BYTES: Final = 64  # bytes of an operation for each space, besides its pages
 
 
@@ -295,6 +296,8 @@ class Together:
         self._writes.need_many()
         if args.dry_run:  # any node can answer
             await reads.caught_up()
+        else:
+            await self._settled()
         counter = await reads.sliced(partial(machine.counter_slices, at_ms))
         snapshot_index = 0
         if not args.dry_run:
@@ -320,6 +323,16 @@ class Together:
         if args.or_before and isinstance(answer.body, SpacesRolledBack):
             answer.body = replace(answer.body, earlier=states.earlier)
         return answer
+
+    async def _settled(self) -> None:
+        """Waits until the spaces have followed all earlier rollbacks, while this node leads. To prepare a space that
+        has not takes several times as long, within entries for which other writes wait."""
+        machine = self._host.machine
+        seq = machine.registry.bulk.seq
+        while (pending := machine.registry.bulk.pending) and pending[0].seq <= seq:
+            if not self._host.replica.accepting_writes:
+                return
+            await asyncio.sleep(SETTLING_S)
 
     async def _count(self, states: _States, counts: dict[int, tuple[int, bool]], name: str) -> None:
         """Counts the changes of a space since that time, for a dry run."""

@@ -22,16 +22,15 @@ from lastgood_server.node.heap import HeapFull
 from lastgood_server.node.packed import Brief
 from lastgood_server.node.pinned import PinnedVersion
 from lastgood_server.node.registry import Registry
-from lastgood_server.node.results import Refusal
+from lastgood_server.node.results import Refusal, SnapshotInfo
 from lastgood_server.node.since import has_gone
-from lastgood_server.node.space import SnapshotState, SpaceState
+from lastgood_server.node.space import MOMENT, SpaceState
 from lastgood_server.node.spaces import Deleted
 from lastgood_server.node.table import Table
 from lastgood_server.node.undo_record import UndoRecord
 from lastgood_server.node.window import UndoWindow
 from lastgood_server.wal.checks import Corrupt
 
-LEFT: Final = frozenset({"rollback", "import"})
 BASES_MAX: Final = 64
 PAGES_A_SLICE: Final = 256
 NEAR_MS: Final = 1_000  # a state that was there so close to a moment is that of the moment
@@ -58,30 +57,40 @@ def see(registry: Registry, space: Brief | SpaceState, at_ms: int) -> Seen:
     return Seen(space.uid, space.name, space.lvc, space.epoch, space.size, at_ms, heap, leaves)
 
 
-def left_since(registry: Registry, space: Brief | SpaceState, older: Seen) -> Seen | None:
-    """Returns the newest state that a rollback or an import has replaced since `older`. It is recorded by itself,
-    because the difference to the present state may be too large, and because it is the one to look at to find out what
-    went wrong."""
-    for identity in sorted(space.snapshots, reverse=True):
+def left_since(space: Brief | SpaceState, lvc: int) -> SnapshotInfo | None:
+    """Returns the snapshot of the newest state, from that LVC on, that a rollback or an import has replaced. It tells
+    when the state ended, also if the space followed a bulk rollback much later."""
+    for identity in reversed(space.snapshots.keys()):
         facts = space.snapshots[identity].facts
-        if facts.lvc <= older.lvc:
+        if facts.lvc < lvc and facts.reason != MOMENT:
             return None
-        if facts.reason in LEFT and facts.lvc < space.lvc:
-            whole = registry.by_uid[space.uid]
-            return _of_snapshot(whole, whole.snapshots[identity])
+        if facts.lvc < space.lvc and (facts.reason == "rollback" or (facts.reason == "import" and facts.lvc > lvc)):
+            return facts
     return None
+
+
+def of_snapshot(space: SpaceState, facts: SnapshotInfo) -> Seen:
+    """Returns the state of a snapshot, with the time at which it was taken."""
+    leaves = space.snapshots[facts.id].leaves
+    return Seen(space.uid, space.name, facts.lvc, facts.epoch, facts.size, facts.created_ms, space.heap, leaves)
+
+
+def taken_ms(space: SpaceState, lvc: int) -> int:
+    """Returns the last time at which a snapshot was taken of the state of that LVC, 0 if there is none."""
+    return max((place.until_ms for place in _places(space) if place.lvc == lvc), default=0)
+
+
+def _places(space: SpaceState) -> Iterator[Place]:
+    """Yields the states of the snapshots. Those that a rollback prepares are older than their time says."""
+    for snapshot in space.snapshots.values():
+        at_ms = 0 if snapshot.facts.reason == MOMENT else snapshot.facts.created_ms
+        yield Place(snapshot.facts.lvc, at_ms, at_ms)
 
 
 def snapshots_from(space: SpaceState, lvc: int) -> list[Seen]:
     """Returns snapshots from which that LVC may be reached, nearest first."""
-    known = [snapshot for snapshot in space.snapshots.values() if snapshot.facts.lvc >= lvc]
-    return [_of_snapshot(space, one) for one in sorted(known, key=lambda one: one.facts.lvc)[:BASES_MAX]]
-
-
-def _of_snapshot(space: SpaceState, snapshot: SnapshotState) -> Seen:
-    facts = snapshot.facts
-    at_ms = facts.created_ms
-    return Seen(space.uid, space.name, facts.lvc, facts.epoch, facts.size, at_ms, space.heap, snapshot.leaves)
+    known = [snapshot.facts for snapshot in space.snapshots.values() if snapshot.facts.lvc >= lvc]
+    return [of_snapshot(space, facts) for facts in sorted(known, key=lambda facts: facts.lvc)[:BASES_MAX]]
 
 
 def lvc_at_index(space: Brief | SpaceState, window: UndoWindow, index: int) -> int | None:
@@ -209,8 +218,7 @@ def beside(
 ) -> tuple[Place | None, Place | None]:
     """Returns the nearest readable states before and after that LVC, including those of the archive."""
     now = follow(registry, space)
-    found = [Place(one.facts.lvc, one.facts.created_ms, one.facts.created_ms) for one in now.snapshots.values()]
-    found += [Place(known, 0, 0) for known in (space.window.from_lvc, now.lvc)]
+    found = [*_places(now), Place(space.window.from_lvc, 0, 0), Place(now.lvc, 0, 0)]
     found += [place for place in recorded if place is not None]
     before = max((place for place in found if place.lvc < lvc), default=None)
     return before, min((place for place in found if place.lvc > lvc), default=None)

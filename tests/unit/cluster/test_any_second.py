@@ -18,9 +18,18 @@ from lastgood_server.node.archive import steps
 from lastgood_server.node.archive.archive import Archive
 from lastgood_server.node.archive.past import nearest
 from lastgood_server.node.archive.store import Place
-from lastgood_server.node.commands import Authored, CreateSpaceOp, RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.commands import (
+    Authored,
+    CreateSpaceOp,
+    RaiseLevel,
+    RollbackOp,
+    RollbackSpacesOp,
+    TakeSnapshotsOp,
+    Tx,
+)
 from lastgood_server.node.levels import LEVEL, Build
 from lastgood_server.node.results import Refusal
+from lastgood_server.node.settings import StateLimits
 from lastgood_server.node.slices import at_once
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.node.rig import Rig
@@ -43,8 +52,8 @@ class Inline:
 class World:
     """A node whose clock goes on by hand, its archive, and what each space was when."""
 
-    def __init__(self, folder, *, undo_bytes: int = 0, total_bytes: int = 1 << 40) -> None:
-        self.rig = Rig()
+    def __init__(self, folder, *, undo_bytes: int = 0, total_bytes: int = 1 << 40, limits=None) -> None:
+        self.rig = Rig(limits=limits)
         self.rig.now_ms = 497_000 * HOUR_MS  # the wall clock is an hour ahead
         self.policy = {"undo_bytes": undo_bytes}
         self.path = f"{folder}/archive"
@@ -72,7 +81,11 @@ class World:
 
     def change(self, name: str, *operations) -> None:
         self.rig.apply(*operations)
-        self.was[name].append((self.wall_ms, digest(self.rig.bytes_of(name))))
+        self.note(name)
+
+    def note(self, *names: str) -> None:
+        for name in names:
+            self.was[name].append((self.wall_ms, digest(self.rig.bytes_of(name))))
 
     def write(self, name: str, offset: int, data: bytes) -> None:
         self.change(name, Tx(name, [(offset, data)]))
@@ -182,6 +195,41 @@ async def test_a_state_that_is_recorded_late_counts_from_when_it_was_made(tmp_pa
         await world.go_on()
         world.write("room", 0, b"bad!")
     assert await world.at("room", good_ms + 5_000) == b"good"
+    world.archivist.stop()
+
+
+@pytest.mark.parametrize("known_max", [1, 100])
+@pytest.mark.parametrize("seed", range(2))
+async def test_times_around_bulk_rollbacks_that_spaces_follow_late(tmp_path, monkeypatch, seed, known_max):
+    """The pages that the rollbacks retain push all older records out of the undo log, some before they are recorded."""
+    monkeypatch.setattr(archivist, "KNOWN_MAX", known_max)
+    rng, names = random.Random(seed), [f"room-{number}" for number in range(30)]
+    world = World(tmp_path, undo_bytes=1 << 20, limits=StateLimits(update_spaces_max=1, undo_bytes_total=20_000))
+    world.rig.one(RaiseLevel(Build(LEVEL, "")))
+    world.create(*names)
+    world.rig.one(TakeSnapshotsOp(prefix="room-", label="empty"))
+    await world.go_on()
+    start_ms, bad_ms = world.wall_ms, []
+    for _ in range(3):
+        await world.go_on(5)
+        world.rig.apply(*(Tx(name, [(0, rng.randbytes(9))]) for name in names))
+        world.note(*names)
+        await world.go_on(5)
+        bad_ms.append(world.wall_ms - 2_000)
+        world.rig.one(RollbackSpacesOp("@empty", "room-"))
+        world.note(*names)
+        while world.rig.machine.registry.bulk.pending:
+            world.rig.now_ms += 5_000
+            world.write(rng.choice(names), 0, rng.randbytes(9))  # some spaces follow with each entry
+            if rng.random() < 0.5:
+                await world.go_on()
+            for name in names:
+                await world.check(name, rng.randrange(start_ms, world.wall_ms))
+    await world.go_on()
+    for name in names:
+        assert all([await world.check(name, at_ms) for at_ms in bad_ms])
+        for at_ms in range(start_ms, world.wall_ms, 7_000):
+            await world.check(name, at_ms)
     world.archivist.stop()
 
 

@@ -71,7 +71,7 @@ class Service:
         )  # fmt: skip
         replica = SimpleNamespace(
             now=time.monotonic, state_void=False, installing=False, job_running=False, peers=list,
-            read_barrier=lambda done: done(1),
+            read_barrier=lambda done: done(1), accepting_writes=False,  # nobody would carry pending work out
         )  # fmt: skip
         host: Any = SimpleNamespace(
             machine=machine, archivist=archivist, replica=replica, elsewhere=SimpleNamespace(find=self.nowhere),
