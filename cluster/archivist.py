@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from msgspec import UNSET
+
 from lastgood_server.cluster.disk_space import DiskWatch
 from lastgood_server.cluster.log import get_log
 from lastgood_server.cluster.metrics import Metrics
@@ -25,8 +27,9 @@ from lastgood_server.node.archive.steps import Seen
 from lastgood_server.node.archive.store import FOREVER_MS, LEVELS, Place
 from lastgood_server.node.catalogue import is_receiving, unknown_space
 from lastgood_server.node.lineage import JUMP
+from lastgood_server.node.packed import Brief
 from lastgood_server.node.pinned import PinnedVersion
-from lastgood_server.node.results import Refusal, SnapshotInfo
+from lastgood_server.node.results import Refusal
 from lastgood_server.node.slices import STEPS_BYTES_MAX, STEPS_MAX, few_back
 from lastgood_server.node.space import SpaceState
 from lastgood_server.node.spaces import Deleted
@@ -172,8 +175,10 @@ class Archivist:
 
     async def _look(self) -> None:
         await self._quiet()
+        if not self._machine.wall_ms:  # the state was just loaded, and the next entry tells the time
+            return
         before_ms = self._before_ms = self._recorded_ms
-        self._at_ms = self._machine.wall_ms or self._at_ms  # the log's clock can go back too, if it was wrong
+        self._at_ms = self._machine.wall_ms  # the log's clock can go back too, if it was wrong
         before_index, self._index = self._index, self._machine.applied_index
         changes = self._recording = self._machine.take_changes()
         self._rest = REST if len(changes) <= MANY else REST_MANY
@@ -224,44 +229,41 @@ class Archivist:
             return []
         if older is not None and older.lvc == space.lvc:
             return []
-        newer = self._known[uid] = self._signed(pasts.see(registry, space, self._machine.wall_ms))
+        newer = self._known[uid] = self._signed(space, pasts.see(registry, space, self._machine.wall_ms))
         self._known.move_to_end(uid)
         old_ms = min(self._at_ms, newer.at_ms) - KNOWN_MS
         while len(self._known) > KNOWN_MAX or next(iter(self._known.values())).at_ms < old_ms:
             self._known.popitem(last=False)
         if older is None:
             return [Pair(newer, None, 0)]
-        until_ms, left = self._until_ms(older, before_ms), pasts.left_since(space, older.lvc)
+        until_ms = self._until_ms(space, older, before_ms)
+        left = next(pasts.left_since(space, older.lvc + 1), None)
         if left is None:
             return [Pair(newer, older, until_ms)]
-        if left.lvc == older.lvc:
-            return [self._after_rollback(newer, older, left)]
         # The state that was left is recorded by itself: the difference to the present one may be too large, and it is
         # the one to look at to find out what went wrong.
-        between = self._signed(pasts.of_snapshot(registry.by_uid[uid], left))
-        return [Pair(between, older, min(until_ms, between.at_ms)), self._after_rollback(newer, between, left)]
+        between = self._signed(space, pasts.of_snapshot(registry.by_uid[uid], left))
+        return [Pair(between, older, until_ms), Pair(newer, between, self._until_ms(space, between, left.created_ms))]
 
-    def _after_rollback(self, newer: Seen, older: Seen, left: SnapshotInfo) -> Pair:
-        """Pairs the present state with the one that a rollback has left. For a bulk rollback the log has decided that
-        some time before the space followed."""
-        if newer.lvc == left.lvc + 1:
-            newer = newer._replace(at_ms=left.created_ms)
-            if newer.uid in self._known:
-                self._known[newer.uid] = newer
-        return Pair(newer, older, max(older.at_ms, left.created_ms - 1))
-
-    def _signed(self, seen: Seen) -> Seen:
-        """Adds the author of a state and the time at which it was made, if the undo window has them. A tick that takes
+    def _signed(self, space: Brief | SpaceState, seen: Seen) -> Seen:
+        """Adds the author of a state and the time at which it was made, as far as these are known. A tick that takes
         long sees a state long after that time."""
         made = pasts.change(self._registry, self._registry.window_of(seen.uid), seen.lvc)
-        return seen if made is None else seen._replace(author=made.author, at_ms=made.head.at_ms)
+        if made is not None:
+            return seen._replace(author=made.author, at_ms=made.head.at_ms)
+        left = pasts.left_at(space, seen.lvc - 1)
+        return seen if left is None or left.led_to is UNSET else seen._replace(at_ms=left.created_ms)
 
-    def _until_ms(self, older: Seen, before_ms: int) -> int:
-        """End of the older state's time: the tick before, or right before the change that followed it."""
-        until_ms = max(before_ms, older.at_ms)
-        if self._at_ms - until_ms > 2 * LOOK_MS:
-            window = self._registry.window_of(older.uid)
-            until_ms = max(until_ms, (pasts.made_ms(self._registry, window, older.lvc + 1) or 0) - 1)
+    def _until_ms(self, space: Brief | SpaceState, older: Seen, unchanged_ms: int) -> int:
+        """Returns a time until which an older state lasted. `unchanged_ms`: apply had not changed it by then, but a
+        bulk rollback may have that the space followed later."""
+        until_ms, window = max(unchanged_ms, older.at_ms), self._registry.window_of(older.uid)
+        left = pasts.left_at(space, older.lvc)
+        if left or self._at_ms - until_ms > 2 * LOOK_MS:
+            if (changed_ms := pasts.made_ms(self._registry, window, older.lvc + 1)) is not None:
+                return max(older.at_ms, changed_ms - 1)
+            if left and older.lvc < window.from_lvc:  # else a large write followed
+                return max(older.at_ms, left.created_ms - 1)
         return until_ms
 
     async def _record(self, pairs: list[Pair], before_index: int, before_ms: int) -> None:
@@ -291,9 +293,9 @@ class Archivist:
             if self._known.get(newer.uid) is newer:
                 self._known[newer.uid] = newer._replace(at_ms=recorded.made_ms)
             return None
-        if recorded is not None and (left := pasts.left_since(space, recorded.lvc)) and left.lvc == recorded.lvc:
-            before = pasts.of_snapshot(registry.by_uid[newer.uid], left)
-            return self._after_rollback(newer, before._replace(at_ms=recorded.made_ms), left)
+        if recorded is not None and (left := pasts.left_at(space, recorded.lvc)) is not None:
+            before = pasts.of_snapshot(registry.by_uid[newer.uid], left)._replace(at_ms=recorded.made_ms)
+            return Pair(newer, before, self._until_ms(space, before, left.created_ms - 1))
         if recorded is None or _present_lvc(window, recorded.lvc) < window.from_lvc:  # a new chain of deltas begins
             lvc = pasts.lvc_at_index(space, window, before_index)
             if lvc is None or lvc >= newer.lvc or space.created_ms > newer.at_ms - 2 * LOOK_MS:
@@ -349,7 +351,7 @@ class Archivist:
         is_open = before is not None and before.until_ms == FOREVER_MS
         if before and space and is_open and _present_lvc(space.window, before.lvc) < found.lvc_max:
             # The newest recorded state has ended, by changes that the undo window no longer has.
-            left = pasts.left_since(space, before.lvc)
+            left = pasts.left_at(space, before.lvc)
             until_ms = recorded_ms if known is not None and known.lvc == before.lvc and left is None else 0
             before = before._replace(until_ms=max(before.made_ms, until_ms, pasts.taken_ms(space, before.lvc)))
             after = after or Place(found.lvc_max, 0, 0)

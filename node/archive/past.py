@@ -31,6 +31,7 @@ from lastgood_server.node.undo_record import UndoRecord
 from lastgood_server.node.window import UndoWindow
 from lastgood_server.wal.checks import Corrupt
 
+LEFT: Final = frozenset({"rollback", "import"})
 BASES_MAX: Final = 64
 PAGES_A_SLICE: Final = 256
 NEAR_MS: Final = 1_000  # a state that was there so close to a moment is that of the moment
@@ -57,16 +58,20 @@ def see(registry: Registry, space: Brief | SpaceState, at_ms: int) -> Seen:
     return Seen(space.uid, space.name, space.lvc, space.epoch, space.size, at_ms, heap, leaves)
 
 
-def left_since(space: Brief | SpaceState, lvc: int) -> SnapshotInfo | None:
-    """Returns the snapshot of the newest state, from that LVC on, that a rollback or an import has replaced. It tells
-    when the state ended, also if the space followed a bulk rollback much later."""
+def left_since(space: Brief | SpaceState, lvc: int) -> Iterator[SnapshotInfo]:
+    """Yields the snapshots that rollbacks and imports took of that state or of later ones, newest first, without those
+    of the present state. A bulk rollback also takes one of a space that it does not change."""
     for identity in reversed(space.snapshots.keys()):
         facts = space.snapshots[identity].facts
         if facts.lvc < lvc and facts.reason != MOMENT:
-            return None
-        if facts.lvc < space.lvc and (facts.reason == "rollback" or (facts.reason == "import" and facts.lvc > lvc)):
-            return facts
-    return None
+            return
+        if facts.lvc < space.lvc and facts.reason in LEFT:
+            yield facts
+
+
+def left_at(space: Brief | SpaceState, lvc: int) -> SnapshotInfo | None:
+    """Returns the newest of these snapshots that has the state of that LVC."""
+    return next((facts for facts in left_since(space, lvc) if facts.lvc == lvc), None)
 
 
 def of_snapshot(space: SpaceState, facts: SnapshotInfo) -> Seen:
@@ -153,14 +158,13 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
         yield known if isinstance(known, Refusal) else another
         return
     if registry.bulk.reverts(space):
-        # Each rollback that its undo window does not know yet has left a snapshot.
+        # Each rollback that its undo window does not know yet takes a snapshot of the state before it.
         space = registry.by_uid[space.uid]
-        left = [
-            one.facts for identity, one in follow(registry, space).snapshots.items() if identity > space.snapshot_seq
-        ]
-        turned = [one.lvc + 1 for one in left if one.reason == "rollback" and then.had(one.index, one.created_ms)]
-        if turned:
-            yield turned[-1]
+        now = follow(registry, space)
+        taken = (one.facts for identity, one in now.snapshots.items() if identity > space.snapshot_seq)
+        later = (one.lvc for one in taken if one.reason != MOMENT and not then.had(one.index, one.created_ms))
+        if (lvc := next(later, now.lvc)) > space.lvc:
+            yield lvc
             return
     window, book = registry.window_of(space.uid), registry.book
     low, high = (window.first_lvc + window.before(key) for key in (then.first, then.stop))

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from lastgood import requests
+from lastgood_server.cluster import archivist as archivists
 from lastgood_server.cluster.api.answer import Answer, ProblemError
 from lastgood_server.cluster.archivist import Archivist
 from lastgood_server.cluster.service.barrier import Barrier
@@ -24,6 +25,7 @@ from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.recalls import Recalls, Together
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
+from lastgood_server.node import apply
 from lastgood_server.node.archive.archive import Archive
 from lastgood_server.node.commands import (
     AbortUpdateOp,
@@ -55,9 +57,8 @@ Spaces = dict[str, tuple[int, bytes]]  # by name: uid and content
 class Service:
     """One node that leads, from its storage to what answers requests. Its clock goes on by hand."""
 
-    def __init__(self, folder: Path, rng: Random) -> None:
-        self.folder, self.now_ms = folder, 1_000
-        self.limits = StateLimits(update_spaces_max=rng.choice([1, 1_024]))  # 1: spaces follow bulk operations later
+    def __init__(self, folder: Path, limits: StateLimits) -> None:
+        self.folder, self.now_ms, self.limits = folder, 1_000, limits
         self.node = DurableNode(str(folder), [], limits=self.limits)
         self.one(RaiseLevel(Build(LEVEL, "new")))
         self.start()
@@ -74,7 +75,7 @@ class Service:
             read_barrier=lambda done: done(1), accepting_writes=False,  # nobody would carry pending work out
         )  # fmt: skip
         host: Any = SimpleNamespace(
-            machine=machine, archivist=archivist, replica=replica, elsewhere=SimpleNamespace(find=self.nowhere),
+            machine=machine, archivist=archivist, replica=replica, peer_history=SimpleNamespace(find=self.nowhere),
             pipeline=SimpleNamespace(submit=lambda operation, nbytes, reply: reply(self.one(operation))),
             feed=SimpleNamespace(wall_ms=lambda: self.now_ms + AHEAD_MS), repairs=None,
             metrics=SimpleNamespace(rollback_done=lambda *took, **rest: None),
@@ -159,16 +160,23 @@ class Twin:
 
 
 class Play:
-    def __init__(self, folder: Path, seed: int) -> None:
+    """The undo log has all changes, so each millisecond is known."""
+
+    GAPS_MS = (0, 1, 300, 1_000, 5_000)  # between two changes
+    BESIDE_MS = (-1, 0, 1, 100)  # from a change to a time that is asked for
+    MAY_REFUSE = False
+
+    def __init__(self, folder: Path, seed: int, **limits: int) -> None:
         self.rng = Random(seed)
-        self.service = Service(folder, self.rng)
+        many = self.rng.choice([1, 1_024])  # 1: spaces follow bulk operations later
+        self.service = Service(folder, StateLimits(update_spaces_max=many, **limits))
         self.twin = Twin(self.service)
         self.turned = 0
 
     def step(self) -> None:
         """Something that users do."""
         rng, service, twin = self.rng, self.service, self.twin
-        service.now_ms += rng.choice([0, 1, 300, 1_000, 5_000])
+        service.now_ms += rng.choice(self.GAPS_MS)
         name, chance = rng.choice(NAMES), rng.random()
         if name not in twin.now:
             late = [one for one in twin.closed if one.startswith(name)]
@@ -202,7 +210,13 @@ class Play:
         if rng.random() < 0.1:
             service.node.checkpoint()
         if rng.random() < 0.05:
-            service.restart()
+            self.restart()
+
+    def restart(self) -> None:
+        self.service.restart()
+
+    def is_not_kept(self, answer: Answer) -> bool:
+        return self.MAY_REFUSE and answer.status >= 400 and answer.body["code"] == "outside_window"
 
     def open_update(self, prefix: str) -> None:
         service, twin = self.service, self.twin
@@ -227,11 +241,12 @@ class Play:
         try:
             pinned = await self.service.reads.pin(name, shown(at_ms), "linearizable")
         except ProblemError as refused:
-            assert expected is None, (refused, expected)
+            assert expected is None or self.is_not_kept(refused.answer), (refused, expected)
         else:
             found = pinned.uid, pinned.read(0, pinned.size)
             assert found == expected, f"{name} at {at_ms}: {found}, right: {expected}"
-            await self.fork(name, at_ms, found[1])
+            if not self.MAY_REFUSE:
+                await self.fork(name, at_ms, found[1])
 
     async def fork(self, name: str, at_ms: int, expected: bytes) -> None:
         """A new space begins as what the name meant."""
@@ -246,19 +261,19 @@ class Play:
         """Mostly right at, before or after something."""
         rng = self.rng
         made_ms, _ = rng.choice(self.twin.was[-60:])
-        return min(made_ms + rng.choice([-1, 0, 1, 100]), self.service.now_ms + AHEAD_MS)
+        return min(made_ms + rng.choice(self.BESIDE_MS), self.service.now_ms + AHEAD_MS)
 
     async def go_back(self) -> None:
         """One space, or many."""
         rng, service, twin = self.rng, self.service, self.twin
-        service.now_ms += rng.choice([0, 1, 2_000])
+        service.now_ms += rng.choice(self.GAPS_MS)
         at_ms, kind = self.time(), rng.random()
         if kind < 0.3 and twin.now:
             name = rng.choice(sorted(twin.now))
             answer = await service.ask(requests.PostRollback(space=name, at=shown(at_ms)))
             before = twin.at(at_ms).get(name)
-            assert (answer.status == 200) == (before is not None), (answer, before)
-            if before is not None:
+            assert (answer.status == 200) == (before is not None) or self.is_not_kept(answer), (answer, before)
+            if answer.status == 200:
                 twin.now[name] = twin.now[name][0], before[1]
         else:
             prefix, keep_new = rng.choice(["a", "b", "", "a1"]), rng.random() < 0.3
@@ -269,12 +284,70 @@ class Play:
             answer = await service.ask(requests.PostRollbacks(prefix=prefix, at=moment, keep_new=keep_new))
             # A time before the first of them is a mistake, and would delete all.
             there = moment != shown(at_ms) or any(name.startswith(prefix) for name in then)
-            assert (answer.status == 200) == there, (answer, then)
-            if there:
+            assert (answer.status == 200) == there or self.is_not_kept(answer), (answer, then)
+            if answer.status == 200:
                 twin.go_back(prefix, then, keep_new=keep_new)
         self.turned += answer.status == 200
         twin.keep()
         service.now_ms += 1
+
+    async def go_on(self) -> None:
+        """Lets background work run."""
+
+    async def run(self) -> None:
+        for _ in range(25):
+            for _ in range(self.rng.randrange(1, 12)):
+                self.step()
+                compare(self)
+                await self.go_on()
+            for _ in range(3):
+                await self.look()
+            if self.twin.update:
+                self.end_update()
+                self.twin.keep()
+            await self.go_back()
+            compare(self)
+        assert self.turned > 5
+        self.service.archivist.stop()
+        self.service.node.close()
+
+
+class PlayByArchive(Play):
+    """The undo log has hardly anything, and the archive lags, stops half way through a tick, and is hit by crashes. A
+    time seconds away from any change is refused or right."""
+
+    GAPS_MS = (0, 4_000, 4_000, 8_000)
+    BESIDE_MS = (-2_000, 2_000)
+    MAY_REFUSE = True
+    tick: asyncio.Future[None] | None = None
+
+    def time(self) -> int:
+        made_ms, _ = self.rng.choice(self.twin.was[-30:])
+        return min(made_ms + self.rng.choice(self.BESIDE_MS), self.twin.was[-1][0] - 2_000)
+
+    def restart(self) -> None:
+        if self.tick is not None:
+            self.tick.cancel()
+        if self.rng.random() < 0.5:
+            self.service.archivist._archive.close()  # without the deltas that wait
+        self.tick = None
+        super().restart()
+
+    async def go_on(self) -> None:
+        archivist = self.service.archivist
+        if self.tick is None or self.tick.done():
+            self.tick and self.tick.result()
+            self.turns = asyncio.Semaphore(0)
+
+            async def in_turn(work: Any) -> Any:
+                await self.turns.acquire()
+                return work()
+
+            archivist._do_gently = in_turn
+            self.tick = asyncio.ensure_future(archivist.tick())
+        for _ in range(self.rng.choice([0, 1, 2, 9, 9])):
+            self.turns.release()
+            await asyncio.sleep(0)
 
 
 def shown(at_ms: int) -> str:
@@ -292,18 +365,13 @@ def compare(play: Play) -> None:
 
 @pytest.mark.parametrize("seed", first(6, range(60)))
 async def test_a_moment_means_who_had_the_name_then(seed: int, tmp_path: Path) -> None:
-    play = Play(tmp_path, seed)
-    for _ in range(25):
-        for _ in range(play.rng.randrange(1, 12)):
-            play.step()
-            compare(play)
-        for _ in range(3):
-            await play.look()
-        if play.twin.update:
-            play.end_update()
-            play.twin.keep()
-        await play.go_back()
-        compare(play)
-    assert play.turned > 5
-    play.service.archivist.stop()
-    play.service.node.close()
+    await Play(tmp_path, seed).run()
+
+
+@pytest.mark.parametrize("seed", first(6, [141, *range(30)]))
+async def test_a_lagging_archive_refuses_a_moment_or_is_right(seed: int, tmp_path: Path, monkeypatch) -> None:
+    rng = Random(seed)
+    monkeypatch.setattr(archivists, "PAIRS_AT_ONCE", 1)
+    monkeypatch.setattr(archivists, "KNOWN_MAX", rng.choice([1, 100]))
+    monkeypatch.setattr(apply, "FOLLOWING_AN_ENTRY", rng.choice([0, 1]))
+    await PlayByArchive(tmp_path, seed, undo_bytes_total=rng.choice([300, 1_000, 5_000])).run()
