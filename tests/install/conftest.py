@@ -1,4 +1,4 @@
-"""Installs as users do them: pip of a fresh virtual environment, no compiler, and no checkout in sight."""
+"""Installs as users do them: by pip into a fresh virtual environment, no compiler, and no checkout in sight."""
 
 from __future__ import annotations
 
@@ -25,10 +25,14 @@ class Venv:
         self.folder = folder
         self.python = folder / "bin" / "python"
         self.lastgood = folder / "bin" / "lastgood"
-        self.run(python, "-m", "venv", str(folder))
+        self.run(python, "-m", "venv", "--without-pip", str(folder))
+
+    def pip(self, *words: object) -> None:
+        """Runs this environment's pip for that one: a pip of its own takes longer to install than most packages."""
+        self.run(sys.executable, "-m", "pip", "--python", self.python, "--quiet", "--no-input", *words)
 
     def install(self, *packages: str) -> None:
-        self.run(self.python, "-m", "pip", "install", "--quiet", "--no-input", *packages)
+        self.pip("install", "--no-compile", *packages)  # most modules are never imported
 
     def run(self, *command: object, status: int = 0, **options: Any) -> subprocess.CompletedProcess[str]:
         """From an empty folder, with strangers on PYTHONPATH. Fails unless it ends with `status`."""
@@ -50,6 +54,7 @@ class Venv:
             **os.environ,
             "PYTHONPATH": str(strangers),
             "XDG_STATE_HOME": str(self.folder.with_name(f"{self.folder.name}-state")),
+            "PYTHONDONTWRITEBYTECODE": "",
             "CC": "false",
             "CXX": "false",
         }
