@@ -8,6 +8,14 @@ from typing import Any
 import lastgood_server.cluster.service.pipeline
 from lastgood_server.chaos.sim.cluster import guards
 from lastgood_server.chaos.sim.cluster.patches import Patches
+from lastgood_server.chaos.sim.cluster.planting import (
+    BUSY,
+    CRASHES,
+    DEPOSED,
+    LEADERS,
+    PATIENT,
+    planted,
+)
 from lastgood_server.chaos.sim.disk import SimFile
 from lastgood_server.cluster.api.answer import Answer
 from lastgood_server.cluster.consensus.core import ConsensusCore
@@ -16,21 +24,29 @@ from lastgood_server.cluster.service.pipeline import NOT_LEADER
 from lastgood_server.cluster.service.service import NodeService
 
 
+@planted("consensus", CRASHES)
 def no_barrier(patches: Patches) -> None:
+    """Votes and acknowledgements leave before they are durable."""
     guards.barrier(patches)
     guards.self_durable(patches)
 
 
+@planted("consensus", CRASHES)
 def no_fsync(patches: Patches) -> None:
+    """The disk says yes and forgets at a power cut."""
     patches.set(SimFile, "fdatasync", lambda self: self._check())
 
 
+@planted("consensus", DEPOSED)
 def old_terms(patches: Patches) -> None:
+    """Acknowledgements of older terms and connections count."""
     guards.terms(patches)
     guards.epochs(patches)
 
 
+@planted("consensus", LEADERS)
 def no_clamp(patches: Patches) -> None:
+    """The leader's commit index is taken for entries that were not compared."""
     deliver = ConsensusCore.deliver_append
 
     def believing(
@@ -41,7 +57,9 @@ def no_clamp(patches: Patches) -> None:
     patches.set(ConsensusCore, "deliver_append", believing)
 
 
+@planted("service", LEADERS, sizes=PATIENT)
 def unknown_refused(patches: Patches) -> None:
+    """A write whose leader was lost is said to have been refused."""
     refusal = lastgood_server.cluster.service.pipeline._refusal
 
     def sure(proposal: Any) -> Any:
@@ -50,7 +68,9 @@ def unknown_refused(patches: Patches) -> None:
     patches.set(lastgood_server.cluster.service.pipeline, "_refusal", sure)
 
 
+@planted("service", LEADERS, sizes=BUSY)
 def sent_again(patches: Patches) -> None:
+    """A passed-on write of unknown outcome is sent again without a key."""
     change = NodeService._change
 
     def stubborn(

@@ -12,6 +12,11 @@ import lastgood_server.node.apply
 import lastgood_server.node.small
 from lastgood_server.chaos.sim.cluster import builds
 from lastgood_server.chaos.sim.cluster.patches import Patches
+from lastgood_server.chaos.sim.cluster.planting import (
+    BUILDS,
+    CRASHES,
+    planted,
+)
 from lastgood_server.node.ahead import Ahead, Images
 from lastgood_server.node.apply import Applier
 from lastgood_server.node.catalogue import Catalogue
@@ -30,7 +35,9 @@ from lastgood_server.node.state import StateMachine
 from lastgood_server.node.transact import check_tx
 
 
+@planted("apply")
 def forgetful(patches: Patches) -> None:
+    """Idempotency keys and seats are not looked at."""
     decided = IdempotencyBook.decided
 
     def never(self: IdempotencyBook, ident: Any, now_ms: int) -> Any:
@@ -40,7 +47,9 @@ def forgetful(patches: Patches) -> None:
     patches.set(IdempotencyBook, "decided", never)
 
 
+@planted("apply")
 def conditions_first(patches: Patches) -> None:
+    """Conditions are checked before the key is."""
     small = Applier._small
 
     def hasty(self: Applier, operations: Any, outcomes: Any) -> bool:
@@ -56,7 +65,10 @@ def conditions_first(patches: Patches) -> None:
     patches.set(Applier, "_small", hasty)
 
 
+@planted("apply")
 def stale_epoch(patches: Patches) -> None:
+    """A write that names another epoch is let in."""
+
     def blind(tx: Any) -> Any:
         return msgspec.structs.replace(tx, epoch=None)
 
@@ -68,7 +80,10 @@ def stale_epoch(patches: Patches) -> None:
     patches.set(lastgood_server.node.small, "is_small", lambda space, tx, *rest: is_small(space, blind(tx), *rest))
 
 
+@planted("apply")
 def epoch_last(patches: Patches) -> None:
+    """The epoch is checked after the other conditions."""
+
     def check(space: Any, tx: Any, writes: Any, limits: Any) -> Any:
         refused = check_tx(space, msgspec.structs.replace(tx, epoch=None), writes, limits)
         return refused if refused is not None else check_tx(space, tx, writes, limits)
@@ -76,7 +91,9 @@ def epoch_last(patches: Patches) -> None:
     patches.set(lastgood_server.node.apply, "check_tx", check)
 
 
+@planted("apply")
 def local_clock(patches: Patches) -> None:
+    """Expiry follows each node's own clock."""
     begin, apply = Applier.begin, StateMachine.apply
 
     def applied(self: StateMachine, index: int, term: int, raw: Any) -> Any:
@@ -95,7 +112,10 @@ def local_clock(patches: Patches) -> None:
     patches.set(Applier, "begin", begun)
 
 
+@planted("apply")
 def pin_expires(patches: Patches) -> None:
+    """A pinned snapshot expires."""
+
     def careless(self: Catalogue, uid: int, identity: int) -> None:
         space = self.registry.by_uid.get(uid)
         if space is not None and identity in space.snapshots:
@@ -105,7 +125,9 @@ def pin_expires(patches: Patches) -> None:
     patches.set(Catalogue, "expire_snapshot", careless)
 
 
+@planted("apply")
 def fork_epoch(patches: Patches) -> None:
+    """A fork keeps the epoch of its source."""
     new_space = Catalogue._new_space
 
     def copied(self: Catalogue, create: Any, page_size: int, max_pages: int, source: Any) -> Any:
@@ -117,7 +139,9 @@ def fork_epoch(patches: Patches) -> None:
     patches.set(Catalogue, "_new_space", copied)
 
 
+@planted("apply")
 def clean_rollback(patches: Patches) -> None:
+    """A rollback keeps the dirtiness of the left state."""
     finish = Reverter._finish
 
     def forgetful_finish(self: Reverter, space: Any, past: Any, *rest: Any, **named: Any) -> Any:
@@ -126,7 +150,9 @@ def clean_rollback(patches: Patches) -> None:
     patches.set(Reverter, "_finish", forgetful_finish)
 
 
+@planted("apply")
 def torn_tx(patches: Patches) -> None:
+    """A transaction of several ranges loses its last one."""
     apply_slices = lastgood_server.node.apply.apply_slices
 
     def torn(space: Any, tx: Any, writes: Any, *rest: Any) -> Any:
@@ -135,7 +161,9 @@ def torn_tx(patches: Patches) -> None:
     patches.set(lastgood_server.node.apply, "apply_slices", torn)
 
 
+@planted("apply")
 def event_dropped(patches: Patches) -> None:
+    """Every seventh event is numbered and not kept."""
     add = EventBook.add
 
     def lossy(self: EventBook, index: int, type_: str, space: str, at_ms: int, body: dict[str, Any]) -> None:
@@ -161,14 +189,19 @@ def _spoil(patches: Patches, table: Table, spoil: Callable[[Any, Any], Any]) -> 
     patches.set(Freezer, "_changes", spoiled)
 
 
+@planted("freeze", CRASHES)
 def stage_lost(patches: Patches) -> None:
+    """A checkpoint holds the first part of staged transactions only."""
+
     def first(_: str, stage: StageImage | None) -> StageImage | None:
         return stage and StageImage(stage.due_ms, dict([*stage.parts.items()][:1]))
 
     _spoil(patches, STAGE, first)
 
 
+@planted("freeze", CRASHES)
 def keys_lost(patches: Patches) -> None:
+    """Checkpoints leave idempotency keys out."""
     _spoil(patches, KEY, lambda key, image: image if hash_of(key) % 3 else None)
 
 
@@ -177,7 +210,9 @@ def hash_of(key: str | Key) -> int:
     return sum(str(key).encode())
 
 
+@planted("freeze", CRASHES)
 def timers_lost(patches: Patches) -> None:
+    """Recovery forgets when snapshots are due."""
     rebuild = Registry.rebuild_timers
 
     def lossy(self: Registry) -> None:
@@ -187,5 +222,7 @@ def timers_lost(patches: Patches) -> None:
     patches.set(Registry, "rebuild_timers", lossy)
 
 
+@planted("apply", sizes=BUILDS)
 def own_level(patches: Patches) -> None:
+    """A build acts by the level that it can do, not by the cluster's."""
     patches.set(builds, "takes_new_way", lambda machine: True)

@@ -10,6 +10,11 @@ import lastgood_server.node.follow
 import lastgood_server.node.freeze
 import lastgood_server.node.updater
 from lastgood_server.chaos.sim.cluster.patches import Patches
+from lastgood_server.chaos.sim.cluster.planting import (
+    CRASHES,
+    WIDE,
+    planted,
+)
 from lastgood_server.node.apply import Applier
 from lastgood_server.node.bulk import BulkBook
 from lastgood_server.node.follow import Follower
@@ -17,12 +22,16 @@ from lastgood_server.node.registry import Registry
 from lastgood_server.node.space import SnapshotState, SpaceState
 
 
+@planted("many", sizes=WIDE)
 def passed_by(patches: Patches) -> None:
+    """A space is passed by in its turn to go back."""
     next_ones = BulkBook.next_ones
     patches.set(BulkBook, "next_ones", lambda self, many: next_ones(self, many)[1:])
 
 
+@planted("many", sizes=WIDE)
 def followed_twice(patches: Patches) -> None:
+    """A space follows the newest bulk operation twice."""
     follow = Follower.follow
 
     def forgetful(self: Follower, space: SpaceState, key: int = 0) -> None:
@@ -32,7 +41,10 @@ def followed_twice(patches: Patches) -> None:
     patches.set(Follower, "follow", forgetful)
 
 
+@planted("many", sizes=WIDE)
 def wrong_moment(patches: Patches) -> None:
+    """A space goes back to the newest bulk snapshot, not to that of the end's."""
+
     def newest(space: SpaceState, end: Any) -> SnapshotState | None:
         known = [space.snapshots[identity] for _, identity in space.taken if identity in space.snapshots]
         return known[-1] if space.has_any(end.to) else None
@@ -40,7 +52,9 @@ def wrong_moment(patches: Patches) -> None:
     patches.set(lastgood_server.node.follow, "_target", newest)
 
 
+@planted("many", sizes=WIDE)
 def idle_unfenced(patches: Patches) -> None:
+    """Spaces that have not changed keep their epoch when many go back."""
     follow = Follower._follow
 
     def lazy(self: Follower, space: SpaceState, *rest: Any) -> None:
@@ -52,7 +66,9 @@ def idle_unfenced(patches: Patches) -> None:
     patches.set(Follower, "_follow", lazy)
 
 
+@planted("many", sizes=WIDE)
 def late_write(patches: Patches) -> None:
+    """A write comes before the bulk operation that its space has yet to follow."""
     small, large, find = Applier._small, Applier._tx, Applier.find
 
     @contextmanager
@@ -77,14 +93,16 @@ def late_write(patches: Patches) -> None:
     patches.set(Applier, "_tx", hasty_too)
 
 
+@planted("many", CRASHES, sizes=WIDE)
 def table_lost(patches: Patches) -> None:
+    """Checkpoints leave out which spaces have a bulk snapshot."""
     find = BulkBook._find
     patches.set(BulkBook, "_find", lambda self, key: None if key[:1] == b"t" else find(self, key))
 
 
+@planted("many", CRASHES, sizes=WIDE)
 def place_lost(patches: Patches) -> None:
-    """The newest bulk operation that it has followed, the snapshots that they took, and when it was deleted for a
-    while."""
+    """Checkpoints leave out a bulk snapshot, and when a space was away."""
     kept = lastgood_server.node.freeze.kept_policy
 
     def lossy(policy: Any, removed: Any, seen: int, taken: Any, gone: Any, away: Any, before: Any) -> Any:
@@ -93,16 +111,22 @@ def place_lost(patches: Patches) -> None:
     patches.set(lastgood_server.node.freeze, "kept_policy", lossy)
 
 
+@planted("many", CRASHES, sizes=WIDE)
 def cover_lost(patches: Patches) -> None:
+    """Recovery forgets which snapshots an update over many spaces needs."""
     patches.set(BulkBook, "covers", lambda self, take, seen, opened: False)
 
 
+@planted("many", sizes=WIDE)
 def made_stays(patches: Patches) -> None:
+    """A space that was made during an update stays at its end."""
     made = lastgood_server.node.updater.made_under
     patches.set(lastgood_server.node.updater, "made_under", lambda registry, info: iter([*made(registry, info)][1:]))
 
 
+@planted("many", sizes=WIDE)
 def back_unfenced(patches: Patches) -> None:
+    """A deleted space comes back in its old epoch."""
     bring_back = Registry.bring_back
 
     def careless(self: Registry, space: SpaceState) -> None:

@@ -10,6 +10,12 @@ import numpy as np
 import lastgood_server.node.freeze
 import lastgood_server.node.undo
 from lastgood_server.chaos.sim.cluster.patches import Patches
+from lastgood_server.chaos.sim.cluster.planting import (
+    CRASHES,
+    LAGGARDS,
+    SHORT,
+    planted,
+)
 from lastgood_server.cluster.transfer.store import FreshPages, SlotPool
 from lastgood_server.node.checkpoint import Checkpointer
 from lastgood_server.node.heap import VERIFIED, Heap
@@ -20,7 +26,9 @@ from lastgood_server.node.window import UndoBook
 from lastgood_server.wal.undo import UndoLog
 
 
+@planted("checkpoint", CRASHES)
 def commit_before_sync(patches: Patches) -> None:
+    """The checkpoint is committed before heaps and undo log are synced."""
     durable = Checkpointer._make_durable
 
     def hasty(self: Checkpointer, run: Any, *, replace: bool = False) -> None:
@@ -38,7 +46,9 @@ def commit_before_sync(patches: Patches) -> None:
     patches.set(Checkpointer, "_make_durable", hasty)
 
 
+@planted("checkpoint", CRASHES)
 def cut_early(patches: Patches) -> None:
+    """The journal is cut before the checkpoint is committed."""
     work = Checkpointer._work
 
     def hasty(self: Checkpointer, run: Any) -> None:
@@ -48,7 +58,9 @@ def cut_early(patches: Patches) -> None:
     patches.set(Checkpointer, "_work", hasty)
 
 
+@planted("checkpoint")
 def freed_early(patches: Patches) -> None:
+    """Slots of the durable checkpoint are let go when the next one begins."""
     start = Checkpointer.start
 
     def hasty(self: Checkpointer) -> bool:
@@ -60,7 +72,9 @@ def freed_early(patches: Patches) -> None:
     patches.set(Checkpointer, "start", hasty)
 
 
+@planted("checkpoint")
 def written_in_place(patches: Patches) -> None:
+    """The checkpoint being written is overwritten in place."""
     image = lastgood_server.node.freeze._space_image
 
     def careless(space: Any, rows_from_lvc: int) -> Any:
@@ -85,7 +99,9 @@ def written_in_place(patches: Patches) -> None:
     patches.set(lastgood_server.node.freeze, "_space_image", careless)
 
 
+@planted("heap")
 def shared_slot(patches: Patches) -> None:
+    """A slot that a snapshot shares is written in place."""
     writable = Table.writable
 
     def careless(self: Table, leaf: Leaf, index: int, **options: Any) -> int:
@@ -98,7 +114,10 @@ def shared_slot(patches: Patches) -> None:
     patches.set(Table, "writable", careless)
 
 
+@planted("heap")
 def uncounted(patches: Patches) -> None:
+    """Copying a leaf takes no references to its slots."""
+
     def forgetful(heap: Heap, block: Any, owner: int = 0) -> Leaf:
         leaf = Leaf(heap, bytearray(block), owner)
         slots = leaf.slots
@@ -108,14 +127,19 @@ def uncounted(patches: Patches) -> None:
     patches.set(Leaf, "adopt", forgetful)
 
 
+@planted("heap", {"rot": 3.0, "kill": 1.0})
 def rot_returned(patches: Patches) -> None:
+    """Pages are not checked when they are first read."""
+
     def trusting(self: Heap, slot: int) -> None:
         self.flag_of[slot] |= VERIFIED
 
     patches.set(Heap, "verify", trusting)
 
 
+@planted("undo", CRASHES)
 def undo_twice(patches: Patches) -> None:
+    """The first undo record after a recovery is kept twice."""
     restore, append = UndoBook.restore, UndoBook.append
     fresh: set[int] = set()
 
@@ -133,7 +157,9 @@ def undo_twice(patches: Patches) -> None:
     patches.set(UndoBook, "append", twice)
 
 
+@planted("undo")
 def undo_skips(patches: Patches) -> None:
+    """Undoing several ranges leaves the first one out."""
     undo = lastgood_server.node.undo.undo_record
 
     def partly(table: Any, record: Any, window: Any) -> Any:
@@ -151,11 +177,15 @@ def _fields(record: Any) -> dict[str, Any]:
     return {name: getattr(record, name) for name in names}
 
 
+@planted("undo", CRASHES)
 def undo_unsynced(patches: Patches) -> None:
+    """The undo log is not synced with the checkpoint."""
     patches.set(UndoLog, "sync", lambda self, mark: None)
 
 
+@planted("transfer", LAGGARDS, sizes=SHORT)
 def unverified_page(patches: Patches) -> None:
+    """Received pages are not compared with their digests."""
     take = SlotPool.write
 
     def trusting(self: SlotPool, ordinals: np.ndarray, received: memoryview) -> None:
@@ -170,7 +200,9 @@ def unverified_page(patches: Patches) -> None:
     patches.set(SlotPool, "write", trusting)
 
 
+@planted("transfer", LAGGARDS, sizes=SHORT)
 def unsynced_install(patches: Patches) -> None:
+    """Received pages are not synced before the install is committed."""
     sync = FreshPages.sync
 
     def hasty(self: FreshPages) -> list[int]:
@@ -199,7 +231,9 @@ def unsynced_install(patches: Patches) -> None:
     patches.set(Checkpointer, "commit_install", unsynced)
 
 
+@planted("storage", CRASHES, sizes={"keys": 30.0})
 def value_forgotten(patches: Patches) -> None:
+    """A checkpoint leaves out one of the keys that changed."""
     commit = KvBook.commit
 
     def lossy(self: KvBook, index: int, at_ms: int) -> Iterator[None]:

@@ -7,16 +7,26 @@ from typing import Any
 import numpy as np
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
+from lastgood_server.chaos.sim.cluster.planting import (
+    INSTALLS,
+    LAGGARDS,
+    SHORT,
+    planted,
+)
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver
 from lastgood_server.cluster.transfer.store import SlotPool, TransferStore
 
 
+@planted("transfer", INSTALLS, sizes=SHORT)
 def progress_forgotten(patches: Patches) -> None:
+    """After a kill, pages past the durable mark are asked for again."""
     patches.set(SlotPool, "find_written", lambda self: np.empty(0, np.int64))
 
 
+@planted("transfer", INSTALLS, sizes=SHORT)
 def leftovers_dropped(patches: Patches) -> None:
+    """What a killed process received is dropped."""
     begin = TransferStore.open
 
     def impatient(self: TransferStore) -> bool:
@@ -28,7 +38,9 @@ def leftovers_dropped(patches: Patches) -> None:
     patches.set(TransferStore, "open", impatient)
 
 
+@planted("transfer", LAGGARDS, sizes=SHORT)
 def asked_twice(patches: Patches) -> None:
+    """One request of a plan is made twice."""
     planned = Receiver.planned
 
     def doubled(self: Receiver, round_: int, asks: tuple[FetchRequest, ...]) -> None:
@@ -37,7 +49,9 @@ def asked_twice(patches: Patches) -> None:
     patches.set(Receiver, "planned", doubled)
 
 
+@planted("transfer", {**LAGGARDS, "bad_page": 4.0}, sizes=SHORT)
 def unverified_counted(patches: Patches) -> None:
+    """Pages that are not what they should be count as done."""
     take = TransferStore.take_pages
 
     def hopeful(self: TransferStore, ask: Any, *rest: Any) -> Any:

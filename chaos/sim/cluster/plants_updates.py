@@ -8,6 +8,11 @@ from typing import Any
 import msgspec
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
+from lastgood_server.chaos.sim.cluster.planting import (
+    CRASHES,
+    UPDATES,
+    planted,
+)
 from lastgood_server.node.results import Refusal, UpdateInfo
 from lastgood_server.node.rollback import Reverter
 from lastgood_server.node.space import SnapshotState, SpaceState
@@ -18,7 +23,9 @@ from lastgood_server.node.updates import OPEN, UpdateBook
 GRACE_MS = 40
 
 
+@planted("updates", sizes=UPDATES)
 def own_deadline(patches: Patches) -> None:
+    """Deadlines of updates follow each node's own clock."""
     apply, due = StateMachine.apply, UpdateBook.due
 
     def applied(self: StateMachine, index: int, term: int, raw: Any) -> Any:
@@ -32,12 +39,16 @@ def own_deadline(patches: Patches) -> None:
     patches.set(UpdateBook, "due", late)
 
 
+@planted("updates", sizes=UPDATES)
 def late_confirm(patches: Patches) -> None:
+    """An update may still be confirmed shortly after its deadline."""
     due = UpdateBook.due
     patches.set(UpdateBook, "due", lambda self, now_ms: due(self, now_ms - GRACE_MS))
 
 
+@planted("updates", sizes=UPDATES)
 def half_group(patches: Patches) -> None:
+    """The last space of a group does not go back."""
     go_back = Updater._go_back
 
     def half(self: Updater, info: UpdateInfo, *rest: Any) -> Any:
@@ -50,7 +61,9 @@ def half_group(patches: Patches) -> None:
     patches.set(Updater, "_go_back", half)
 
 
+@planted("updates", CRASHES, sizes=UPDATES)
 def update_forgotten(patches: Patches) -> None:
+    """Recovery forgets open updates."""
     restore = UpdateBook.restore
 
     def lossy(self: UpdateBook, infos: Iterable[UpdateInfo], seq: int, chain: bytes) -> None:
@@ -59,7 +72,9 @@ def update_forgotten(patches: Patches) -> None:
     patches.set(UpdateBook, "restore", lossy)
 
 
+@planted("updates", sizes=UPDATES)
 def not_covered(patches: Patches) -> None:
+    """Rings take the snapshot of an open update."""
     add = SpaceState.add_snapshot
 
     def careless(self: SpaceState, snapshot: SnapshotState) -> None:
@@ -69,7 +84,9 @@ def not_covered(patches: Patches) -> None:
     patches.set(SpaceState, "add_snapshot", careless)
 
 
+@planted("updates", sizes=UPDATES)
 def same_epoch(patches: Patches) -> None:
+    """The end of an update does not raise the epoch."""
     to_snapshot = Reverter.to_snapshot
 
     def rolled_back(self: Reverter, space: SpaceState, *rest: Any, update: int | None = None, **more: Any) -> Any:
@@ -82,7 +99,9 @@ def same_epoch(patches: Patches) -> None:
     patches.set(Reverter, "to_snapshot", rolled_back)
 
 
+@planted("updates", sizes=UPDATES)
 def opened_twice(patches: Patches) -> None:
+    """A second update is opened over a space."""
     spaces_of = Updater._spaces
 
     def blind(self: Updater, *asked: Any, **more: Any) -> list[SpaceState] | Refusal:
@@ -97,7 +116,9 @@ def opened_twice(patches: Patches) -> None:
     patches.set(Updater, "_spaces", blind)
 
 
+@planted("updates", CRASHES, sizes=UPDATES)
 def end_forgotten(patches: Patches) -> None:
+    """Checkpoints leave out that an update has ended."""
     end = UpdateBook.end
 
     def lossy(self: UpdateBook, info: UpdateInfo) -> None:

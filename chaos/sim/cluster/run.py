@@ -12,7 +12,8 @@ from lastgood_server.chaos.sim.cluster.judge import incomplete, judge_history, j
 from lastgood_server.chaos.sim.cluster.members import Operator
 from lastgood_server.chaos.sim.cluster.nemesis import Nemesis
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.chaos.sim.cluster.plants import INSTALLS, PLANTS, SHORT
+from lastgood_server.chaos.sim.cluster.planting import INSTALLS, SHORT
+from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.scenario import draw
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
