@@ -278,10 +278,10 @@ def world(tmp_path):
     """Makers of sources, servers and receivers; whatever was started is stopped at the end."""
     servers = []
 
-    def serve(source, port=0, node="n1"):
+    def serve(source, port=0, node="n1", tls=None):
         registry = TransferRegistry(now=time.monotonic, wall_ms=lambda: 0, emit=lambda kind, facts: None)
         server = BulkServer(
-            ("127.0.0.1", port), source, cluster_id="c", node=node, registry=registry, now=time.monotonic
+            ("127.0.0.1", port), source, cluster_id="c", node=node, registry=registry, now=time.monotonic, tls=tls
         )
         server.start()
         servers.append(server)

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.transfer.bulk_server import BulkServer
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES, TABLE_ROW, SpaceWire, StateWire, encode_state
@@ -45,15 +44,12 @@ def new_registry():
 class Sender:
     """Serves a DurableNode, whose thread is the loop's."""
 
-    def __init__(self, node, calls, folder):
-        self.registry = new_registry()
+    def __init__(self, node, calls, world):
         self.source = StateSource(
-            machine=node.machine, on_loop=calls, term_at=lambda index: 1, open_spool=spool_in(str(folder))
+            machine=node.machine, on_loop=calls, term_at=lambda index: 1, open_spool=spool_in(str(world.folder))
         )
-        self.server = BulkServer(
-            ("127.0.0.1", 0), self.source, cluster_id="c", node="n1", registry=self.registry, now=time.monotonic
-        )
-        self.server.start()
+        self.server = world.serve(self.source)
+        self.registry = self.server.registry
         self.peer = PeerAddress("n1", *self.server.address)
 
 
@@ -88,27 +84,26 @@ def play(story, node, steps):
 
 
 @pytest.mark.parametrize("seed", first(1, range(4)))
-async def test_an_empty_node_becomes_the_senders_equal_and_stays_so(tmp_path, calls, seed):
+async def test_an_empty_node_becomes_the_senders_equal_and_stays_so(world, tmp_path, calls, seed):
     story = Story(seed)
     first = DurableNode(str(tmp_path / "first"), [])
     play(story, first, 80)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     receiver = Receiver(tmp_path / "second", calls)
     base = await receiver.install(sender, 10)
     assert base.index == 80 and base.digest
     same(receiver.node, first)
     await goes_on_alike(tmp_path, story, first, receiver.node)
-    sender.server.stop()
 
 
-async def test_going_back_needs_as_much_room_after_an_install(tmp_path, calls):
+async def test_going_back_needs_as_much_room_after_an_install(world, tmp_path, calls):
     """Equal pages share a slot then. A wiped space was taken for a single page, so the way back was let through without
     room for it, and ended every node."""
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
     first.apply(CreateSpaceOp("a"), now_ms=1)
     for fill in [random.randbytes, lambda nbytes: b"x" * nbytes]:
         first.apply(*[Tx("a", [(page * 4096, memoryview(fill(4096)))]) for page in range(50)], now_ms=1)
-    sender, receiver = Sender(first, calls, tmp_path), Receiver(tmp_path / "second", calls, limits=WIDE)
+    sender, receiver = Sender(first, calls, world), Receiver(tmp_path / "second", calls, limits=WIDE)
     await receiver.install(sender, 1)
     space = receiver.node.machine.registry.by_name["a"]
     space.heap.collect()
@@ -117,20 +112,18 @@ async def test_going_back_needs_as_much_room_after_an_install(tmp_path, calls):
     space.heap.collect()
     assert used < 50 <= space.heap.used_slots - used <= needed <= 51
     assert receiver.node.machine.registry.restored_bytes == 50 * 4096
-    sender.server.stop()
 
 
-async def test_the_state_of_a_newer_cluster_is_not_taken_in(tmp_path, calls):
+async def test_the_state_of_a_newer_cluster_is_not_taken_in(world, tmp_path, calls):
     """A build that can't go on with it would keep it as one of its own level."""
     first = DurableNode(str(tmp_path / "first"), [])
     first.apply(CreateSpaceOp("a"), now_ms=1)
     first.apply(RaiseLevel(Build(LEVEL + 1, "9.0")), now_ms=1)
-    sender, receiver = Sender(first, calls, tmp_path), Receiver(tmp_path / "second", calls)
+    sender, receiver = Sender(first, calls, world), Receiver(tmp_path / "second", calls)
     receiver.node.apply(CreateSpaceOp("own"), now_ms=1)
     with pytest.raises(NewerLevel, match=f"level is {LEVEL + 1}, this build can do {LEVEL}"):
         await receiver.install(sender, 2)
     assert list(receiver.node.machine.registry.by_name) == ["own"] and receiver.node.storage.base is None
-    sender.server.stop()
 
 
 async def goes_on_alike(tmp_path, story, first, second):
@@ -149,7 +142,7 @@ async def goes_on_alike(tmp_path, story, first, second):
 
 
 @pytest.mark.parametrize("seed", first(1, range(4, 8)))
-async def test_a_node_that_lags_gets_what_it_lacks(tmp_path, calls, seed):
+async def test_a_node_that_lags_gets_what_it_lacks(world, tmp_path, calls, seed):
     story = Story(seed)
     first = DurableNode(str(tmp_path / "first"), [])
     play(story, first, 60)
@@ -157,15 +150,14 @@ async def test_a_node_that_lags_gets_what_it_lacks(tmp_path, calls, seed):
     same(receiver.node, first)
     receiver.node.checkpoint()
     play(story, first, 30)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     await receiver.install(sender, 90)
     same(receiver.node, first)
     await goes_on_alike(tmp_path, story, first, receiver.node)
-    sender.server.stop()
 
 
 @pytest.mark.parametrize("undo_bytes", [4096, 64 << 20])
-async def test_a_delta_of_a_space_that_lags_costs_hardly_more_than_what_changed(tmp_path, calls, undo_bytes):
+async def test_a_delta_of_a_space_that_lags_costs_hardly_more_than_what_changed(world, tmp_path, calls, undo_bytes):
     """Whatever the window holds: before-images of pages that the receiver has travel as digests."""
     rng = random.Random(3)
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
@@ -178,7 +170,7 @@ async def test_a_delta_of_a_space_that_lags_costs_hardly_more_than_what_changed(
     pages = rng.sample(range(4096), 614)
     for page in pages:
         first.apply(Tx("s", [(page * 4096, memoryview(rng.randbytes(4096)))]), now_ms=3)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     await receiver.install(sender, 10)
     same(receiver.node, first)
     (row,) = receiver.registry.rows()
@@ -187,10 +179,9 @@ async def test_a_delta_of_a_space_that_lags_costs_hardly_more_than_what_changed(
     most = 614 * 4096 + (0 if undo_bytes == 4096 else 614 * 201 + CHUNK_BYTES)
     assert 614 * 4096 <= row.total_bytes == row.done_bytes <= most + 4_096
     assert sent <= 1.02 * most + 40_000
-    sender.server.stop()
 
 
-async def test_undo_records_that_are_here_do_not_travel_again(tmp_path, calls):
+async def test_undo_records_that_are_here_do_not_travel_again(world, tmp_path, calls):
     """A window of eight mebibytes, to which a few records have come: those travel, with digests for the pages."""
     rng = random.Random(4)
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
@@ -201,14 +192,13 @@ async def test_undo_records_that_are_here_do_not_travel_again(tmp_path, calls):
     receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
     for page in rng.sample(range(1024), 40):
         first.apply(Tx("s", [(page * 4096, memoryview(rng.randbytes(4096)))]), now_ms=3)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     await receiver.install(sender, 10)
     same(receiver.node, first)
     assert sender.registry.counters.sent_bytes <= 40 * 4096 + 100_000
-    sender.server.stop()
 
 
-async def test_an_undo_log_that_cannot_be_read_is_asked_of_the_sender(tmp_path, calls):
+async def test_an_undo_log_that_cannot_be_read_is_asked_of_the_sender(world, tmp_path, calls):
     rng = random.Random(4)
     first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
     first.apply(CreateSpaceOp("s", policy={"undo_bytes": 8 << 20}), now_ms=1)
@@ -217,7 +207,7 @@ async def test_an_undo_log_that_cannot_be_read_is_asked_of_the_sender(tmp_path, 
             first.apply(Tx("s", [(at * 4096, memoryview(rng.randbytes(4096)))]), now_ms=2)
     receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
     first.apply(Tx("s", [(0, b"x")]), now_ms=3)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     log = receiver.node.machine.registry.book.log
     reads = []
 
@@ -232,16 +222,15 @@ async def test_an_undo_log_that_cannot_be_read_is_asked_of_the_sender(tmp_path, 
     log.read = intact
     await task
     same(receiver.node, first)
-    sender.server.stop()
 
 
-async def test_writes_go_on_at_the_sender_while_it_serves(tmp_path, calls):
+async def test_writes_go_on_at_the_sender_while_it_serves(world, tmp_path, calls):
     rng = random.Random(3)
     first = DurableNode(str(tmp_path / "first"), [])
     first.apply(CreateSpaceOp("s", policy={"undo_bytes": 4096}), now_ms=1)
     for at in range(8):
         first.apply(Tx("s", [(at << 20, memoryview(rng.randbytes(1 << 20)))]), now_ms=2)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     receiver = Receiver(tmp_path / "second", calls)
     log = list(first.log)
     install = asyncio.create_task(receiver.install(sender, 5))
@@ -253,10 +242,9 @@ async def test_writes_go_on_at_the_sender_while_it_serves(tmp_path, calls):
     base = await install
     twin = DurableNode(str(tmp_path / "twin"), [*log, *first.log[len(log) : base.index]])
     same(receiver.node, twin)
-    sender.server.stop()
 
 
-async def test_writes_faster_than_the_link_cost_one_full_pass_and_what_got_dirty(tmp_path, calls):
+async def test_writes_faster_than_the_link_cost_one_full_pass_and_what_got_dirty(world, tmp_path, calls):
     """Installs follow one another, each from a log that is gone by then: the first one is whole, the others are what
     has changed meanwhile. When the writes stop, the next one is the last."""
     rng = random.Random(7)
@@ -264,7 +252,7 @@ async def test_writes_faster_than_the_link_cost_one_full_pass_and_what_got_dirty
     first.apply(CreateSpaceOp("s", policy={"undo_bytes": 4096}), now_ms=1)
     for at in range(8):
         first.apply(Tx("s", [(at << 20, memoryview(rng.randbytes(1 << 20)))]), now_ms=2)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     receiver = Receiver(tmp_path / "second", calls, limits=WIDE, rate=24_000_000)
     written, passes, index = 0, [], 5
     for number in range(4):
@@ -284,14 +272,13 @@ async def test_writes_faster_than_the_link_cost_one_full_pass_and_what_got_dirty
     assert 8 << 20 <= passes[0] <= 1.1 * (8 << 20)
     assert max(passes[1:]) < 4 << 20
     assert sum(passes) <= (8 << 20) + 1.1 * written + 200_000
-    sender.server.stop()
 
 
-async def test_an_install_that_the_log_overtook_changes_nothing(tmp_path, calls):
+async def test_an_install_that_the_log_overtook_changes_nothing(world, tmp_path, calls):
     story = Story(11)
     first = DurableNode(str(tmp_path / "first"), [])
     play(story, first, 40)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     receiver = Receiver(tmp_path / "second", calls)
     task = asyncio.create_task(receiver.install(sender, 10))
     while sender.registry.counters.sent_bytes == 0:
@@ -302,7 +289,6 @@ async def test_an_install_that_the_log_overtook_changes_nothing(tmp_path, calls)
     same(receiver.node, first)
     assert not receiver.fetcher._store.exists
     assert_only_windows_live(receiver.node)
-    sender.server.stop()
 
 
 def assert_only_windows_live(node):
@@ -311,10 +297,10 @@ def assert_only_windows_live(node):
     assert node.storage.undo.live_bytes == sum(HEAD_BYTES + size for blob in blobs for _, size in blob.pieces)
 
 
-async def test_a_state_that_is_not_what_it_says_leaves_nothing_behind(tmp_path, calls, monkeypatch):
+async def test_a_state_that_is_not_what_it_says_leaves_nothing_behind(world, tmp_path, calls, monkeypatch):
     first = DurableNode(str(tmp_path / "first"), [])
     play(Story(13), first, 40)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     receiver = Receiver(tmp_path / "second", calls)
     install, looked = receiver.fetcher._install, []
 
@@ -331,7 +317,6 @@ async def test_a_state_that_is_not_what_it_says_leaves_nothing_behind(tmp_path, 
     assert looked[1] == 0
     same(receiver.node, first)
     assert_only_windows_live(receiver.node)
-    sender.server.stop()
 
 
 def one_byte_less(wire):
@@ -355,11 +340,11 @@ def a_leaf_too_many(wire):
 
 
 @pytest.mark.parametrize("change", [one_byte_less, a_leaf_too_many])
-async def test_a_state_that_does_not_fit_together_is_refused(tmp_path, calls, monkeypatch, change):
+async def test_a_state_that_does_not_fit_together_is_refused(world, tmp_path, calls, monkeypatch, change):
     """Whatever a peer says, it does not end this node. Another one, or its next state, is taken."""
     first = DurableNode(str(tmp_path / "first"), [])
     play(Story(13), first, 40)
-    sender, receiver, wrong = Sender(first, calls, tmp_path), Receiver(tmp_path / "second", calls), []
+    sender, receiver, wrong = Sender(first, calls, world), Receiver(tmp_path / "second", calls), []
 
     def encode(frozen, book):
         raw = encode_state(frozen, book)
@@ -375,7 +360,6 @@ async def test_a_state_that_does_not_fit_together_is_refused(tmp_path, calls, mo
     assert wrong and receiver.registry.counters.snap_save_failures == 1
     same(receiver.node, first)
     assert_only_windows_live(receiver.node)
-    sender.server.stop()
 
 
 class Tight:
@@ -392,13 +376,13 @@ class Tight:
         return getattr(self._disk, name)
 
 
-async def test_the_undo_records_need_hardly_more_room_than_they_are_large(tmp_path, calls):
+async def test_the_undo_records_need_hardly_more_room_than_they_are_large(world, tmp_path, calls):
     rng = random.Random(5)
     first = DurableNode(str(tmp_path / "first"), [])
     first.apply(CreateSpaceOp("s", policy={"undo_bytes": 60_000}), now_ms=1)
     for _ in range(12):
         first.apply(Tx("s", [(0, memoryview(rng.randbytes(4096)))]), now_ms=2)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     receiver = Receiver(tmp_path / "second", calls)
     segment_bytes = receiver.node.storage.undo.config.segment_bytes
     records_bytes = 11 * 4096  # what all writes but the first found
@@ -407,13 +391,11 @@ async def test_the_undo_records_need_hardly_more_room_than_they_are_large(tmp_pa
     await receiver.install(sender, 13)
     assert tight.asked == 2  # too little at first, then enough
     same(receiver.node, first)
-    sender.server.stop()
 
 
 async def test_what_an_unfinished_install_left_is_let_go_when_the_log_was_enough(tmp_path, calls):
     first = DurableNode(str(tmp_path / "first"), [])
     play(Story(12), first, 40)
-    sender = Sender(first, calls, tmp_path)
     receiver = Receiver(tmp_path / "second", calls)
     receiver.fetcher._store.open()
     receiver.fetcher._store.name("t")
@@ -423,7 +405,6 @@ async def test_what_an_unfinished_install_left_is_let_go_when_the_log_was_enough
     again.fetcher.drop_leftovers()
     assert not again.fetcher._store.exists
     same(again.node, first)
-    sender.server.stop()
 
 
 STEPS = ["frozen", "hashed", "heaps synced", "undo synced", "written leaf", "written space", "before commit",
@@ -435,7 +416,7 @@ class Cut(BaseException):
 
 
 @pytest.mark.parametrize("step", some(STEPS))
-async def test_a_kill_at_any_step_of_the_commit_leaves_the_old_state_or_the_new(tmp_path, calls, step):
+async def test_a_kill_at_any_step_of_the_commit_leaves_the_old_state_or_the_new(world, tmp_path, calls, step):
     story = Story(21)
     first = DurableNode(str(tmp_path / "first"), [])
     play(story, first, 60)
@@ -449,7 +430,7 @@ async def test_a_kill_at_any_step_of_the_commit_leaves_the_old_state_or_the_new(
     receiver = Receiver(tmp_path / "second", calls, list(old_log), fault)
     assert receiver.node.checkpoint()
     play(story, first, 30)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     armed.append(True)
     with pytest.raises(Cut):
         await receiver.install(sender, 90)
@@ -463,4 +444,3 @@ async def test_a_kill_at_any_step_of_the_commit_leaves_the_old_state_or_the_new(
         same(again.node, first)
         assert sender.registry.rows()[0].done_bytes == 0, "a verified page was asked for twice"
     await goes_on_alike(tmp_path, story, first, again.node)
-    sender.server.stop()

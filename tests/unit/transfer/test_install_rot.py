@@ -29,18 +29,17 @@ def rot(node, page):
     return heap, slot
 
 
-async def test_a_rotten_page_that_undo_records_refer_to_comes_from_the_sender(tmp_path, calls):
+async def test_a_rotten_page_that_undo_records_refer_to_comes_from_the_sender(world, tmp_path, calls):
     """Once it ended the node."""
     first, receiver = await lagging_by_a_page(tmp_path, calls)
     heap, slot = rot(receiver.node, 7)
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     await receiver.install(sender, 3)
     assert slot in heap.rotten
     same(receiver.node, first)
-    sender.server.stop()
 
 
-async def test_a_page_that_rots_while_the_rest_comes_is_asked_for(tmp_path, calls):
+async def test_a_page_that_rots_while_the_rest_comes_is_asked_for(world, tmp_path, calls):
     """Found by the scrub, hours after the plan counted on it. Once it ended the node."""
     first, receiver = await lagging_by_a_page(tmp_path, calls)
     install, looked = receiver.fetcher._install, []
@@ -52,9 +51,8 @@ async def test_a_page_that_rots_while_the_rest_comes_is_asked_for(tmp_path, call
         return install(manifest)
 
     receiver.fetcher._install = rots_first
-    sender = Sender(first, calls, tmp_path)
+    sender = Sender(first, calls, world)
     await receiver.install(sender, 3)
     assert looked == [False]
     same(receiver.node, first)
     assert_only_windows_live(receiver.node)
-    sender.server.stop()

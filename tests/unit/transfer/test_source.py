@@ -60,7 +60,7 @@ def test_undo_records_stay_while_a_state_that_names_them_is_encoded(here: Durabl
     assert len(undo._segments) < kept
 
 
-async def test_a_large_transaction_is_read_and_written_in_several_ticks_of_the_loop(tmp_path, monkeypatch):
+async def test_a_large_transaction_is_read_and_written_in_several_ticks_of_the_loop(world, tmp_path, monkeypatch):
     """Its before-images are one blob, of up to 256 MiB: in one turn that took most of a second, on the leader too."""
     monkeypatch.setattr("lastgood_server.cluster.transfer.manifest.TICK_BYTES", 10_000)
     monkeypatch.setattr("lastgood_server.cluster.transfer.manifest.PIECE_BYTES_MAX", 10_000)
@@ -92,12 +92,11 @@ async def test_a_large_transaction_is_read_and_written_in_several_ticks_of_the_l
 
     calls = Calls(asyncio.get_running_loop())
     counted(first.storage.undo, "read", read, lambda position, record: len(record))
-    sender, receiver = Sender(first, calls, tmp_path), Receiver(tmp_path / "second", calls, limits=WIDE)
+    sender, receiver = Sender(first, calls, world), Receiver(tmp_path / "second", calls, limits=WIDE)
     counted(receiver.node.storage.undo, "append", written, lambda record, position: len(record))
     await receiver.install(sender, 3)
     assert 5_000 < max(read) <= 10_000 and 5_000 < max(written) <= 10_000
     same(receiver.node, first)
-    sender.server.stop()
     calls.close()
 
 

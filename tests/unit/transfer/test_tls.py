@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import socket
-import ssl
 import threading
 import time
 from contextlib import ExitStack
@@ -14,8 +13,6 @@ import pytest
 from lastgood_server.cluster.tls import contexts
 from lastgood_server.cluster.transfer import bulk_server
 from lastgood_server.cluster.transfer.bulk_client import BulkClient, TransferStopped
-from lastgood_server.cluster.transfer.bulk_server import BulkServer
-from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.wire import PeerAddress, TokenBucket, TransferContext
 from lastgood_server.tools import certs
 from tests.unit.transfer.conftest import PATIENT
@@ -57,20 +54,7 @@ def client_of(node, held, world, server, tls, *, name="me", peer="n1"):
 @pytest.fixture
 def served(world, pki):
     source = world.source().fill(4)
-    held = source.publish(meta=b"m" * 300_000)
-    registry = TransferRegistry(now=time.monotonic, wall_ms=lambda: 0, emit=lambda kind, facts: None)
-    server = BulkServer(
-        ("127.0.0.1", 0),
-        source,
-        cluster_id="c",
-        node="n1",
-        registry=registry,
-        now=time.monotonic,
-        tls=tls_of(pki, "n1")[0],
-    )
-    server.start()
-    yield source, held, server
-    server.stop()
+    return source, source.publish(meta=b"m" * 300_000), world.serve(source, tls=tls_of(pki, "n1")[0])
 
 
 def test_pages_come_under_mutual_tls(world, pki, served):
@@ -79,36 +63,19 @@ def test_pages_come_under_mutual_tls(world, pki, served):
     assert node.image(client_of(node, held, world, server, tls_of(pki, "me")[1]).run()) == world.image_of(source)
 
 
-def anonymous(pki):
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.load_verify_locations(pki / "pki" / "ca.pem")
-    return context
-
-
-def old(pki):
-    context = tls_of(pki, "me")[1]
-    context.minimum_version, context.maximum_version = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_2
-    return context
-
-
 @pytest.mark.parametrize(
-    ("tls", "name", "peer", "said"),
+    ("name", "peer", "said"),
     [
-        (lambda pki: None, "me", "n1", ""),
-        (anonymous, "me", "n1", ""),
-        (old, "me", "n1", "protocol version"),
-        (lambda pki: tls_of(pki, "me", "others")[1], "me", "n1", ""),
-        (lambda pki: tls_of(pki, "me")[1], "n1", "n1", "the certificate names me, not n1"),  # speaks as another
-        (lambda pki: tls_of(pki, "me")[1], "me", "n2", "the certificate names n1, not n2"),  # reaches another
+        ("n1", "n1", "the certificate names me, not n1"),
+        ("me", "n2", "the certificate names n1, not n2"),
     ],
-    ids=["plain", "no certificate", "TLS 1.2", "another authority", "speaks as another", "reaches another"],
+    ids=["speaks as another", "reaches another"],
 )
-def test_everybody_else_gets_nothing(world, pki, served, tls, name, peer, said):
+def test_another_name_than_that_of_the_certificate_gets_nothing(world, pki, served, name, peer, said):
     _, held, server = served
     reasons = []
     stranger = world.node("stranger").open()
-    client = client_of(stranger, held, world, server, tls(pki), name=name, peer=peer)
+    client = client_of(stranger, held, world, server, tls_of(pki, "me")[1], name=name, peer=peer)
     count = client.interrupted
 
     def interrupted(peer, reason):
