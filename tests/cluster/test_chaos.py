@@ -1,10 +1,9 @@
 """Short fault runs hold, and each planted bug is found: a suite that finds nothing proves nothing.
 
 Truncation on a match needs batches that are sent again and shorter than before, which one FIFO connection does not do
-by itself: chaos/sim finds that one (tests/sim), these find the others.
+by itself: chaos/sim finds that one (tests/sim), these find others. A write that counts twice: test_judge.py.
 """
 
-import itertools
 import json
 import os
 import subprocess
@@ -14,8 +13,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.chaos.run import OF_TIME, run_scenario
-from lastgood_server.chaos.scenarios import SCENARIOS, SMALL, Scenario
-from lastgood_server.chaos.workload import Shape
+from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.tools.local import LocalCluster
 
 pytestmark = pytest.mark.cluster
@@ -23,21 +21,10 @@ FULL = pytest.mark.full
 SLOW_DISK = Path(__file__).with_name("slow_disk")
 
 
-async def slow_partition(arena):
-    """With 40 ms between the nodes, many writes are on their way whenever the leader is cut off."""
-    for one, other in itertools.permutations(arena.ids, 2):
-        await arena.shape(one, other, delay_ms=40, listener="raft")
-    await SCENARIOS["partition-leader"].run(arena)
-
-
-BUSY = Shape(clients=40, think_s=0.01, keyed=1.0)
-EVERY = SCENARIOS | {"slow-partition": Scenario("slow-partition", "slow links, cut", slow_partition, SMALL, BUSY)}
-
-
 def hurt(name, seconds, tmp_path, seed=3, plant=None, **env):
     lines = []
     report = run_scenario(
-        EVERY[name], seconds=seconds, seed=seed, out=lines.append, env=env, folder=tmp_path / "cluster", plant=plant
+        SCENARIOS[name], seconds=seconds, seed=seed, out=lines.append, env=env, folder=tmp_path / "cluster", plant=plant
     )
     told = "\n".join([*lines, *(f"{row.name}: {row.holds} {row.detail}" for row in report.findings)])
     return report, {row.name for row in report.findings if not row.holds}, told
@@ -66,7 +53,6 @@ def test_all_is_there_when_all_are_killed_on_a_slow_disk(tmp_path):
     ("plant", "scenario", "seconds", "found_by"),
     [
         ("stale-read", "partition-leader", 4, {"linearizable"}),
-        pytest.param("forgetful", "slow-partition", 8, {"linearizable", "exactly once"}, marks=FULL),
         pytest.param("no-barrier", "kill-all", 4, {"linearizable", "acknowledged writes are there"}, marks=FULL),
     ],
 )

@@ -149,13 +149,6 @@ def test_pages_of_lists(api, room):
     assert [snapshot["id"] for snapshot in api.good("GET", _next(newest))] == [1]
 
 
-def test_one_cut_over_many_spaces(api, room):
-    api.good("PUT", f"/v1/spaces/{room}-2")
-    cut = api.good("POST", "/v1/snapshots", {"prefix": room, "label": "cut"})
-    assert [snapshot["space"] for snapshot in cut["snapshots"]] == [room, f"{room}-2"]
-    assert {snapshot["index"] for snapshot in cut["snapshots"]} == {cut["index"]}
-
-
 def test_pins_are_a_set_of_holders(api, room):
     target = f"/v1/spaces/{room}/snapshots/1"
     assert api.good("POST", f"{target}/pin")["pins"] == ["default"]

@@ -25,18 +25,11 @@ NODE = "n2"  # follows: a leader that loses its state first hands over
 def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
     made = Bench(tmp_path_factory.mktemp("rot"), seed=5)
     try:
-        follow(made)
+        made.store.move_leader("n1")
         made.write(30)
         yield made
     finally:
         made.close()
-
-
-def follow(bench: Bench) -> None:
-    """The damaged node shall not lead."""
-    if json.loads(bench.get("n1", "/v1/cluster")[1])["leader"] == NODE:
-        done = CliRunner().invoke(cli, ["leader", "move", "n1", "--endpoints", ",".join(bench.cluster.endpoints)])
-        assert done.exit_code == 0, done.output
 
 
 def verify(bench: Bench) -> tuple[int, dict]:

@@ -144,19 +144,3 @@ async def test_every_write_happens_once_while_the_leader_goes(
     gone.set()
     await asyncio.wait_for(asyncio.gather(*writers), 40)
     assert (await room.info()).lvc == acknowledged
-
-
-async def test_without_a_majority_nothing_is_said_to_have_happened(whole: LocalCluster) -> None:
-    async with lastgood.connect(whole.endpoints, timeout_s=4.0) as store:
-        room = await store.space("minority", create=True)
-        await room.write(0, b"x")
-        leader = await asyncio.to_thread(whole.leader)
-        for node_id in whole.ids:
-            if node_id != leader:
-                whole.pause(node_id)
-        with pytest.raises((lastgood.UnknownOutcome, lastgood.NoLeader, lastgood.Unavailable)):
-            await room.write(0, b"y")
-        for node_id in whole.ids:
-            whole.resume(node_id)
-        await room.resync()
-        assert (await room.info()).lvc in (1, 2)

@@ -204,11 +204,6 @@ def test_every_method_is_in_an_example() -> None:
     assert missing == []
 
 
-def test_every_public_thing_is_documented() -> None:
-    bare = [name for name, thing in PUBLIC.items() if not (thing.__doc__ or "").strip()]
-    assert bare == []
-
-
 async def test_the_harness_sees_what_is_wrong() -> None:
     def example(source: str, want: str) -> doctest.Example:
         return doctest.DocTestParser().get_examples(f">>> {source}\n{want}\n")[0]

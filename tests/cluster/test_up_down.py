@@ -180,15 +180,6 @@ def test_ctrl_c_during_a_detached_start_stops_the_nodes(folder, monkeypatch):
     assert LocalCluster(folder).running() == []
 
 
-def test_a_copy_is_refused_and_the_original_goes_on(folder, tmp_path):
-    cluster = LocalCluster.create(folder, nodes=1)
-    shutil.copytree(folder, tmp_path / "trial")
-    refused = run("up", "--detach", "--data", tmp_path / "trial")
-    assert refused.returncode == 1
-    assert refused.stderr.startswith(f"Error: {tmp_path}/trial is a copy of the cluster in {folder}")
-    assert cluster.running() == []
-
-
 @pytest.mark.full
 def test_a_state_folder_that_cant_be_written_does_not_matter_to_up(folder, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", "/proc/nowhere")

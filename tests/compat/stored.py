@@ -30,13 +30,8 @@ def opened(files: Path, folder: Path, **options: Any) -> Iterator[tuple[Path, Lo
     for path in written:
         text = path.read_text().replace("@DATA@", str(folder / "data"))
         path.write_text(PORTS.sub(lambda found: ports[found[0]], text))
-    cluster = LocalCluster(folder / "data", **options)
-    cluster.start()
-    try:
-        cluster.wait_ready()
+    with LocalCluster(folder / "data", **options).up() as cluster:
         yield folder, cluster
-    finally:
-        cluster.stop()
 
 
 async def compare(endpoint: str, facts: dict[str, Any]) -> None:

@@ -8,7 +8,6 @@ import json
 import os
 import subprocess
 import sys
-import urllib.request
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, fields
@@ -24,6 +23,7 @@ from lastgood.files import in_parallel
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
+from tests.cluster.users import get, get_json
 from tests.compat.stored import AT_ONCE, compare, opened
 from tests.compat.surface import lost, lost_routes
 
@@ -112,12 +112,9 @@ def test_a_program_of_then_runs_unchanged(released: Released, client: str) -> No
 
 @pytest.mark.cluster
 def test_routes_and_metrics_are_there(released: Released) -> None:
-    def got(path: str) -> str:
-        with urllib.request.urlopen(released.cluster.endpoints[0] + path, timeout=10) as answer:
-            return str(answer.read(), "utf-8")
-
-    assert lost_routes(released.document("openapi.json"), json.loads(got("/openapi.json"))) == []
-    scraped = got("/metrics").splitlines()
+    url = released.cluster.endpoints[0]
+    assert lost_routes(released.document("openapi.json"), get_json(f"{url}/openapi.json")) == []
+    scraped = get(f"{url}/metrics")[1].decode().splitlines()
     assert [line for line in (released.files / "metrics.txt").read_text().splitlines() if line not in scraped] == []
 
 

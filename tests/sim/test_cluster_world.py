@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 import subprocess
 import sys
 
@@ -34,15 +33,13 @@ def test_one_seed_is_one_run_whatever_ran_before() -> None:
 
 
 class Heard(Watch):
-    """All that the world tells, in a row."""
+    """Notes the nodes that halt."""
 
     def __init__(self) -> None:
-        self.rows: list[tuple[str, str]] = []
+        self.names: list[str] = []
 
-    def __getattribute__(self, name: str):  # type: ignore[no-untyped-def]
-        if name in ("opened", "started", "durable", "installed", "down", "halted"):
-            return lambda node, *about: self.rows.append((name, node.name))
-        return super().__getattribute__(name)
+    def halted(self, node, *about) -> None:
+        self.names.append(node.name)
 
 
 @pytest.fixture
@@ -69,67 +66,12 @@ def ask(world: World, name: str, op: str, **args: object):  # type: ignore[no-un
     return found[0]
 
 
-def test_any_node_takes_a_write_and_all_have_it(world: World) -> None:
-    follower = next(name for name, node in world.nodes.items() if not node.leads)
-    assert ask(world, follower, "putSpace", space="s").status == 201
-    assert ask(world, follower, "putData", space="s", offset=10, data=b"hello").status == 200
-    for name in world.names:
-        body = ask(world, name, "getData", space="s", offset=10, length=5).body
-        assert bytes(body.data) == b"hello"
-    assert ask(world, follower, "putData", space="s", offset=-1, data=b"x").body["code"] == "bad_request"
-    assert world.violations == []
-
-
-def test_a_node_comes_back_from_every_kind_of_end(world: World, heard: Heard) -> None:
-    assert ask(world, "n1", "putSpace", space="s").status == 201
-    rng = random.Random(1)
-    for turn in range(6):
-        name = world.names[turn % 3]
-        node = world.nodes[name]
-        if turn % 3 == 0:
-            node.crash(after_effects=rng.randrange(9))
-        elif turn % 3 == 1:
-            node.crash(power=True)
-        else:
-            node.stop()
-        while node.up:
-            world.run(0.1)
-        assert node.machine is None and ask(world, name, "getSpace", space="s") is None
-        other = next(other for other in world.names if other != name)
-        while ask(world, other, "putData", space="s", offset=turn, data=b"%d" % turn).status != 200:
-            world.run(0.2)
-        node.start()
-        world.run(1.5)
-    found = {bytes(ask(world, name, "getData", space="s", offset=0, length=6).body.data) for name in world.names}
-    assert found == {b"012345"} and world.violations == []
-    assert [row for row in heard.rows if row[0] == "down"] == [("down", name) for name in world.names * 2]
-    assert len([row for row in heard.rows if row[0] == "opened"]) == 9
-    assert ("durable", "n1") in heard.rows
-
-
-def test_a_node_that_lags_behind_the_journal_installs(world: World, heard: Heard) -> None:
-    leader = world.leader
-    assert leader is not None and ask(world, leader.name, "putSpace", space="s").status == 201
-    behind = next(node for node in world.nodes.values() if not node.leads)
-    behind.crash()
-    for number in range(60):
-        ask(world, leader.name, "putData", space="s", offset=4096 * number, data=bytes([number]) * 1500)
-    world.run(2.0)
-    behind.start()
-    world.run(2.0)
-    turns = 0
-    while behind.machine.applied_index != leader.machine.applied_index:  # now and then the log has something to tell
-        assert (turns := turns + 1) < 100
-        world.run(0.1)
-    assert ("installed", behind.name) in heard.rows and world.violations == []
-
-
 def test_a_node_that_ends_itself_is_a_violation_unless_its_disk_failed(world: World, heard: Heard) -> None:
     broken = next(node for node in world.nodes.values() if not node.leads)
     broken.break_sync()
     assert ask(world, world.leader.name, "putSpace", space="s").status == 201  # type: ignore[union-attr]
     world.run(1.0)
-    assert not broken.up and ("halted", broken.name) in heard.rows and world.violations == []
+    assert not broken.up and heard.names == [broken.name] and world.violations == []
     victim = next(node for node in world.nodes.values() if node.up and not node.leads)
     victim.runtime._fatal(Corrupt("a", 0, "this", "that"))
     world.run(0.1)

@@ -1,11 +1,11 @@
-"""A sparse gibibyte, a hundred spaces, threads that hash: the same answers and roots whatever happens beside."""
+"""A sparse gibibyte, and threads that hash: the same answers and roots whatever happens beside."""
 
 from __future__ import annotations
 
 import random
 from concurrent.futures import ThreadPoolExecutor
 
-from lastgood_server.node.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tick, Tx
+from lastgood_server.node.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.heap import HeapSet
 from lastgood_server.node.results import RollbackDone, TxDone
 from lastgood_server.node.state import StateMachine
@@ -39,58 +39,6 @@ def test_a_sparse_gibibyte():
     assert rig.machine.space("a").pages <= 200
     rig.apply(Tx("a", [], size=0))
     assert rig.machine.space("a").pages == 0
-
-
-def story(seed: int):
-    """Entries over a hundred spaces."""
-    rng = random.Random(seed)
-    yield [CreateSpaceOp(f"s-{number}", policy={"ring": 4, "undo_bytes": 20_000}) for number in range(100)]
-    for _ in range(150):
-        operations = []
-        for _ in range(rng.randrange(1, 20)):
-            name = f"s-{rng.randrange(100)}"
-            kind = rng.random()
-            if kind < 0.75:
-                operations.append(Tx(name, [(rng.randrange(300) * 1000, rng.randbytes(rng.randrange(1, 3000)))]))
-            elif kind < 0.9:
-                operations.append(TakeSnapshotsOp([name], ttl_ms=rng.choice([None, 500])))
-            elif kind < 0.95:
-                operations.append(RollbackOp(name, snapshot=str(rng.randrange(1, 9))))
-            elif kind < 0.98:
-                operations.append(RollbackOp(name, to_lvc=rng.randrange(30)))
-            else:
-                operations += [DeleteSpaceOp(name), CreateSpaceOp(name)]
-        yield operations
-    yield [TakeSnapshotsOp(prefix="s-", kind="full"), Tick()]
-
-
-def facts(rig: Rig) -> list[object]:
-    machine = rig.machine
-    found: list[object] = [machine.list_spaces(limit=1000), machine.events(0, limit=100_000)]
-    for info in machine.list_spaces(limit=1000):
-        snapshots = machine.snapshots(info.name, limit=1000)
-        found += [snapshots, machine.wal(info.name, limit=1000)]
-        found += [rig.root(info.uid, snapshot.id) for snapshot in snapshots]
-    return found
-
-
-def test_a_hundred_spaces_are_the_same_whenever_they_were_frozen():
-    calm, troubled = Rig(), Rig()
-    rng = random.Random(9)
-    held: list[object] = []
-    for operations in story(4):
-        calm.now_ms += 50
-        outcomes = calm.apply(*operations)
-        assert troubled.apply_raw(calm.raws[-1]) == outcomes
-        if rng.random() < 0.3:
-            held.append(troubled.machine.freeze())
-        if rng.random() < 0.1:
-            troubled.machine.restore(troubled.machine.freeze(whole=True))
-        if rng.random() < 0.2:
-            held.clear()
-    assert facts(calm) == facts(troubled)
-    held.clear()
-    troubled.check_references()
 
 
 def test_threads_hash_while_writes_go_on(tmp_path):

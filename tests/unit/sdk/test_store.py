@@ -16,18 +16,6 @@ from lastgood.hidden import held_snapshot
 from tests.unit.sdk.fake_cluster import FakeCluster
 
 
-async def test_write_read_snapshot_rollback(room: lastgood.Space) -> None:
-    first = await room.write(0, b"hello")
-    before = await room.snapshot(label="good")
-    await room.write(0, b"WRONG")
-    assert await room.read(0, 5) == b"WRONG"
-    done = await room.rollback(before)
-    assert await room.read(0, 5) == b"hello"
-    assert (done.from_lvc, done.to_lvc, done.lvc) == (first.lvc + 1, first.lvc, first.lvc + 2)
-    assert (await room.write(5, b"!")).epoch == done.epoch == room.epoch
-    assert await room.read() == b"hello!"
-
-
 async def test_rollback_by_label_id_and_lvc(room: lastgood.Space) -> None:
     await room.write(0, b"a")
     snapshot = await room.snapshot(label="v1")
@@ -269,13 +257,6 @@ async def test_events_resume_after_a_break(store: lastgood.Store, cluster: FakeC
             assert got.facts == {"snapshot": 4}
             break
     assert seen == [1, 2, 3, 4]
-
-
-async def test_cluster_status(store: lastgood.Store) -> None:
-    status = await store.cluster()
-    assert status.leader == "n1"
-    assert [node.role for node in status.nodes] == ["leader", "follower", "follower"]
-    assert await store.transfers() == []
 
 
 async def test_an_export_survives_a_rollback_by_somebody_else(

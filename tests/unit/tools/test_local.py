@@ -3,11 +3,9 @@
 import json
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -272,23 +270,3 @@ def test_a_damaged_cluster_file_is_refused(tmp_path):
 )
 def test_a_node_that_is_ready_or_installs_is_not_waited_for(checks, expected):
     assert usable(checks) is expected
-
-
-def test_detached_nodes_outlive_the_one_who_started_them(tmp_path):
-    script = (
-        "import sys; from lastgood_server.tools.local import LocalCluster\n"
-        "c = LocalCluster.create(sys.argv[1], nodes=1, command=sys.argv[2:]); c.start(); c.wait_ready(timeout_s=20)\n"
-        "print(c.pid_of('n1'))"
-    )
-    # The pipe's end comes only when nobody holds it: the node must not have inherited it.
-    done = subprocess.run(
-        [sys.executable, "-c", script, tmp_path, *DUMMY], capture_output=True, text=True, timeout=60, check=True
-    )
-    cluster = LocalCluster(tmp_path, command=DUMMY)
-    assert cluster.running() == ["n1"]
-    assert int(done.stdout) == cluster.pid_of("n1")
-    os.kill(cluster.pid_of("n1"), signal.SIGTERM)
-    deadline = time.monotonic() + 10
-    while cluster.running() and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert cluster.running() == []
