@@ -199,7 +199,7 @@ class ManySpaces:
             yield keys
             return
         takes = plan.takes or [(yield from self._bulk_snapshot_of(asked.prefix, plan.listed))]
-        undo = f"before-rollback-{registry.bulk.seq + 1}"
+        undo = f"before-rollback-{catalogue.fleet_step(asked.ident) or registry.bulk.seq + 1}"
         left: Callable[..., BulkSnapshot] = BulkSnapshot
         if registry.level >= INVERSE and len(plan.back) + len(plan.made) + len(plan.restored) <= LISTED_MAX:
             changed = tuple(sorted({*plan.back, *plan.made}))
@@ -378,13 +378,17 @@ def _by_bulk_snapshot(
                 (goes if seq in prepared(uid, ()) else followed).append(uid)
             if number % SORTED_A_SLICE == 0:
                 yield None
-    for number, uid in enumerate(followed, 1):
+    # Spaces that have yet to follow the rollback which is undone have no snapshot of it so far.
+    behind = (only or set()).difference(back, goes, followed)
+    for number, uid in enumerate([*followed, *sorted(behind)], 1):
         if number % LOOKED_AT_A_SLICE == 0:
             yield None
         now = brief(registry, uid)
         if now is None or not now.name.startswith(below) or (now.gone is not None and uid not in back):
             continue
         found = [identity for take, identity in now.taken if take in seqs and identity in now.snapshots]
+        if not found and uid in behind:
+            continue
         if not found:
             gone = f"the snapshot of {now.name!r} at {asked.to!r} is gone: it has had newer ones"
             yield Refusal("not_found", gone if asked.then is not None else f"{gone}. {by_time(then[0].wall_ms)}")

@@ -80,7 +80,7 @@ def replace_spaces(registry: Registry, catalogue: Catalogue, asked: ReplaceSpace
         yield Refusal("bad_request", "no space is named")
         return
     registry.stages.drop(asked.stage or "")
-    undo, uids = f"before-rollback-{registry.bulk.seq + 1}", tuple(sorted(found))
+    undo, uids = f"before-rollback-{catalogue.fleet_step(asked.ident) or registry.bulk.seq + 1}", tuple(sorted(found))
     catalogue.add_bulk_snapshot(asked.prefix or "", (), reason="rollback", label=undo, uids=uids)
     registry.counter += 1
     operation = BulkReplace(

@@ -49,10 +49,11 @@ def counter_at(registry: Registry, at_ms: int) -> Iterator[int | None]:
 
 
 def since(
-    registry: Registry, prefix: str, at_ms: int, counter: int, snapshot_index: int
+    registry: Registry, prefix: str, at_ms: int, counter: int, snapshot_index: int, or_none: bool
 ) -> Iterator[Since | Refusal | None]:
-    """Finds the spaces that have changed since a time. `counter` and `snapshot_index`: as in `PastMoment`."""
-    then, there = BulkSnapshot(seq=0, prefix=prefix, counter=counter, index=0, now_ms=0, wall_ms=at_ms), False
+    """Finds the spaces that have changed since a time. `counter` and `snapshot_index`: as in `PastMoment`.
+    `or_none`: accept a time at which there was no such space."""
+    then, there = BulkSnapshot(seq=0, prefix=prefix, counter=counter, index=0, now_ms=0, wall_ms=at_ms), or_none
     changed, unsure = dict[str, None](), list[tuple[str, int, int]]()
     place = registry.clock.when(at_ms)
     now_ms = registry.now_ms + 1

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from lastgood import answers, requests
 from lastgood.answers import DryRun, SpacesRolledBack
+from lastgood.api.operation import FLEET_STEP
 from lastgood.hidden import hidden_policy
 from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, rfc3339
 from lastgood_server.cluster.service import conditions
@@ -302,7 +303,9 @@ class Together:
         snapshot_index = 0
         if not args.dry_run:
             snapshot_index = (await self._recalls.do(ops.BulkSnapshotOp(prefix, counter))).index
-        since: Since = unwrap(await reads.sliced(partial(machine.since_slices, prefix, at_ms, counter, snapshot_index)))
+        or_none = (args.idempotency_key or "").startswith(FLEET_STEP)
+        slices = partial(machine.since_slices, prefix, at_ms, counter, snapshot_index, or_none)
+        since: Since = unwrap(await reads.sliced(slices))
         names, archivist = since.changed, self._host.archivist
         if since.unsure and archivist is not None:
             names = [*names, *await archivist.changed_since(since.unsure, at_ms)]

@@ -53,6 +53,9 @@ FLEET: Final = "Lastgood-Fleet"
 """A header of the stream, from nodes of a fleet: index of its map, the key FLEET_MAP. `?`: that is not known yet."""
 FLEET_KEYS: Final = "fleet/"
 FLEET_MAP: Final = "fleet/map"
+FLEET_STEP: Final = "fleet-step-"
+"""Idempotency keys `fleet-step-NUMBER-…` mark one cluster's part of a step over a fleet. The prefix may be without
+spaces in that cluster, and a rollback names its undo `before-rollback-fleet-NUMBER`, as in all other clusters."""
 HOLDER_PATTERN: Final = f"^{_NAME}{END}"
 SpaceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING}){END}")]
 Holder = Annotated[str, Meta(pattern=HOLDER_PATTERN)]

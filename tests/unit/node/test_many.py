@@ -590,6 +590,19 @@ def test_to_undo_a_rollback_changes_only_what_that_changed(together: bool, many:
         assert rig.machine.space("a-played").epoch == known, "its players go on"
 
 
+def test_an_undo_reaches_spaces_that_have_not_followed_the_rollback_yet(tmp_path):
+    life, names = Life(0, 0, tmp_path), [f"a{number}" for number in range(40)]
+    for name in names:
+        life.do(CreateSpaceOp(name))
+    life.do(TakeSnapshotsOp(prefix="a", label="good"))
+    for name in names:
+        life.do(Tx(name, [(0, memoryview(b"new"))]))
+    done = life.do(RollbackSpacesOp("@good", "a"))
+    assert life.node.machine.registry.bulk.pending
+    assert life.do(RollbackSpacesOp(f"@{done.undo}")).changed == len(names)
+    assert {bytes(life.node.machine.read(name, 0, None).data) for name in names} == {b"new"}
+
+
 def test_a_rollback_brings_back_what_it_needs_before_the_oldest_go(tmp_path):
     life = Life(0, 0, tmp_path)
     life.node.machine.registry.gone_max = 2
