@@ -97,8 +97,12 @@ async def release(
         raise ValueError(f"weights rise from above 0 to 100, these are {', '.join(f'{one:g}' for one in shares)}")
     deadline_s = every_s + CHECK_S + GRACE_S
 
-    prepare = partial(opening, self, None, None, version, deadline_s, holder_s, keys=service_prefix(service))
-    window = Window(self, (), prepare, deadline_s)
+    store, fleet = self, await self.fleet()
+    if fleet is not None and prefix is None and (await self.routes.get(service)).spaces is None:
+        store = fleet.first  # it has the route, and the other clusters may be down
+
+    prepare = partial(opening, store, None, None, version, deadline_s, holder_s, keys=service_prefix(service))
+    window = Window(store, (), prepare, deadline_s)
     moving = _Moving(self, service, version, prefix, window, Health(check, patience_s), tell)
     async with moving.testers_aside():
         await window.open()

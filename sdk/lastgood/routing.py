@@ -290,7 +290,7 @@ class Route:
         known, after, limit = space.state_epoch, 0, 1000
         while known < space.epoch:
             asked = GetEvents(index=after, types="spaces.rolled_back", limit=limit)
-            found = await self._store.stream.call("getEvents", asked, _EVENTS, changing=False)
+            found = await space.store.stream.call("getEvents", asked, _EVENTS, changing=False)
             if any(known < one.epoch <= space.epoch and space.name.startswith(one.prefix or "") for one in found):
                 return True
             if len(found) < limit:
@@ -300,6 +300,8 @@ class Route:
 
     async def _serves(self, space: str, version: str) -> bool:
         found: RouteChoice = await self._store.ask(GetRoute(service=self.service, user=space))
+        if found.target == version and (fleet := await self._store.fleet()) is not None:
+            await fleet.steps.settle_route(fleet.home(space), service_prefix(self.service))
         return found.target == version
 
     async def _follow(self) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+from datetime import timedelta
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -160,6 +162,150 @@ async def test_a_guard_covers_all_clusters(fleet):
         assert {one.label for one in await store.updates.list()} >= {"v2", "v3", "v4", "v5"}
 
 
+async def names(store: lastgood.Store, prefix: str) -> list[str]:
+    return [one.name async for one in store.spaces(prefix)]
+
+
+async def test_clusters_that_had_no_such_spaces_go_back_too(fleet):
+    async with lastgood.connect(fleet["b"].endpoints) as store:
+        before = await store.when(timedelta())
+        with pytest.raises(lastgood.NotFound, match="no space begins"):
+            await store.snapshot_many(prefix="hut-", label="one")
+        await store.space("hut-0", create=True)
+        assert len((await store.snapshot_many(prefix="hut-", label="one")).snapshots) == 1
+        then = await store.when(timedelta())
+        huts = [f"hut-{number}" for number in range(10)]
+        with pytest.raises(ZeroDivisionError):
+            async with store.guard(prefix="hut-", label="v1", deadline_s=60):
+                assert len({(await store.space(name, create=True)).store for name in huts}) == 3
+                1 / 0  # noqa: B018
+        assert await names(store, "hut-") == huts[:1]
+        for name in huts[1:]:
+            await (await store.space(name, create=True)).write(0, b"new")
+        with pytest.raises(lastgood.NotFound, match="no space then"):
+            await store.rollback("hut-", to=before)
+        for how in ({"to": "@one"}, {"to": then}, {"update": "v1"}):
+            done = await store.rollback("hut-", **how)
+            assert sorted(done.deleted) == huts[1:] and await names(store, "hut-") == huts[:1]
+            assert (await store.rollback(to=done.undo)).restored == 9
+            assert [await (await store.space(name)).read() for name in huts[1:]] == [b"new"] * 9
+
+
+async def test_an_undo_changes_what_its_rollback_changed_and_nothing_else(fleet):
+    async with lastgood.connect(fleet["c"].endpoints) as store:
+        inns = [await store.space(f"inn-{number}", create=True) for number in range(9)]
+
+        async def golds() -> list[int]:
+            return [(await inn.load())["gold"] for inn in inns]
+
+        for inn in inns:
+            await inn.save({"gold": 1})
+        await store.snapshot_many(prefix="inn-", label="open")
+        other = next(inn for inn in inns if inn.store is not inns[0].store)
+        for inn in (inns[0], other):
+            await inn.save({"gold": -1})
+        bad = await golds()
+        assert [(one.count, one.spaces) for one in (await store.changed("inn-", since="1m ago")).authors] == [(11, 9)]
+        with pytest.raises(lastgood.NotFound, match="inn-none"):
+            await store.rollback(to="@open", names=[*inns, "inn-none"])
+        for how in ({"where": "gold < 0", "only": "gold"}, {"to": "@open", "names": [other]}, {"to": "@open"}):
+            done = await store.rollback("inn-", **how)
+            assert await golds() != bad
+            assert done.undo in [one.undo for one in await store.history(limit=3)]
+            undone = await store.rollback(to=done.undo, only=how.get("only"))
+            assert undone.changed == done.changed and await golds() == bad
+        assert (await store.rollback("inn-", where="gold < -5")).undo is None
+        with pytest.raises(lastgood.BadRequest, match="--cluster"):
+            await store.rollback(to="@before-rollback-3")
+        await (await store.fleet()).only("b").snapshot_many(prefix="inn-", label="b-alone")
+        with pytest.raises(lastgood.NotFound, match=r"cluster [ac]"):
+            await store.rollback(to="@b-alone")
+
+
+async def test_an_update_is_one_whichever_space_or_id_names_it(fleet):
+    endpoints = "--endpoints", fleet["a"].endpoints[0]
+    async with lastgood.connect(fleet["a"].endpoints) as store:
+        rooms = await written(store, b"good")
+        far = next(room for room in rooms if room.store.name == "c")
+        async with far.guard("own", deadline_s=60):  # so ids differ between the clusters
+            with pytest.raises(lastgood.UpdateInProgress, match="update 3000"):
+                await store.updates.open(prefix="room-", label="busy", deadline_s=60)
+        await rooms[0].write(0, b"good")  # that has rolled nothing back
+        await store.updates.open(prefix="room-", label="v7", deadline_s=60)
+        await written(store, b"baad")
+        await asyncio.to_thread(run, "update", "abort", far.name, *endpoints)
+        assert await states(store) == {b"good"}
+        ids = []
+        for text in (b"one!", b"two!"):
+            async with store.guard(prefix="room-", label="v8", deadline_s=60) as update:
+                await written(store, text)
+            ids.append(update.id)
+        assert [(one.id, len(one.spaces)) for one in await store.updates.list(limit=2)] == [
+            (id, 30) for id in ids[::-1]
+        ]
+        assert sorted([one.space async for one in store.updates.spaces(ids[0])]) == sorted(ROOMS)
+        await asyncio.to_thread(run, "rollback", "--update", ids[0], *endpoints)
+        assert await states(store) == {b"good"}
+
+
+async def serving(store: lastgood.Store, version: str) -> list[lastgood.Space]:
+    route = await store.route("game")
+    return [room for name in ROOMS if (room := await route.space(name, version)) is not None]
+
+
+async def test_a_release_moves_the_spaces_of_all_clusters_and_takes_them_back(fleet):
+    async with lastgood.connect(fleet["b"].endpoints) as store:
+        await written(store, b"v1  ")
+        await store.routes.start("game", "v1")
+        old, steps = await serving(store, "v1"), []
+
+        async def check() -> bool:
+            rooms = await serving(store, "v2")
+            for room in rooms:
+                await room.write(0, b"v2  ")
+                with pytest.raises(lastgood.StaleEpoch):
+                    await old[ROOMS.index(room.name)].write(0, b"v1  ")
+            if rooms:
+                assert sorted(room.name for room in rooms) == steps[-1].spaces
+                assert {room.store.name for room in rooms} == {"a", "b", "c"}
+            return well or not rooms
+
+        release = partial(store.release, "game", "v2", weights=[50, 100], every_s=0, check=check, tell=steps.append)
+        well = False
+        with pytest.raises(lastgood.UpdateRolledBack, match="check") as failed:
+            await release(prefix="room-")
+        assert not isinstance(failed.value.__cause__.__cause__, AssertionError)
+        assert await states(store) == {b"v1  "} and len(await serving(store, "v1")) == 30
+        well = True
+        await release(prefix="room-")
+        new = await serving(store, "v2")
+        assert await states(store) == {b"v2  "} and len(new) == 30
+        back = await store.routes.take_back("game")
+        assert (back.version, back.spaces) == ("v1", 30) and await states(store) == {b"v1  "}
+        for room in new:
+            with pytest.raises(lastgood.StaleEpoch):
+                await room.write(0, b"late")
+        await store.rollback(to=back.undo)
+        assert await states(store) == {b"v2  "}
+
+
+async def test_a_version_gets_no_space_before_its_cluster_has_followed_the_route(fleet, monkeypatch):
+    async def dies(*_):
+        raise SystemError
+
+    async with lastgood.connect(fleet["a"].endpoints) as store, lastgood.connect(fleet["a"].endpoints) as author:
+        await written(store, b"v1  ")
+        for one in (store, author):
+            (await one.fleet())._following.cancel()
+        await author.release("game", "v3", weights=[100], every_s=0)
+        await written(store, b"v3  ")
+        monkeypatch.setattr((await author.fleet()).steps, "_do", dies)
+        with pytest.raises(SystemError):
+            await author.routes.take_back("game")
+        assert await states(store) == {b"v1  ", b"v3  "}
+        assert {await room.read(0, 4) for room in await serving(store, "v1")} == {b"v1  "}
+
+
 async def test_changes_are_told_by_all_clusters(fleet):
     async with lastgood.connect(fleet["b"].endpoints) as store:
         watching = store.watch("room-")
@@ -194,8 +340,10 @@ def test_a_backup_holds_all_clusters_and_is_restored_by_name(fleet, tmp_path):
         assert store.kv.get("motd").value == b"saved"
 
 
-async def test_a_cluster_that_is_down(fleet):
+async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path):
     """A rollback reaches it when it comes back. Snapshots and updates name it and change nothing."""
+    monkeypatch.setattr("lastgood.fleet.steps.ABANDONED_S", 0.7)  # the lock is held for longer
+    monkeypatch.setattr("lastgood.fleet.steps.KEEP_S", 0.1)
     async with lastgood.connect(fleet["a"].endpoints, unreachable_s=1) as store:
         await written(store, b"good")
         await store.snapshot_many(prefix="room-", label="cut")
@@ -207,12 +355,17 @@ async def test_a_cluster_that_is_down(fleet):
             await store.updates.open(prefix="room-", label="v6", deadline_s=60)
         there = [one.name async for one in store.spaces("room-")]
         assert 0 < len(there) < len(ROOMS)
+        quick = "--timeout", "2", "--endpoints", fleet["a"].endpoints[0]
         for words, shown in ((("space", "list"), there[0]), (("history",), "b: "), (("status",), "ready")):
-            told = await asyncio.to_thread(run, *words, "--endpoints", fleet["a"].endpoints[0])
+            told = await asyncio.to_thread(run, *words, *quick)
             assert "cluster c gave no answer" in told and shown in told
-        await store.rollback("room-", to="@cut")
+        told = await asyncio.to_thread(run, "backup", "run", tmp_path, "--prefix", "room-", *quick, code=3)
+        assert "no backup of cluster c" in told and told.count("full backup") == len(there)
+        done = await store.rollback("room-", to="@cut")
         await asyncio.to_thread(fleet["c"].start)
         await asyncio.to_thread(fleet["c"].wait_ready)
         async with asyncio.timeout(60):
             while await states(store) != {b"good"}:
                 await asyncio.sleep(0.1)
+        await store.rollback(to=done.undo)
+        assert await states(store) == {b"baad"}

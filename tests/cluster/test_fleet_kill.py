@@ -1,6 +1,6 @@
 """Steps over three clusters under constant writes, while a cluster or the program that does the step is killed.
 
-`python -m tests.cluster.test_fleet_kill ROUNDS [SEED]` does more of them.
+`python -m tests.cluster.test_fleet_kill ROUNDS [SEED [RELEASES]]` does more of them.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import signal
 import sys
 import tempfile
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -23,6 +24,7 @@ from lastgood_server.tools.cli.client import Client
 from lastgood_server.tools.cli.fleet import make_fleet
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.tools.local import LocalCluster
+from tests.cluster import test_releases as games
 
 pytestmark = pytest.mark.cluster
 ROOMS = 40
@@ -35,6 +37,15 @@ async def child(kind: str, label: str, endpoints: str) -> None:
     """The program that does a step: it says when it begins, and waits for a line in an update."""
     async with lastgood.connect(endpoints) as store:
         await store.space_info("room-0")
+        if kind in ("release", "take_back"):
+            print("go", flush=True)
+            if kind == "release":
+                steps = []
+                how = {"weights": [30, 100], "every_s": 0.1, "holder_s": 0.5, "tell": steps.append}
+                await store.release("game", "v2", prefix="game-", check=lambda: label != "bad" or len(steps) < 2, **how)
+            else:
+                await store.routes.take_back("game")
+            return
         if kind in ("rollback", "snapshot"):
             print("go", flush=True)
             await (
@@ -46,6 +57,14 @@ async def child(kind: str, label: str, endpoints: str) -> None:
             await asyncio.to_thread(sys.stdin.readline)
             if kind == "abort":
                 raise SystemExit
+
+
+async def begin(*words: str) -> asyncio.subprocess.Process:
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.PIPE)
+    command = sys.executable, "-m", "tests.cluster.test_fleet_kill", *words
+    program = await asyncio.create_subprocess_exec(*command, cwd=Path(__file__).parents[2], **pipes)
+    assert await program.stdout.readline() == b"go\n", (await program.stderr.read()).decode()
+    return program
 
 
 class Player:
@@ -120,15 +139,11 @@ class World:
             player.back = 0
         await asyncio.sleep(0.2)
         lows = [player.answered for player in players]
-        words = [sys.executable, __file__, kind, label, endpoints]
         if kind == "rollback":
             await store.snapshot_many(prefix="room-", label=label)
-        pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE, "stderr": asyncio.subprocess.PIPE}
-        if kind == "rollback":
             highs = [player.sent for player in players]
             self.phase = "bad"
-        program = await asyncio.create_subprocess_exec(*words, **pipes)
-        assert await program.stdout.readline() == b"go\n", (await program.stderr.read()).decode()
+        program = await begin(kind, label, endpoints)
         if kind != "rollback":
             highs = [player.sent for player in players]
             self.phase = "bad"
@@ -138,19 +153,7 @@ class World:
             await asyncio.sleep(0.2)
             program.stdin.write(b"\n")
             await program.stdin.drain()
-        await asyncio.sleep(0.04 * self.chance.random())
-        if victim == "program":
-            program.kill()
-        elif victim:
-            os.kill(self.clusters[victim].pid_of("n1"), signal.SIGKILL)
-            await asyncio.sleep(0.3)
-            await asyncio.to_thread(self.clusters[victim].start)
-            await asyncio.to_thread(self.clusters[victim].wait_ready)
-        await program.communicate()
-        while [
-            one for one in (await store.kv.list("fleet/")).entries if one.key != "fleet/map" and one.key != "fleet/done"
-        ]:
-            await asyncio.sleep(0.05)
+        await self.kill(store, program, victim, 0.04)
         begun = [player.answered for player in players]
         while any(player.answered <= number for player, number in zip(players, begun, strict=True) if not player.back):
             await asyncio.sleep(0.05)
@@ -169,8 +172,54 @@ class World:
                 self.wrong.append(f"{label}: {player.room.name} has {phase} {number}, answered was {answered}")
         return bool(max(times))
 
+    async def kill(self, store: lastgood.Store, program: Any, victim: str, within_s: float) -> None:
+        """Kills the victim at any moment, and waits until no step is left."""
+        await asyncio.sleep(within_s * self.chance.random())
+        if victim == "program":
+            with suppress(ProcessLookupError):
+                program.kill()
+        elif victim:
+            os.kill(self.clusters[victim].pid_of("n1"), signal.SIGKILL)
+            await asyncio.sleep(0.3)
+            await asyncio.to_thread(self.clusters[victim].start)
+            await asyncio.to_thread(self.clusters[victim].wait_ready)
+        await program.communicate()
+        while [
+            one for one in (await store.kv.list("fleet/")).entries if one.key != "fleet/map" and one.key != "fleet/done"
+        ]:
+            await asyncio.sleep(0.05)
 
-async def story(folder: Path, rounds: int, seed: int) -> World:
+    async def release(self, rounds: int) -> None:
+        """Releases a version while both versions write, and takes it back if that ends well."""
+        first = self.clusters["a"]
+        async with lastgood.connect(first.endpoints, **games.PATIENT) as store:
+            for name in games.ROOMS:
+                await (await store.space(name, create=True)).write(0, b"v1")
+            await store.routes.start("game", "v1")
+            old, new = (games.Version(first, name, self.chance.getrandbits(32)) for name in ("v1", "v2"))
+            serving = [asyncio.create_task(version.serve()) for version in (old, new)]
+            for number in range(rounds):
+                kind, victim, within_s = "release", ("program", "b", "", "a", "c")[number % 5], 0.3
+                label = ("good", "bad")[number % 2]
+                while kind == "release" or (await store.routes.get("game")).version == "v2":
+                    async with asyncio.timeout(SETTLED_S):
+                        await self.kill(store, await begin(kind, label, first.endpoints[0]), victim, within_s)
+                    members = (await store.fleet()).members.values()
+                    ends = [one.state for member in members for one in await member.updates.list(limit=1)]
+                    print(json.dumps({"kind": kind, "victim": victim, "ends": ends}), flush=True)
+                    if len(set(ends)) > 1:
+                        self.wrong.append(f"release {number} ended so: {ends}")
+                    kind, victim, within_s = "take_back", self.chance.choice(VICTIMS), 0.1
+                if left := [name for name in games.ROOMS if await (await store.space(name)).read(0, 2) != b"v1"]:
+                    self.wrong.append(f"release {number}: the route is back, and {left} are not")
+            assert not any(task.done() for task in serving), serving
+            for task in serving:
+                task.cancel()
+            assert new.written or not rounds, "nothing was tried"
+            self.wrong += [f"both versions wrote to {one}" for one in old.written & new.written]
+
+
+async def story(folder: Path, rounds: int, seed: int = 1, releases: int = 0) -> World:
     clusters = {name: LocalCluster.create(folder / name, nodes=1) for name in "abc"}
     world = World(clusters, seed)
     try:
@@ -181,6 +230,7 @@ async def story(folder: Path, rounds: int, seed: int) -> World:
         urls = {name: cluster.endpoints[0] for name, cluster in clusters.items()}
         await make_fleet(Client([*urls.values()], None, None, 30, Output(as_json=False)), urls)
         await world.play(rounds)
+        await world.release(releases)
     finally:
         for cluster in clusters.values():
             await asyncio.to_thread(cluster.stop)
@@ -188,14 +238,14 @@ async def story(folder: Path, rounds: int, seed: int) -> World:
 
 
 async def test_killed_in_the_middle(tmp_path):
-    world = await story(tmp_path, rounds=8, seed=1)
+    world = await story(tmp_path, rounds=4, seed=1, releases=4)
     assert world.wrong == []
 
 
 if __name__ == "__main__":
-    if sys.argv[1] in KINDS:
+    if not sys.argv[1].isdigit():
         asyncio.run(child(*sys.argv[1:]))
     else:
         with tempfile.TemporaryDirectory() as made:
-            ended = asyncio.run(story(Path(made), int(sys.argv[1]), int((*sys.argv, 1)[2])))
+            ended = asyncio.run(story(Path(made), *map(int, sys.argv[1:])))
         sys.exit(json.dumps({"wrong": ended.wrong, "troubles": ended.troubles}) if ended.wrong else 0)

@@ -14,7 +14,7 @@ SEEDS = range(24)
 # Seeds that show it, tried first: these runs are long.
 LATE = {
     "cut-early": 1,
-    "done-forgotten": 3,
+    "done-forgotten": 17,
     "fork-epoch": 1,
     "half-group": 2,
     "hasty-change": 1,
@@ -25,7 +25,7 @@ LATE = {
     "open-gate": 2,
     "passed-by": 2,
     "unknown-refused": 3,
-    "untold": 10,
+    "untold": 22,
     "vote-forgotten": 6,
 }
 QUICK = {
@@ -71,6 +71,7 @@ QUICK = {
     "late-write": ("4", "5 snapshots", "6"),
     "table-lost": "2 equal roots",
     "done-forgotten": "13 all or none",
+    "no-vote": "13 all or none",
     "untold": ("13 all or none", "14 order"),
 }
 

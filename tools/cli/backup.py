@@ -447,7 +447,11 @@ class Saving:
         prefix, rules = self._chosen.prefix, self._rules
         scope = Scope(await keys.owner_of(store), prefix, self._chosen.spaces)
         last, infos = await last_run(repository, scope), await scope.infos(store)
-        if not infos and prefix is not None:
+        if prefix is not None and (fleet := await store.fleet()) is not None and fleet.down:
+            # The run must not count, or the spaces of that cluster would seem to be deleted.
+            self.failed.append(stopped(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}")))
+            click.echo(self.failed[-1].message, err=True)
+        elif not infos and prefix is not None:
             if not prefix and await self._save_keys(store, repository):
                 await tell_backed_up(store, scope, repository.objects.place)
                 return

@@ -163,13 +163,17 @@ def _holds(same: Same | None, snapshot: lastgood.Snapshot, latest: Mapping[str, 
 async def _cut(
     store: lastgood.Store, fresh: dict[str, lastgood.Space], outcomes: dict[str, Begun | Made | Exception]
 ) -> list[lastgood.Snapshot]:
-    """Takes snapshots of these spaces at one moment. A space that is being deleted does not stop the others."""
+    """Takes snapshots of these spaces at one moment. A space that is being deleted does not stop the others, and
+    neither does a cluster of a fleet that is down."""
+    if (fleet := await store.fleet()) is not None and fleet.down:
+        homes = {one: {name: it for name, it in fresh.items() if it.store is one} for one in fleet.members.values()}
+        return [snapshot for one, some in homes.items() for snapshot in await _cut(one, some, outcomes)]
     while fresh:
         below = _beginning(fresh) if len(fresh) > NAMED_MAX else None
         names = list(fresh) if below is None else None
         try:
             cut = await store.snapshot_many(names, prefix=below, label=LABEL, ttl_s=SNAPSHOT_TTL_S)
-            return list(cut.snapshots) if cut.spaces is UNSET else await _named(cut, fresh, outcomes)
+            return list(cut.snapshots) if cut.spaces is UNSET else await _named(store, cut, fresh, outcomes)
         except lastgood.NotFound as error:
             there = {info.name async for info in store.spaces()}
             gone = fresh.keys() - there
@@ -190,7 +194,10 @@ def _beginning(names: Iterable[str]) -> str:
 
 
 async def _named(
-    cut: lastgood.Cut, fresh: dict[str, lastgood.Space], outcomes: dict[str, Begun | Made | Exception]
+    store: lastgood.Store,
+    cut: lastgood.Cut,
+    fresh: dict[str, lastgood.Space],
+    outcomes: dict[str, Begun | Made | Exception],
 ) -> list[lastgood.Snapshot]:
     """Finds the snapshots of a request over more spaces than its answer lists."""
     found: list[lastgood.Snapshot] = []
@@ -198,7 +205,8 @@ async def _named(
     async def look(name: str) -> None:
         try:
             newest = await fresh[name].get_snapshot(f"@{LABEL}")
-            if newest.index != cut.index:  # another backup has begun since
+            # Another backup may have begun since. The index of a fleet's cut is that of no cluster.
+            if newest.index != cut.index and fresh[name].store is store:
                 newest = await anext(one async for one in fresh[name].snapshots() if one.index == cut.index)
         except (lastgood.LastgoodError, StopAsyncIteration) as error:
             outcomes[name] = error

@@ -20,6 +20,7 @@ import msgspec
 
 import lastgood
 from lastgood import requests
+from lastgood.api.operation import FLEET_KEYS
 from lastgood.errors import NoAnswer, Unavailable, UnknownOutcome, from_problem
 from lastgood.fleet import Fleet, new_map, steps
 from lastgood_server.chaos.model import encode, offset_of
@@ -33,7 +34,7 @@ from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.run import Verdict
 from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
-from lastgood_server.node.commands import KvOp, OpenUpdateOp, RollbackSpacesOp, TakeSnapshotsOp
+from lastgood_server.node.commands import ConfirmUpdateOp, KvOp, OpenUpdateOp, RollbackSpacesOp, TakeSnapshotsOp
 from lastgood_server.node.results import Refusal
 
 if TYPE_CHECKING:
@@ -44,9 +45,9 @@ SETTLE_S: Final = 60.0
 STEP_S: Final = 0.1
 TIMEOUT_S: Final = 3.0  # of a call
 CLIENTS: Final = 2
+NOBODY_S: Final = 3.5  # without clients: longer than any deadline of an update
 SPACES: Final = 6
 FASTER: Final = {"KEEP_S": 0.1, "ABANDONED_S": 0.4, "MARGIN_S": 1.0, "GUARDS_S": 3.0, "VOTE_S": 1.0}
-OWN: Final = "own"  # label of an update that is not one of the fleet
 RETRIED: Final = {"no_leader", "installing", "unknown_outcome", "rate_limited", "internal"}
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -163,15 +164,19 @@ class FleetRun:
     def _note(self, letter: str, asked: Any) -> None:
         if isinstance(asked, KvOp) and asked.steps[0].key == steps.LOCK and asked.steps[0].verb == "cas":
             step = msgspec.json.decode(asked.steps[0].value, type=steps.Step)
+            if not step.writes and self.rng.random() < 0.15:  # perhaps the client that has just taken the lock
+                self.worlds["a"].after(0.0, self._slow_down)
             args = step.request()
-            name = getattr(args, "reason", None) or args.label
+            name = getattr(args, "reason", None) or getattr(args, "label", "")
             if step.clusters is not None and self.decided.get(name) != step.number:
                 self.decided.pop(name, None)  # an update that was ended for a slow client is opened anew
                 self.decided[name] = step.number
             return
+        if isinstance(asked, ConfirmUpdateOp) and letter == "a" and self.rng.random() < 0.4:
+            self.worlds["a"].after(0.0, self._lose_clients)
         kinds = (RollbackSpacesOp, TakeSnapshotsOp, OpenUpdateOp)
         name = getattr(asked, "reason", None) or getattr(asked, "label", None)
-        if not isinstance(asked, kinds) or name is None or name == OWN:
+        if not isinstance(asked, kinds) or name is None or asked.prefix == FLEET_KEYS:
             return
         self.done[letter][name] += 1
         self.trace(f"cluster {letter} does {name}")
@@ -214,7 +219,8 @@ class FleetRun:
                     self.labels.append(f"@cut{number}")
                 elif kind == "rollback" and self.labels:
                     to = rng.choice(self.labels[-3:])
-                    await ask(requests.PostRollbacks(prefix="s", to=to, reason=f"back{number}"))
+                    done = await ask(requests.PostRollbacks(prefix="s", to=to, reason=f"back{number}"))
+                    self.labels.append(done.undo)
                 elif kind == "update":
                     await self._update(client, f"update{number}")
 
@@ -229,10 +235,12 @@ class FleetRun:
         key = client.fleet.first.idempotency_key()
         args = requests.OpenUpdates(prefix="s", label=label, deadline_s=deadline_s, idempotency_key=key)
         update = await ask(args)
+        if rng.random() < 0.3:
+            await ask(requests.ExtendUpdate(id=update.id, deadline_s=deadline_s))
         await asyncio.sleep(rng.random() * deadline_s * 1.2)
         if rng.random() < 0.3:  # it can't be told how the update has ended
             self.worlds["a"].after(0.02 * rng.random(), self._crash, "b")
-        end = rng.choice((requests.ConfirmUpdate, requests.AbortUpdate, None))
+        end = rng.choice((requests.ConfirmUpdate, requests.ConfirmUpdate, requests.AbortUpdate, None))
         if end is requests.ConfirmUpdate:
             await ask(requests.ConfirmUpdate(id=update.id))
         elif end is requests.AbortUpdate:
@@ -283,6 +291,21 @@ class FleetRun:
             node.crash(power=self.rng.random() < 0.5, after_effects=self.rng.choice((None, 1, 3)))
             self.worlds["a"].after(self.rng.choice((0.3, 1.0, 3.0, 6.0)), node.start)
 
+    def _start_work(self) -> None:
+        for _ in range(0 if self.stopped else CLIENTS):
+            self._start_client(self.work)
+
+    def _end_clients(self) -> None:
+        for client in self.clients:
+            if not client.life.dead:
+                client.end()
+
+    def _lose_clients(self) -> None:
+        """All clients die as the first cluster confirms an update, so nobody tells the other one in time."""
+        if not self.stopped:
+            self._end_clients()
+            self.worlds["a"].after(NOBODY_S, self._start_work)
+
     def _disturb(self) -> None:
         """Something dies, or stands still."""
         rng, worlds = self.rng, self.worlds
@@ -290,6 +313,8 @@ class FleetRun:
             return
         worlds["a"].after(0.8 * rng.random(), self._disturb)
         living = [client for client in self.clients if not client.life.dead]
+        if not living:
+            return
         client = rng.choice(living)
         kind = rng.choice(("node", "client", "client", "slow"))
         if kind == "node":
@@ -297,9 +322,15 @@ class FleetRun:
         elif kind == "client" and client.life.effects_left is None:
             client.life.effects_left = rng.randrange(12)
             self._start_client(self.work)
-        elif kind == "slow" and not client.life.paused:
-            client.life.paused = True
-            worlds["a"].after(rng.choice((0.3, 0.6, 2.0)), client.life.resume)
+        elif kind == "slow":
+            self._slow_down()
+
+    def _slow_down(self) -> None:
+        running = [client for client in self.clients if not client.life.dead and not client.life.paused]
+        if running and not self.stopped:
+            life = self.rng.choice(running).life
+            life.paused = True
+            self.worlds["a"].after(self.rng.choice((0.3, 0.6, 2.0)), life.resume)
 
     def go(self) -> None:
         for world in self.worlds.values():
@@ -308,17 +339,14 @@ class FleetRun:
         self._start_client(self.prepare)
         if not self._until(6.0, lambda: self.settled):
             return
-        for _ in range(CLIENTS):
-            self._start_client(self.work)
+        self._start_work()
         self._disturb()
         self._until(LOAD_S)
         self.stopped, self.settled = True, False
         for world in self.worlds.values():
             for node in world.nodes.values():
                 node.start()
-        for client in self.clients:
-            if not client.life.dead:
-                client.end()
+        self._end_clients()
         self._start_client(self.finish)
         if self._until(SETTLE_S, lambda: self.settled):
             self.judge()

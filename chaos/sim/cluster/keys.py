@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from lastgood_server.node.commands import KvOp, KvStep, RollbackKvOp, RollbackSpacesOp
+from lastgood_server.node.commands import ExtendUpdateOp, KvOp, KvStep, RollbackKvOp, RollbackSpacesOp
 from lastgood_server.node.results import KvDone, KvRolledBack, Refusal
 from lastgood_server.node.state import StateMachine
 
@@ -58,10 +58,10 @@ class KeysTruth:
                     there = self.now.get(key)
                     state[key] = there if there and there.value == one.value else Value(one.value, FRESH)
             self._become(index, state, outcome.index, touched=state != self.now)
-        elif isinstance(operation, RollbackSpacesOp) and operation.steps and not isinstance(outcome, Refusal):
+        elif isinstance(operation, RollbackSpacesOp | ExtendUpdateOp) and not isinstance(outcome, Refusal):
             state, touched = _after(self.now, operation.steps)
             if state is None:
-                self._bad(index, f"{operation.steps} on {self.now} happened with a rollback")
+                self._bad(index, f"{operation.steps} on {self.now} happened with {type(operation).__name__}")
             elif touched:
                 self._become(index, state, max(index, self.newest + 1), touched=True)
 

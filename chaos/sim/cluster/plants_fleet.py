@@ -19,7 +19,7 @@ def no_vote(patches: Patches) -> None:
 
 def done_forgotten(patches: Patches) -> None:
     async def again(self: Steps, member: Any, step: Any) -> Any:
-        args = self._for(member, step.request())
+        args = await self._for(member, step.request())
         return await member.stream.ask(replace(args, idempotency_key=member.idempotency_key()))
 
     patches.set(Steps, "_do", again)

@@ -281,6 +281,7 @@ class Truth:
             self._deleted.add(operation.space)
             self._epoch_first(index, operation, outcome)
         elif kind in ON_UPDATES:
+            self.keys.operation(index, operation, outcome)
             self.updates.operation(index, operation, outcome, machine)
         elif kind in (KvOp, RollbackKvOp):
             self.keys.operation(index, operation, outcome)

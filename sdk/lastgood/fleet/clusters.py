@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from contextlib import suppress
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood import requests
-from lastgood.answers import Changes, Event, Happening, SpacesFound, SpacesWatched, Update, UpdateHolder
+from lastgood.answers import (
+    ChangedBy,
+    Changes,
+    Event,
+    Happening,
+    SpacesFound,
+    SpacesRolledBack,
+    SpacesWatched,
+    Update,
+    UpdateHolder,
+)
 from lastgood.api.operation import FLEET_KEYS, FLEET_MAP
 from lastgood.calls import if_there
 from lastgood.endpoints import Endpoints, parse_endpoints
 from lastgood.errors import BadRequest, NoAnswer, NoLeader, NotFound, Unavailable, UpdateInProgress
 from lastgood.fleet.map import Map, read_map
-from lastgood.fleet.steps import Steps, Taken
+from lastgood.fleet.steps import Steps, Taken, chooses, joined, newest, whole_of
 from lastgood.store import Store
 
 DOWN: Final = (Unavailable, NoAnswer, NoLeader)
@@ -40,7 +50,8 @@ _OF_AN_UPDATE: Final = (
     requests.AbortUpdate,
     requests.ExtendUpdate,
 )
-_RELEASE: Final = "releases with spaces are not done over all clusters of a fleet yet: --cluster does one"
+_UNDO: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
+"""Label that a rollback in one cluster leaves. Each numbers its own, so clients add the cluster's name."""
 
 
 async def join(store: Store) -> Fleet | None:
@@ -75,6 +86,8 @@ class Member(Store):
         self._fleet, self.name = fleet, name
 
     def ask(self, args: requests.Request, *, size: int = 1024, timeout_s: float | None = None) -> asyncio.Future[Any]:
+        if isinstance(args, requests.PostRollbacks) and self._fleet is not None:
+            return asyncio.ensure_future(self._fleet.ask_one(self, args, size=size, timeout_s=timeout_s))
         space = getattr(args, "space", None)
         store = self if space is None else self.beside(space)
         return store.stream.ask(args, size=size, timeout_s=timeout_s)
@@ -148,33 +161,55 @@ class Fleet:
             return await merge(self, args)
         if isinstance(args, _OF_AN_UPDATE):
             return await self._ask_update(args, **how)
-        if isinstance(args, requests.PostRollbacks | requests.CreateSnapshots | requests.OpenUpdates):
+        if isinstance(args, requests.PostRollbacks):
+            return await self._roll_back(args, **how)
+        if isinstance(args, requests.CreateSnapshots | requests.OpenUpdates):
             return await self._step(args, **how)
         return await self._store.stream.ask(args, **how)
 
+    async def _roll_back(self, args: requests.PostRollbacks, **how: Any) -> Any:
+        """Rolls back in the clusters that the moment belongs to."""
+        if undo := _UNDO.fullmatch(args.to or ""):
+            if not undo[2]:
+                raise BadRequest(f"each cluster of the fleet may have its own {args.to}: name one with --cluster")
+            return await self.ask_one(self.only(undo[2]), args, **how)
+        if (args.at or "").startswith("update:"):
+            args = replace(args, at=UNSET, update=str(args.at).removeprefix("update:"))
+        # With where, only and so on, each space goes back to its own update of that label.
+        if args.update is not UNSET and (str(args.update).isdigit() or not chooses(args)):
+            member, update = await self._update_named(args.update)
+            if member is not self.first and (whole := whole_of(update)) is not None:
+                args = replace(args, update=whole)
+            elif member is self.first and update.keys is not None:
+                args = replace(args, update=update.id)
+            else:
+                return await self.ask_one(member, replace(args, update=update.id), **how)
+        return await self._step(args, **how)
+
+    async def _update_named(self, text: int | str) -> tuple[Member, Update]:
+        """Returns the newest update with that label or id as its cluster has it. Raises NotFound."""
+        if isinstance(text, str):
+            found = await self.all(lambda member: newest(member, lambda one: one.label == text))
+            if labelled := [(self.members[name], one) for name, one in found.items() if one is not None]:
+                return max(labelled, key=lambda pair: pair[1].opened)
+            if not text.isdigit():
+                raise NotFound(f"there is no update {text!r}, or it ended long ago")
+        member, update = self._known(int(text))
+        return member, await member.updates.get(update)
+
     async def _step(self, args: Any, **how: Any) -> Any:
         """Does a step in the clusters that it is about."""
-        keys = getattr(args, "keys", UNSET)
-        covers = keys is not UNSET and (args.prefix is not None or args.spaces is not None)
-        if getattr(args, "steps", None) or getattr(args, "fence", None) or covers:
-            raise BadRequest(_RELEASE)
-        if keys is not UNSET:
-            return await self.ask_one(self.first, args, **how)
-        if isinstance(args, requests.PostRollbacks) and isinstance(args.update, int):
-            member, update = self._known(args.update)
-            found = await member.updates.get(update)
-            if found.prefix is UNSET:
-                return await self.ask_one(member, replace(args, update=update), **how)
-            args = replace(args, update=found.label, prefix=found.prefix if args.prefix is None else args.prefix)
-        names = args.names if isinstance(args, requests.PostRollbacks) else args.spaces
-        homes = {self.map.home(name) for name in names or ()}
-        if len(homes) == 1:
-            return await self.ask_one(self.members[homes.pop()], args, **how)
         do: dict[type[Any], Callable[[Any], Any]] = {
             requests.PostRollbacks: self.steps.rollback,
             requests.CreateSnapshots: self.steps.snapshot,
             requests.OpenUpdates: self.steps.open,
+            requests.ExtendUpdate: self.steps.extend,
         }
+        names = args.names if isinstance(args, requests.PostRollbacks) else args.spaces
+        homes = {self.home(name) for name in names or ()}
+        alone = not (getattr(args, "keys", None) or getattr(args, "update", None) or getattr(args, "id", None))
+        if len(homes) == 1 and alone:
+            return await self.ask_one(homes.pop(), args, **how)
         while True:
             try:
                 return await do[type(args)](args)
@@ -185,19 +220,36 @@ class Fleet:
         """Asks about an update by the id that the fleet gave it."""
         member, update = self._known(args.id)
         args = replace(args, id=update)
-        if isinstance(args, requests.ConfirmUpdate | requests.AbortUpdate) and member is self.first:
-            return await self.steps.end(args)
-        if isinstance(args, requests.ExtendUpdate) and (args.spaces or args.prefix is not UNSET):
-            raise BadRequest(_RELEASE)
+        if isinstance(args, requests.ExtendUpdate):
+            if member is self.first and await self.steps.record(update) is not None:
+                return await self._step(args)
+            if args.prefix is not UNSET or any(self.home(name) is not member for name in args.spaces):
+                found = await member.updates.get(update)
+                if found.state == "open":
+                    raise BadRequest(f"the update is in cluster {member.name} alone, and can't take spaces of others")
+        elif member is self.first:
+            if isinstance(args, requests.ConfirmUpdate | requests.AbortUpdate):
+                return await self.steps.end(args)
+            if isinstance(args, requests.GetUpdate):
+                return await self.steps.get(await member.stream.ask(args, **how))
+            if isinstance(args, requests.ListUpdateSpaces):
+                parts = await self.steps.parts(await member.updates.get(update))
+                upto, rows = args.from_ + args.limit, list[Any]()
+                for name, part in parts.items():
+                    rows += await _head(self.members[name].updates.spaces(part), upto - len(rows))
+                return rows[args.from_ :]
         return await self.ask_one(member, args, **how)
 
     async def ask_one(self, member: Member, args: Any, **how: Any) -> Any:
-        """Asks one cluster, in the name of its own client. Ids of updates become those that the fleet knows."""
+        """Asks one cluster, in the name of its own client. Ids of updates and labels of undos become those that the
+        fleet knows."""
         holder = getattr(args, "holder", None)
         if isinstance(holder, str):
             args = replace(args, holder=member.holder)
         elif isinstance(holder, UpdateHolder):
             args = replace(args, holder=UpdateHolder(member.holder, holder.lost_s))
+        if isinstance(args, requests.PostRollbacks) and (undo := _UNDO.fullmatch(args.to or "")):
+            args = replace(args, to=undo[1] + undo[2].removeprefix(member.name) + undo[3])
         try:
             found = await member.stream.ask(args, **how)
             waits = isinstance(args, requests.GetSpace) and holder and member is not self.first
@@ -205,15 +257,25 @@ class Fleet:
                 await self.steps.settle(args.space)
                 found = await member.stream.ask(replace(args), **how)
         except UpdateInProgress as error:
-            if "update" in error.extra:
-                error.extra = {**error.extra, "update": self._shown(member, error.extra["update"])}
-            raise
+            raise await self.shown_error(member, error) from None
+        if isinstance(found, SpacesRolledBack):
+            return replace(found, undo=_undo_in(member.name, found.undo))
         if isinstance(found, list) and found and isinstance(found[0], Update):
-            return [replace(one, id=self._shown(member, one.id)) for one in found]
-        return replace(found, id=self._shown(member, found.id)) if isinstance(found, Update) else found
+            return [self._shown(member, one) for one in found]
+        return self._shown(member, found) if isinstance(found, Update) else found
 
-    def _shown(self, member: Member, update: int) -> int:
-        return update if member is self.first else (ord(member.name) - ord("a") + 1) * IDS + update
+    async def shown_error(self, member: Member, error: BaseException) -> BaseException:
+        """Returns an error of one cluster, with the id that the fleet knows for the update that it names."""
+        if not isinstance(error, UpdateInProgress) or "update" not in error.extra or member is self.first:
+            return error
+        own = error.extra["update"]
+        shown = self._shown(member, await member.updates.get(own)).id
+        return UpdateInProgress(error.detail.replace(f"update {own}", f"update {shown}"), extra={"update": shown})
+
+    def _shown(self, member: Member, update: Update) -> Update:
+        """Returns an update of one cluster with the id that the fleet knows. A part has that of the whole."""
+        place = 0 if member is self.first else ord(member.name) - ord("a") + 1
+        return replace(joined(update, ()), id=whole_of(update) or place * IDS + update.id)
 
     def _known(self, update: int) -> tuple[Member, int]:
         """Returns the cluster of an update, and its id there."""
@@ -248,16 +310,7 @@ class Fleet:
 
     async def _deleted(self, args: requests.ListDeletedSpaces) -> list[Any]:
         upto = args.from_ + args.limit
-
-        async def newest(member: Member) -> list[Any]:
-            rows: list[Any] = []
-            async for one in member.deleted_spaces(args.prefix):
-                rows.append(one)
-                if len(rows) == upto:
-                    break
-            return rows
-
-        found = await self.all(newest)
+        found = await self.all(lambda one: _head(one.deleted_spaces(args.prefix), upto))
         rows = sorted((one for some in found.values() for one in some), key=lambda one: one.deleted, reverse=True)
         return rows[args.from_ : upto]
 
@@ -289,23 +342,32 @@ class Fleet:
         if not some:
             raise NotFound(f"no space begins with {args.prefix!r}")
         spaces = sorted((one for part in some for one in part.spaces), key=lambda one: one.count, reverse=True)
-        authors = [one for part in some for one in part.authors]
+        merged: dict[tuple[str | None, str | None], ChangedBy] = {}
+        for one in sorted((one for part in some for one in part.authors), key=lambda one: one.count, reverse=True):
+            known = merged.get((one.by, one.program), replace(one, count=0, spaces=0))
+            merged[one.by, one.program] = replace(
+                known, count=known.count + one.count, spaces=known.spaces + one.spaces
+            )
+        authors = sorted(merged.values(), key=lambda one: one.count, reverse=True)
         count, changed, seen = (sum(getattr(part, name) for part in some) for name in ("count", "changed", "seen"))
-        return Changes(count, changed, seen, spaces, authors)
+        return Changes(count, changed, seen, spaces[:1_000], authors)
 
     async def _history(self, args: requests.ListHistory) -> list[Happening]:
         found = await self.all(lambda one: one.stream.ask(replace(args)))
-        rows = [replace(one, what=f"{name}: {one.what}") for name, some in found.items() for one in some]
+        rows = [
+            replace(one, what=f"{name}: {one.what}", undo=_undo_in(name, one.undo))
+            for name, some in found.items()
+            for one in some
+        ]
         return sorted(rows, key=lambda one: one.at, reverse=True)[: args.limit]
 
     async def _updates(self, args: requests.ListUpdates) -> list[Update]:
         found = await self.all(lambda one: self.ask_one(one, replace(args, before=None)))
-        parts = set[int]()  # of open updates over several clusters, which the first one's stands for
-        with suppress(*DOWN):
-            for record in await self.steps.records():
-                parts |= {self._shown(self.members[name], update) for name, update in record.ids.items()}
-                parts.discard(record.ids[self.first.name])
-        rows = [one for some in found.values() for one in some if one.id not in parts]
+        parts: dict[int, list[Update]] = {}
+        for name in sorted(found):  # that of the first cluster stands for all
+            for one in found[name]:
+                parts.setdefault(one.id, []).append(one)
+        rows = [joined(some[0], some) for some in parts.values()]
         return sorted(rows, key=lambda one: one.opened, reverse=True)[: args.limit]
 
     async def _watch(self, args: requests.WatchSpaces) -> SpacesWatched:
@@ -371,6 +433,19 @@ class Fleet:
         self._places[number] = places
         self._places.pop(number - PLACES_MAX, None)
         return number
+
+
+async def _head(items: AsyncIterator[Any], many: int) -> list[Any]:
+    rows: list[Any] = []
+    while len(rows) < many and (one := await anext(items, None)) is not None:
+        rows.append(one)
+    return rows
+
+
+def _undo_in(cluster: str, label: str | None) -> str | None:
+    """Returns the label of an undo as the fleet knows it."""
+    undo = _UNDO.fullmatch(label or "")
+    return label if undo is None else undo[1] + cluster + undo[3]
 
 
 _LISTS: Final[dict[type[Any], Callable[[Fleet, Any], Any]]] = {

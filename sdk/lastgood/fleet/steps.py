@@ -1,19 +1,24 @@
 """Steps over all clusters of a fleet: snapshots, rollbacks and updates of many spaces.
 
 A step is written down in the fleet's lock, a key of the first cluster. Then each cluster does it by one entry of its
-log, and notes the step's number (DONE), so that repeating it changes nothing. Whoever finds the lock unchanged for
-ABANDONED_S finishes the step and frees the lock. What a cluster that is down still has to do waits below LATER.
+log, and notes the step's number (DONE), so that repeating it changes nothing. Any client that finds the lock unchanged
+for ABANDONED_S finishes the step and frees the lock. Work that a cluster still has to do waits below LATER.
 
 An update is one of each cluster. That of the first cluster decides: it has the holder and the deadline. Before it is
-confirmed, the others must have promised to wait (`_vote`); how it ended, any client tells them (`tell`).
+confirmed, the others must have promised to wait (`_vote`); any client tells them how it ended (`tell`). Their updates
+cover the unused keys `fleet/update/ID/`, by which they are found after the end too.
+
+Routes are in the first cluster only. A step that changes one begins there, by an entry that also notes the work of the
+others (`_first_then_others`). A version gets a space only when its cluster has done that work (`settle_route`), so two
+versions never write to it in one epoch.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from math import inf
 from random import random
 from typing import TYPE_CHECKING, Any, Final
@@ -24,7 +29,8 @@ from msgspec.structs import replace
 
 from lastgood import requests
 from lastgood.answers import Cut, KeyEntry, SpacesRolledBack, Update, UpdateHolder
-from lastgood.api.operation import FLEET_KEYS
+from lastgood.api.operation import FLEET_KEYS, FLEET_STEP
+from lastgood.calls import PAGE, if_there, listed
 from lastgood.errors import (
     Conflict,
     LastgoodError,
@@ -37,6 +43,7 @@ from lastgood.errors import (
     UpdateInProgress,
 )
 from lastgood.requests import KeyStep
+from lastgood.routes.rules import hash_of
 
 if TYPE_CHECKING:
     from lastgood.fleet.clusters import Fleet, Member
@@ -55,10 +62,12 @@ MARGIN_S: Final = 5.0  # by which the other clusters' deadlines are later than t
 LONG_S: Final = 1_800.0
 OPEN: Final = (Unavailable, NoAnswer, NoLeader, UnknownOutcome)
 """Errors after which a cluster may still have to do a step."""
-_UNDO: Final = re.compile(r"@before-rollback((?:-[a-z][0-9]+)+)")
 _NONE: Final = "no space begins with"
+_NONE_THEN: Final = "there was no space then"
+_NOTHING: Final = re.compile(f"{_NONE}|has what the condition names|were deleted since|of many spaces are known")
+"""Refusals which say that a cluster has no space that a step is about."""
 
-Args = requests.PostRollbacks | requests.CreateSnapshots | requests.OpenUpdates
+Args = requests.PostRollbacks | requests.CreateSnapshots | requests.OpenUpdates | requests.ExtendUpdate
 
 
 class Step(Struct, omit_defaults=True):
@@ -69,6 +78,8 @@ class Step(Struct, omit_defaults=True):
     number: int = 0
     clusters: list[str] | None = None
     kept: bool = False  # of an update whose block never ran: whether what others have written since stays
+    update: int = 0  # of an update that is being opened: its id in the first cluster
+    writes: int = 0  # of the lock: a key that gets the same value again keeps its index
 
     def request(self) -> Any:
         return msgspec.json.decode(self.args, type=_KINDS[self.kind])
@@ -78,6 +89,7 @@ _KINDS: Final[dict[str, type[Any]]] = {
     "rollback": requests.PostRollbacks,
     "snapshot": requests.CreateSnapshots,
     "open": requests.OpenUpdates,
+    "extend": requests.ExtendUpdate,
 }
 
 
@@ -87,6 +99,7 @@ class OpenUpdate(Struct):
     ids: dict[str, int]
     prefix: str | None = None
     spaces: list[str] | None = None
+    keys: str | None = None
 
 
 class Taken(Conflict):
@@ -103,27 +116,44 @@ class Held:
     async def write(self, **changes: Any) -> None:
         """Changes what is written in the lock. Raises Taken."""
         async with self._writing:
-            step = replace(self.step, **changes)
+            step = replace(self.step, writes=self.step.writes + 1, **changes)
             try:
                 found = await self._first.kv.txn([KeyStep("cas", LOCK, msgspec.json.encode(step), index=self.index)])
             except Conflict as error:
                 raise Taken(error.detail) from None
             self.step, self.index = step, found.entries[0].modify_index
 
-    async def keep(self) -> None:
-        while True:
-            await asyncio.sleep(KEEP_S)
-            with suppress(LastgoodError):
-                await self.write()
+    @contextmanager
+    def kept(self) -> Iterator[None]:
+        """Shows other clients during the block that this one is alive."""
 
-    async def free(self, *also: KeyStep) -> None:
-        """Frees the lock, and writes other keys in the same step. Raises Taken if another client has ended the step."""
+        async def keep() -> None:
+            while True:
+                await asyncio.sleep(KEEP_S)
+                with suppress(LastgoodError):
+                    await self.write()
+
+        keeping = asyncio.ensure_future(keep())
+        try:
+            yield
+        finally:
+            keeping.cancel()
+
+    async def free(self, *also: KeyStep, within: Any = None) -> Any:
+        """Frees the lock and writes other keys, in the same entry as the request `within`, whose answer it returns.
+
+        Raises Taken if another client has ended the step.
+        """
+        asked = within or requests.PostKeys(steps=[])
         async with self._writing:
+            mine = KeyStep("check-index", LOCK, index=self.index)  # `delete-cas` accepts a missing key
+            steps = [mine, KeyStep("delete", LOCK), *also, *asked.steps]
             try:
-                mine = KeyStep("check-index", LOCK, index=self.index)  # `delete-cas` accepts a missing key
-                await self._first.kv.txn([mine, KeyStep("delete", LOCK), *also])
+                return await self._first.stream.ask(replace(asked, steps=steps))
             except Conflict as error:
-                raise Taken(error.detail) from None
+                if any(failed["step"] == 0 for failed in error.extra.get("failed", ())):
+                    raise Taken(error.detail) from None
+                raise
 
 
 class Steps:
@@ -131,6 +161,7 @@ class Steps:
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet, self._first = fleet, fleet.first
+        self._others = [name for name in fleet.members if name != fleet.first.name]
 
     # ------------------------------------------------------------ the lock
 
@@ -138,16 +169,14 @@ class Steps:
     async def _lock(self, kind: str, args: Args) -> AsyncIterator[Held]:
         """Takes the lock. It is freed at the end of the block, unless that failed after the step was decided."""
         held = await self._take(Step(kind, msgspec.Raw(msgspec.json.encode(args))))
-        keeping = asyncio.ensure_future(held.keep())
         try:
-            yield held
+            with held.kept():
+                yield held
         except BaseException:
             if held.step.clusters is None:
                 with suppress(LastgoodError):
                     await held.free()
             raise
-        finally:
-            keeping.cancel()
 
     async def _take(self, step: Step) -> Held:
         loop, seen, since = asyncio.get_running_loop(), 0, 0.0
@@ -167,7 +196,9 @@ class Steps:
         held = Held(self._first, msgspec.json.decode(entry.value, type=Step), entry.modify_index)
         with suppress(Taken):
             if held.step.kind == "open" and held.step.clusters:
-                await self._give_up(held)
+                await held.write()  # or its author could still begin to use the update
+                with held.kept():
+                    await self._give_up(held)
             else:
                 await held.free(*self._later(held.step, await self._each(held.step, self._do)))
 
@@ -183,8 +214,24 @@ class Steps:
 
     def _later(self, step: Step, found: dict[str, Any]) -> list[KeyStep]:
         """Returns the changes of keys that note what clusters still have to do."""
-        late = [name for name, one in found.items() if _is_late(one)]
-        return [KeyStep("set", f"{LATER}{name}/{step.number:015}", msgspec.json.encode(step)) for name in late]
+        return [_noted(name, step) for name, one in found.items() if _is_late(one)]
+
+    async def _first_then_others(self, held: Held, *also: KeyStep) -> dict[str, Any]:
+        """Does a step that the first cluster may refuse because of its keys. Its entry decides, and frees the lock.
+
+        Returns what each cluster answered, or its error. Raises the refusal of the first one.
+        """
+        args = held.step.request()
+        others = self._others
+        step = replace(held.step, args=msgspec.Raw(msgspec.json.encode(replace(args, steps=[]))), clusters=others)
+        asked = replace(await self._for(self._first, args), idempotency_key=f"{FLEET_STEP}{step.number}")
+        done = await held.free(*(_noted(name, step) for name in others), *also, within=asked)
+        found = await self._each(step, self._do)
+        ended = [KeyStep("delete", _noted(name, step).key) for name in others if not _is_late(found[name])]
+        if ended:
+            with suppress(*OPEN):  # the next client does it
+                await self._first.kv.txn(ended)
+        return {self._first.name: done, **found}
 
     async def catch_up(self, member: Member, before: float = inf) -> None:
         """Does what a cluster still has to do from steps before that number, in order."""
@@ -201,47 +248,85 @@ class Steps:
             await self._first.kv.delete(entry.key)
 
     async def _do(self, member: Member, step: Step) -> Any:
-        """Lets one cluster do a rollback or take snapshots, if it has not done so. Returns None if it had."""
+        """Lets one cluster do a step, if it has not done so. Returns None if it had."""
         loop = asyncio.get_running_loop()
         until = loop.time() + GUARDS_S
         while True:
             known = await member.kv.get(DONE)
-            if known is not None and int(known.value) >= step.number:
+            last, index = (0, 0) if known is None else (int(known.value.split()[0]), known.modify_index)
+            if last >= step.number:
                 return None
-            done = KeyStep("cas", DONE, str(step.number).encode(), index=0 if known is None else known.modify_index)
-            args = self._for(member, step.request())
             try:
-                if isinstance(args, requests.PostRollbacks) and not _chooses(args):
-                    asked = replace(args, steps=[done], idempotency_key=member.idempotency_key())
-                    return await member.stream.ask(asked, timeout_s=LONG_S)
-                asked = replace(args, idempotency_key=f"fleet-{step.number}")
-                found = await member.stream.ask(asked, timeout_s=LONG_S)
-                await member.kv.txn([done])
-                return found
+                return await self._try(member, step, KeyStep("cas", DONE, str(step.number).encode(), index=index))
             except Conflict:
                 if await member.kv.get(DONE) == known:
                     raise
             except UpdateInProgress:
+                with suppress(Conflict):  # the refusal is stored under the attempt's key, so the next needs another
+                    await member.kv.txn([KeyStep("cas", DONE, f"{last} {index}".encode(), index=index)])
                 if loop.time() > until:
                     raise
                 await asyncio.sleep(AGAIN_S)
 
-    def _for(self, member: Member, args: Any) -> Any:
+    async def _try(self, member: Member, step: Step, done: KeyStep) -> Any:
+        """Makes one attempt at a step. All clients that make the same attempt use the same idempotency key."""
+        args, key = step.request(), f"{FLEET_STEP}{step.number}-{done.index}"
+        together = step.kind == "extend" or (step.kind == "rollback" and not chooses(args))
+        found: Any = None
+        try:
+            asked = replace(await self._for(member, args), idempotency_key=key)
+            found = await member.stream.ask(replace(asked, steps=[done]) if together else asked, timeout_s=LONG_S)
+        except Refused as error:
+            if _is_late(error) or "failed" in error.extra:
+                raise
+            if step.kind == "extend":  # the first cluster has done it, so only going back is the same in all
+                with suppress(Conflict, NotFound):
+                    await self._first.updates.abort(args.id, f"cluster {member.name}: {error}"[:1_000])
+            found = error
+        if step.kind == "rollback" and not getattr(found, "undo", None):
+            # An empty snapshot with the undo's label: a cluster that lacks the label has lost it.
+            empty = requests.CreateSnapshots(prefix=FLEET_KEYS, label=_undo(step)[1:], idempotency_key=f"{key}-none")
+            await member.stream.ask(empty)
+        if not together or isinstance(found, Refused):
+            with suppress(Conflict):  # another client was faster
+                await member.kv.txn([done])
+        if isinstance(found, Refused):
+            raise found
+        return found
+
+    async def _for(self, member: Member, args: Any) -> Any:
         """Returns what a request asks of one cluster. Raises NotFound if it is not about that one."""
-        if isinstance(args, requests.PostRollbacks):
-            moment = args.at if args.at is not UNSET else args.to
-            if moment and (undo := _UNDO.fullmatch(moment)):
-                place = re.search(f"-{member.name}([0-9]+)", undo[1])
-                if place is None:
-                    raise NotFound(f"{_NONE} that went back")
-                return replace(args, to=f"@before-rollback-{place[1]}", at=UNSET)
+        if isinstance(args, requests.ExtendUpdate):
+            args = replace(args, spaces=self._here(member, args.spaces))
+            if member is self._first:
+                return args
+            return replace(args, id=(await self.part(member, args.id)).id, deadline_s=_later_than(args.deadline_s))
+        if isinstance(args, requests.PostRollbacks) and isinstance(args.update, int) and member is not self._first:
+            args = replace(args, update=(await self.part(member, args.update)).id)
         names = args.names if isinstance(args, requests.PostRollbacks) else args.spaces
         if names is None or names is UNSET:
             return replace(args)
-        here = [name for name in names if self._fleet.home(name) is member]
-        if not here:
+        if not (here := self._here(member, names)):
             raise NotFound(f"{_NONE} these names")
         return replace(args, **{"names" if isinstance(args, requests.PostRollbacks) else "spaces": here})
+
+    def _here(self, member: Member, names: list[str] | None) -> list[str]:
+        return [name for name in names or () if self._fleet.home(name) is member]
+
+    async def _need_all(self, names: list[str] | None, prefix: str | None) -> None:
+        """Raises Unavailable unless all clusters answer, and NotFound unless these spaces exist."""
+
+        async def look(member: Member) -> Any:
+            await self.catch_up(member)
+            await asyncio.gather(*map(member.space_info, self._here(member, names)))
+            return await member.stream.ask(requests.ListSpaces(prefix=prefix, limit=1))
+
+        answered = await self._fleet.all(look)
+        if down := [name for name in self._fleet.members if name not in answered]:
+            why = "; ".join(f"cluster {name} is down: {self._fleet.down.get(name)}" for name in down)
+            raise Unavailable(f"{why}. Nothing has happened; --cluster does it in one cluster")
+        if prefix is not None and not any(answered.values()):
+            raise NotFound(f"{_NONE} {prefix!r}")
 
     # ------------------------------------------------------------ rollbacks and snapshots
 
@@ -250,116 +335,179 @@ class Steps:
             return _sum_up((await self._look(args))[0])
         async with self._lock("rollback", args) as held:
             looked, down = await self._look(args)
-            await held.write(clusters=[*looked, *down])
-            found = await self._each(held.step, self._do)
-            with suppress(Taken):
-                await held.free(*self._later(held.step, found))
-        self._raise(found)
-        late = {name: one for name, one in found.items() if _is_late(one)}
-        self._fleet.down |= {name: f"it goes back as soon as it can ({one})" for name, one in late.items()}
-        return _sum_up({name: one for name, one in found.items() if isinstance(one, SpacesRolledBack)})
+            if chooses(args) and not down and not any(one.changed for one in looked.values()):
+                await held.free()
+                return replace(_sum_up(looked), dry_run=False)
+            if args.steps:
+                found = await self._first_then_others(held)
+            else:
+                await held.write(clusters=list(self._fleet.members))
+                found = await self._each(held.step, self._do)
+                with suppress(Taken):
+                    await held.free(*self._later(held.step, found))
+        for name, one in found.items():
+            if isinstance(one, SpacesRolledBack):
+                looked[name] = one  # for the others, which another client may have asked, the dry run's numbers stay
+            elif isinstance(one, LastgoodError) and _is_late(one):
+                self._fleet.down[name] = f"it goes back as soon as it can ({one})"
+            elif isinstance(one, Refused):
+                if not _NOTHING.search(one.detail):
+                    raise _named(name, one, f". The others went back; `lastgood rollback {_undo(held.step)}` undoes it")
+            elif one is not None:
+                raise one
+        return replace(_sum_up(looked), undo=_undo(held.step), dry_run=False)
 
     async def _look(self, args: requests.PostRollbacks) -> tuple[dict[str, SpacesRolledBack], list[str]]:
         """Returns what each cluster would change, and those that are down. Raises the refusal of any of them; then
         nothing has happened."""
+        nothing: dict[str, Refused] = {}
 
-        async def look(member: Member) -> Any:
+        async def look(member: Member, key: str | None = None) -> Any:
+            await self.catch_up(member)
             try:
-                asked = replace(self._for(member, args), dry_run=True)
-                return await member.stream.ask(asked, timeout_s=LONG_S)
-            except NotFound as error:
-                if _chooses(args):  # no space of this cluster has what the condition names
-                    nothing.append(error)
-                    return None
-                return None if await self._has_none(member, args, error) else _named(member, error)
+                if chooses(args) and args.prefix is None and args.names is UNSET and args.to is not None:
+                    await member.stream.ask(requests.PostRollbacks(to=args.to, dry_run=True))  # has it lost the label?
+                asked = replace(await self._for(member, args), dry_run=True, steps=[], idempotency_key=key)
+                return await self._fleet.ask_one(member, asked, timeout_s=LONG_S)
             except Refused as error:
                 if isinstance(error, OPEN):
                     raise
-                return _named(member, error)
+                if _NONE_THEN in error.detail:
+                    nothing[member.name] = error
+                    return await look(member, FLEET_STEP)
+                if args.fence is None and _NOTHING.search(error.detail):
+                    nothing[member.name] = error
+                    return None
+                return _named(member.name, error)
 
-        nothing: list[NotFound] = []
         answered = await self._fleet.all(look)
-        found = {name: one for name, one in answered.items() if one is not None}
-        self._raise(found)
-        if not found:
-            for error in nothing:
+        for error in answered.values():
+            if isinstance(error, Refused):
                 raise error
-            raise NotFound(f"no cluster has spaces that begin with {args.prefix!r} and can go back there")
+        if nothing.keys() == answered.keys():
+            why = min((one.detail for one in nothing.values()), key=lambda detail: _NONE in detail)
+            raise NotFound(re.sub("^none of [0-9]+ spaces", "no space", why))  # the number is that of one cluster
+        found = {name: one for name, one in answered.items() if one is not None}
         return found, [name for name in self._fleet.members if name not in answered]
-
-    async def _has_none(self, member: Member, args: Any, error: NotFound) -> bool:
-        """Tells whether a step is not about this cluster, because it has no such spaces."""
-        if _NONE in error.detail or args.prefix is None:
-            return True
-        return not await member.stream.ask(requests.ListSpaces(prefix=args.prefix, limit=1))
-
-    def _raise(self, found: dict[str, Any]) -> None:
-        for one in found.values():
-            if isinstance(one, BaseException) and not _is_late(one):
-                raise one
 
     async def snapshot(self, args: requests.CreateSnapshots) -> Cut:
         async with self._lock("snapshot", args) as held:
-            await self._need_all()
+            await self._need_all(args.spaces, args.prefix)
             await held.write(clusters=list(self._fleet.members))
             found = await self._each(held.step, self._do)
-            found = {name: one for name, one in found.items() if not isinstance(one, NotFound)}
+            found = {name: one for name, one in found.items() if _NONE not in getattr(one, "detail", "")}
             with suppress(Taken):
                 await held.free(*self._later(held.step, found))
-        self._raise(found)
+        for error in found.values():
+            if isinstance(error, BaseException) and not _is_late(error):
+                raise error
         cuts = [one for one in found.values() if isinstance(one, Cut)]
-        if not cuts:
-            raise NotFound(f"{_NONE} {args.prefix!r}")
+        if len(cuts) < len(found) or not cuts:
+            raise UnknownOutcome("not all clusters have answered; other clients take the snapshots there")
+        if any(cut.spaces for cut in cuts):
+            count = sum(cut.spaces or len(cut.snapshots) for cut in cuts)
+            return replace(cuts[0], index=held.step.number, snapshots=[], spaces=count)
         snapshots = sorted((one for cut in cuts for one in cut.snapshots), key=lambda one: one.space)
-        counts = [len(cut.snapshots) if cut.spaces is UNSET else cut.spaces for cut in cuts]
-        if all(cut.spaces is UNSET for cut in cuts):
-            return replace(cuts[0], index=held.step.number, snapshots=snapshots)
-        return replace(cuts[0], index=held.step.number, snapshots=[], spaces=sum(counts))
-
-    async def _need_all(self) -> None:
-        """Raises Unavailable unless all clusters answer."""
-        answered = await self._fleet.all(lambda member: member.kv.get(DONE))
-        if down := [name for name in self._fleet.members if name not in answered]:
-            why = "; ".join(f"cluster {name} is down: {self._fleet.down.get(name)}" for name in down)
-            raise Unavailable(f"{why}. Nothing has happened; --cluster does it in one cluster")
+        return replace(cuts[0], index=held.step.number, snapshots=snapshots, spaces=UNSET)
 
     # ------------------------------------------------------------ updates
 
     async def open(self, args: requests.OpenUpdates) -> Update:
         if isinstance(args.holder, UpdateHolder):
             args = replace(args, holder=UpdateHolder(self._first.holder, args.holder.lost_s))
+        for other in await self.records() if args.keys else ():  # also while a cluster is down: it can be aborted then
+            own = other.ids[self._first.name]
+            if other.keys == args.keys and (await self._first.updates.get(own)).state == "open":
+                raise UpdateInProgress(f"update {own} is open over the keys below {args.keys!r}", extra={"update": own})
         async with self._lock("open", args) as held:
-            await self._need_all()
-            await held.write(clusters=list(self._fleet.members))
+            await self._need_all(args.spaces, args.prefix)
+            await held.write(clusters=[self._first.name])
             found = await self._each(held.step, self._open)
-            opened = {name: one for name, one in found.items() if isinstance(one, Update)}
-            failed = [one for one in found.values() if isinstance(one, BaseException) and not isinstance(one, NotFound)]
-            if not any(one.keys is None for one in opened.values()):  # no cluster has such spaces
-                failed += [one for one in found.values() if isinstance(one, NotFound)]
-            if failed:
-                await self._give_up(held)
-                raise failed[0]
-            ids = {name: one.id for name, one in opened.items()}
-            record = OpenUpdate(ids, args.prefix, args.spaces)
-            key = f"{UPDATES}{ids[self._first.name]}"
-            await held.free(KeyStep("set", key, msgspec.json.encode(record)))
-        return _joined(opened[self._first.name], opened)
+            if isinstance(first := found[self._first.name], Update):
+                await held.write(clusters=list(self._fleet.members), update=first.id)
+                found |= await self._each(replace(held.step, clusters=self._others), self._open)
+            for name, error in found.items():
+                if isinstance(error, BaseException):
+                    await self._give_up(held)
+                    raise await self._fleet.shown_error(self._fleet.members[name], error)
+            record = OpenUpdate(
+                {name: one.id for name, one in found.items()}, args.prefix, args.spaces, args.keys or None
+            )
+            await held.free(KeyStep("set", f"{UPDATES}{first.id}", msgspec.json.encode(record)))
+        return joined(first, found.values())
 
     async def _open(self, member: Member, step: Step) -> Update:
+        """Opens the part of an update that one cluster has, also without spaces: some may be made or added later."""
         args = step.request()
         key = f"fleet-{args.idempotency_key}"  # who asks again, because he had no answer, gets the same update
-        if member is not self._first:
-            later = min(args.deadline_s + MARGIN_S, PROMISED_S)
-            args = replace(args, deadline_s=later, holder=UNSET)
+        args = replace(args, spaces=self._here(member, args.spaces) or None, idempotency_key=key)
+        if member is self._first:
+            args = replace(args, keys=args.keys or f"{UPDATES}{key}/")
+        else:
+            args = replace(args, keys=f"{UPDATES}{step.update}/", deadline_s=_later_than(args.deadline_s), holder=UNSET)
         try:
-            found: Update = await member.stream.ask(replace(self._for(member, args), idempotency_key=key))
+            found: Update = await member.stream.ask(args)
         except NotFound:
-            if member is not self._first:
+            if args.prefix is None:
                 raise
-            # Its update decides, also without spaces.
-            args = replace(args, spaces=None, prefix=None, keys=f"{UPDATES}none-{step.number}")
-            found = await member.stream.ask(replace(args, idempotency_key=f"{key}-keys"))
+            found = await member.stream.ask(replace(args, prefix=None, idempotency_key=f"{key}-keys"))
+            grow = requests.ExtendUpdate(id=found.id, prefix=args.prefix, deadline_s=0.01, idempotency_key=f"{key}-all")
+            with suppress(Conflict):  # it has ended
+                found = await member.stream.ask(grow)
         return found
+
+    async def extend(self, args: requests.ExtendUpdate) -> Update:
+        """Adds spaces to an update over all clusters, and moves its deadline. If one of them fails after the first has
+        done it, the update goes back. Raises Conflict then."""
+        async with self._lock("extend", args) as held:
+            if (record := await self.record(args.id)) is None:
+                raise Conflict(f"update {args.id} has ended, it can't be extended any more")
+            await self._need_all(args.spaces, None)
+            ids = record.ids
+            await self._fleet.all(lambda member: self._need_free(member, ids[member.name], args))
+            spaces = sorted({*(record.spaces or ()), *args.spaces})
+            record = replace(record, spaces=spaces, prefix=record.prefix if args.prefix is UNSET else args.prefix)
+            found = await self._first_then_others(
+                held, KeyStep("set", f"{UPDATES}{args.id}", msgspec.json.encode(record))
+            )
+        if why := "; ".join(f"cluster {name}: {one}" for name, one in found.items() if isinstance(one, BaseException)):
+            await self.end(requests.AbortUpdate(id=args.id, reason=why[:1_000]))
+            raise Conflict(f"update {args.id} went back: {why}")
+        if None in found.values():  # another client was faster
+            return await self.get(found[self._first.name])
+        return joined(found[self._first.name], found.values())
+
+    async def _need_free(self, member: Member, own: int, args: requests.ExtendUpdate) -> None:
+        """Raises UpdateInProgress if another update has a space that is to be added, while that changes nothing."""
+
+        def added(name: str) -> bool:
+            below = args.prefix is not UNSET and name.startswith(args.prefix)
+            return name in args.spaces or (below and hash_of(name) < args.percent / 100 * (1 << 32))
+
+        for one in await member.updates.list(limit=PAGE):
+            if one.state == "open" and one.id != own and any(added(part.space) for part in one.spaces):
+                raise UpdateInProgress(f"update {one.label!r} is open over spaces of cluster {member.name}")
+
+    async def part(self, member: Member, update: int) -> Update:
+        """Returns the part that another cluster has of an update of the first one. Raises NotFound."""
+        if (record := await self.record(update)) is not None:
+            return await member.updates.get(record.ids[member.name])
+        if (found := await newest(member, lambda one: whole_of(one) == update)) is None:
+            raise NotFound(f"there is no part of update {update}, or it ended long ago")
+        return found
+
+    async def parts(self, first: Update) -> dict[str, Update]:
+        """Returns the parts of an update of the first cluster that are known, itself included."""
+
+        async def part(member: Member) -> Update | None:
+            return first if member is self._first else await if_there(self.part(member, first.id))
+
+        found = await self._fleet.all(part, [self._first] if first.keys is None else None)
+        return {name: one for name, one in found.items() if one is not None}
+
+    async def get(self, first: Update) -> Update:
+        """Returns an update of the first cluster with the spaces of all."""
+        return joined(first, (await self.parts(first)).values())
 
     async def _give_up(self, held: Held) -> None:
         """Ends an update whose block never ran in the same way in all clusters, and frees the lock.
@@ -377,7 +525,7 @@ class Steps:
 
         asked = [promise(name, one.id) for name, one in opened.items() if isinstance(one, Update)]
         states = await asyncio.gather(*asked, return_exceptions=True)
-        sure = all(state == "open" for state in states) and not any(map(_is_late, opened.values()))
+        sure = all(state == "open" for state in states) and not any(isinstance(one, OPEN) for one in opened.values())
         step = replace(held.step, kept=sure or "confirmed" in states)
         if isinstance(first := opened.get(self._first.name), Update):  # its holder's death may end it at any moment
             await self._let_go(self._first, step)
@@ -408,8 +556,7 @@ class Steps:
         ended: Update
         record = await self.record(args.id)
         if record is None:
-            ended = await self._first.stream.ask(args)
-            return ended
+            return await self.get(await self._first.stream.ask(args))
         refusal = None if isinstance(args, requests.AbortUpdate) else await self._vote(record)
         try:
             if refusal is None:
@@ -422,13 +569,14 @@ class Steps:
         told = await self.tell(record, ended)
         if refusal is not None:
             raise Conflict(f"update {args.id} went back: {refusal}")
-        return _joined(ended, told)
+        return joined(ended, told.values())
 
     async def _vote(self, record: OpenUpdate) -> str | None:
         """Lets the other clusters promise to wait until they are told. Returns why one did not."""
 
         async def promise(name: str, update: int) -> None:
             async with asyncio.timeout(VOTE_S):
+                await self.catch_up(self._fleet.members[name])  # it may still have to add spaces
                 await self._fleet.members[name].updates.extend(update, deadline_s=PROMISED_S)
 
         others = {name: update for name, update in record.ids.items() if name != self._first.name}
@@ -468,20 +616,40 @@ class Steps:
             if update.state != "open":
                 await self.tell(record, update)
 
+    async def settle_route(self, member: Member, keys: str) -> None:
+        """Lets a cluster do to its spaces what the first one has done to the route with these keys."""
+        for entry in (await self._first.kv.list(FLEET_KEYS)).entries:
+            if entry.key.startswith(f"{LATER}{member.name}/"):
+                await self.catch_up(member)
+            elif entry.key.startswith(UPDATES):
+                record = msgspec.json.decode(entry.value, type=OpenUpdate)
+                if record.keys == keys:
+                    update = await self._first.updates.get(record.ids[self._first.name])
+                    if update.state in ("aborted", "expired"):
+                        await member.updates.abort(record.ids[member.name], update.reason)
+
     # ------------------------------------------------------------ steps of others
 
     async def open_steps(self) -> list[str]:
-        """Describes what is not finished in all clusters."""
-        told = []
-        for entry in (await self._first.kv.list(FLEET_KEYS)).entries:
-            if entry.key == LOCK:
-                told.append(f"a {msgspec.json.decode(entry.value, type=Step).kind} is under way")
-            elif entry.key.startswith(LATER):
-                step = msgspec.json.decode(entry.value, type=Step)
-                told.append(f"cluster {entry.key[len(LATER)]} still has to do step {step.number}, a {step.kind}")
-            elif entry.key.startswith(UPDATES):
-                told.append(f"update {entry.key.removeprefix(UPDATES)} is open over several clusters")
-        return told
+        """Describes what is not finished in all clusters. If all are up, `follow` gets some time to finish it."""
+        for _ in range(50):
+            work, updates = [], []
+            for entry in (await self._first.kv.list(FLEET_KEYS)).entries:
+                if entry.key == LOCK:
+                    work.append(f"a step is under way: {msgspec.json.decode(entry.value, type=Step).kind}")
+                elif entry.key.startswith(LATER):
+                    step = msgspec.json.decode(entry.value, type=Step)
+                    work.append(f"cluster {entry.key[len(LATER)]} still has to do step {step.number}: {step.kind}")
+                elif entry.key.startswith(UPDATES):
+                    update = await self._first.updates.get(int(entry.key.removeprefix(UPDATES)))
+                    if update.state == "open":
+                        updates.append(f"update {update.id} is open over all clusters")
+                    else:
+                        work.append(f"update {update.id} is {update.state}, which not all clusters know yet")
+            if not work or self._fleet.down:
+                break
+            await asyncio.sleep(0.1)
+        return work + updates
 
     async def follow(self) -> None:
         """Finishes what clients that died have left, for as long as this client is open."""
@@ -515,35 +683,69 @@ def _is_late(found: Any) -> bool:
     """Tells whether a cluster still has to do a step: it did not answer, or can't do it yet."""
     if isinstance(found, Refused):
         return found.retryable or isinstance(found, UpdateInProgress)
-    return isinstance(found, OPEN)
+    return isinstance(found, BaseException)
 
 
-def _chooses(args: requests.PostRollbacks) -> bool:
+def chooses(args: requests.PostRollbacks) -> bool:
     """Tells whether only some spaces go back: then the request can't change keys in the same step."""
     return any(one is not UNSET for one in (args.where, args.only, args.changed_by, args.names))
 
 
-def _named(member: Member, error: Refused) -> Refused:
-    text = f"cluster {member.name}: {error.detail}"
-    return type(error)(text, code=error.code, status=error.status, extra=error.extra)
+def _noted(name: str, step: Step) -> KeyStep:
+    """Returns the change of keys that notes a step as work of that cluster."""
+    return KeyStep("set", f"{LATER}{name}/{step.number:015}", msgspec.json.encode(step))
 
 
-def _joined(first: Update, parts: dict[str, Update]) -> Update:
-    """Returns the update of the first cluster, with the spaces of all."""
-    others = [one for one in parts.values() if one is not first]
-    spaces = sorted((part for one in (first, *others) for part in one.spaces), key=lambda part: part.space)
-    sums: dict[str, Any] = {}
-    for name in ("count", "touched", "made"):
-        numbers = [getattr(one, name) for one in (first, *others) if getattr(one, name) is not UNSET]
+def _undo(step: Step) -> str:
+    """Returns the label that a rollback leaves in each cluster: see FLEET_STEP."""
+    return f"@before-rollback-fleet-{step.number}"
+
+
+def _later_than(deadline_s: float) -> float:
+    return min(deadline_s + MARGIN_S, PROMISED_S)
+
+
+def _named(name: str, error: Refused, more: str = "") -> Refused:
+    return type(error)(f"cluster {name}: {error.detail}{more}", code=error.code, status=error.status, extra=error.extra)
+
+
+async def newest(member: Member, matches: Callable[[Update], bool]) -> Update | None:
+    """Returns the newest update of a cluster that matches."""
+    one: Update
+    async for one in listed(member.stream.ask, requests.ListUpdates(limit=PAGE), "before", lambda last: last.id):
+        if matches(one):
+            return one
+    return None
+
+
+def whole_of(update: Update) -> int | None:
+    """Returns the id of the first cluster's update that this one is a part of, None if there is none."""
+    found = re.fullmatch(f"{UPDATES}([0-9]+)/", update.keys or "")
+    return None if found is None else int(found[1])
+
+
+def joined(first: Update, parts: Iterable[Update]) -> Update:
+    """Returns an update of the first cluster with the spaces of its parts, and without the fleet's own keys."""
+    every = [first, *(one for one in parts if one is not first)]
+    if (first.keys or "").startswith(UPDATES):
+        first = replace(first, keys=None)
+    if len(every) == 1:
+        return first
+    sums: dict[str, Any] = {
+        "spaces": sorted((part for one in every for part in one.spaces), key=lambda part: part.space)
+    }
+    if any(one.count for one in every):
+        sums = {"spaces": [], "count": sum(one.count or len(one.spaces) for one in every)}
+    for name in ("touched", "made"):
+        numbers = [getattr(one, name) for one in every if getattr(one, name) is not UNSET]
         sums[name] = sum(numbers) if numbers else UNSET
-    return replace(first, spaces=spaces, space=None, snapshot=None, rollback=None, **sums)
+    notice = "; ".join(one.notice for one in every if one.notice) or UNSET
+    return replace(first, space=None, snapshot=None, rollback=None, notice=notice, **sums)
 
 
 def _sum_up(found: dict[str, SpacesRolledBack]) -> SpacesRolledBack:
-    """Returns one answer for all clusters. Its `undo` names the label of each."""
+    """Returns one answer for all clusters."""
     parts = list(found.values())
-    if not parts:
-        raise UnknownOutcome("other clients carry the rollback out; `lastgood history` shows it")
     sums: dict[str, Any] = {}
     for name in ("changed", "writes", "made", "restored", "earlier", "seen"):
         numbers = [getattr(one, name) for one in parts if getattr(one, name) is not UNSET]
@@ -551,6 +753,7 @@ def _sum_up(found: dict[str, SpacesRolledBack]) -> SpacesRolledBack:
     for name in ("deleted", "spaces", "without", "writers"):
         lists = [getattr(one, name) for one in parts if getattr(one, name) is not UNSET]
         sums[name] = [each for some in lists for each in some] if lists else UNSET
-    undo = "".join(f"-{name}{one.undo.rpartition('-')[2]}" for name, one in found.items() if one.undo)
+    if sums["spaces"]:
+        sums["spaces"].sort(key=lambda one: one.space)
     times = [one.took_ms for one in parts if one.took_ms is not None]
-    return replace(parts[0], undo=f"@before-rollback{undo}" if undo else None, took_ms=max(times, default=None), **sums)
+    return replace(parts[0], took_ms=max(times, default=None), **sums)
