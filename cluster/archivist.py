@@ -42,7 +42,8 @@ ARCHIVE: Final = "archive.sqlite"  # its file in the data folder
 LOOK_MS: Final = 1_000
 FAILED_S: Final = 10.0  # pause after an error
 BUSY_S: Final = 0.002
-PAIRS_AT_ONCE: Final = 64  # a few milliseconds on the loop
+PAIRS_AT_ONCE: Final = 64  # given to the thread
+SPACES_A_TICK: Final = 16  # for each an undo record may have to be read from the disk
 LARGE_BYTES: Final = 1 << 20
 # After its work the thread pauses for this many times as long, because the event loop needs the interpreter.
 REST: Final = 20
@@ -184,8 +185,8 @@ class Archivist:
         self._rest = REST if len(changes) <= MANY else REST_MANY
         self._whole_ms = min(self._whole_ms, self._at_ms) if self._archive.is_open else FOREVER_MS
         pairs: list[Pair] = []
-        for uid in changes if self._archive.is_open else ():
-            await self._quiet()
+        for number, uid in enumerate(changes if self._archive.is_open else (), 1):
+            await self._pause(number)
             # Packed spaces have no unfinished leaves.
             while (space := self._registry.spaces.objects.get(uid)) is not None and space.table.finish_some():
                 await asyncio.sleep(0)
@@ -205,6 +206,12 @@ class Archivist:
     def _is_unchanged(self, uid: int, at_ms: int) -> bool:
         """Tells whether a space of which nothing is recorded has surely not changed since that time."""
         return at_ms >= self._whole_ms and uid not in self._recording and not self._machine.is_unrecorded(uid)
+
+    async def _pause(self, number: int) -> None:
+        """Lets other work run after every few spaces, and waits until the state may be read."""
+        if number % SPACES_A_TICK == 0:
+            await asyncio.sleep(0)
+        await self._quiet()
 
     async def _quiet(self) -> None:
         """Waits until no entry is half applied. If the state was replaced meanwhile, drops what was known of the old
@@ -270,7 +277,9 @@ class Archivist:
         if not pairs:
             return
         bridges: list[Pair] = []
-        for newer, recorded in await self._do_gently(partial(self._archive.record, pairs)):
+        apart = await self._do_gently(partial(self._archive.record, pairs))
+        for number, (newer, recorded) in enumerate(apart, 1):
+            await self._pause(number)
             bridge = await self._bridge(newer, recorded, before_index, before_ms)
             if bridge is not None:
                 bridges.append(bridge)
@@ -283,7 +292,6 @@ class Archivist:
     async def _bridge(self, newer: Seen, recorded: Place | None, before_index: int, before_ms: int) -> Pair | None:
         """Finds the state before `newer` if it is not in memory, because the node has just started or the space has not
         changed for long. The undo window may have it."""
-        await self._quiet()
         registry = self._registry
         space = registry.look_up(newer.uid)
         if space is None:
