@@ -119,17 +119,26 @@ def _target(space: SpaceState, end: BulkEnd) -> SnapshotState | None:
     return None
 
 
-def see(registry: Registry, space: SpaceState) -> SpaceState:
+def see(registry: Registry, space: SpaceState, rolled_back: Callable[[SpaceState], object] = id) -> SpaceState:
     """Returns the space as a reader has to see it: with all bulk operations that cover it applied, on a copy if there
-    are any. Its undo window stays that of before."""
+    are any. Its undo window stays that of before. Calls `rolled_back` with the copy after each rollback."""
     if space.seen == registry.bulk.seq or space.gone is not None:  # bulk operations don't cover deleted spaces
         return space
     if not any(operation.covers(space) for operation in registry.bulk.since(space.seen)):
         return space
     twin = space.twin()
     reverter = Reverter(NoBook(registry.book.log, registry.limits), EventBook(1), registry.limits)
-    Follower(registry, reverter, lambda *told: None, lambda told: None).follow(twin)
+    Follower(registry, reverter, lambda *told: None, rolled_back).follow(twin)
     return twin
+
+
+def pending_authors(registry: Registry, name: str) -> dict[int, int]:
+    """Returns the author of each rollback that the space has yet to follow, by the LVC that it makes."""
+    authors: dict[int, int] = {}
+    space = registry.by_name.get(name)
+    if space is not None and registry.bulk.reverts(space):
+        see(registry, space, lambda twin: authors.setdefault(twin.lvc, registry.book.author))
+    return authors
 
 
 def brief(registry: Registry, uid: int, *, snapshots: bool = True) -> Brief | SpaceState | None:

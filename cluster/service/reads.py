@@ -37,7 +37,7 @@ from lastgood_server.node.archive.past import had
 from lastgood_server.node.archive.steps import changed_pages
 from lastgood_server.node.commands import RollbackOp, RollbackSpacesOp
 from lastgood_server.node.faults import RottenPage
-from lastgood_server.node.follow import find
+from lastgood_server.node.follow import find, pending_authors
 from lastgood_server.node.many import NAMED_MAX, Plan
 from lastgood_server.node.pinned import PinnedVersion, pin_live, pin_snapshot
 from lastgood_server.node.reads import Glance, Order
@@ -209,6 +209,8 @@ class Reads:
     async def _origin(self, name: str, lvc: int) -> tuple[str | None, ...]:
         """Returns when a version was made, by which transaction, and by whom (token, program, address). None for
         unknown parts."""
+        if (pending := self.pending_authors(name).get(lvc)) is not None:
+            return None, None, *self.author(pending)
         rows = await self.sliced(partial(self._host.machine.version_slices, name, before=lvc + 1, limit=1))
         by = self.rolled_back_by(name).get(lvc)
         for row in unwrap(rows):
@@ -228,22 +230,27 @@ class Reads:
         """Counts the changes of a space after one version, up to another, by author: (token, program) -> (count, newest
         LVC). Before the undo window the archive knows the last author of each second. Changes by nobody who is known
         count for (None, None)."""
+        pending = self.pending_authors(name)
         slices = partial(self._host.machine.version_slices, name, before=upto + 1, limit=upto - after)
         listed = await self.sliced(slices)
         rows = [] if isinstance(listed, Refusal) else [row for row in listed if row.lvc > after]
         starts = [(after + 1, 0)]  # first LVC of each run of changes by one author
         older = rows[-1].lvc - 1 if rows else upto
-        archivist, uid = self._host.archivist, self._host.machine.registry.spaces.uids.get(name)
+        archivist, uid = self._host.archivist, self._host.machine.registry.spaces.uid_of(name)
         if older > after and archivist is not None and uid is not None:
             starts += await archivist.authors(uid, after, older)
         starts += [(next(run).lvc, number) for number, run in groupby(reversed(rows), attrgetter("author"))]
-        starts += [(rows[0].lvc + 1, 0)] if rows else []  # a rollback of many spaces that this one has yet to follow
+        starts += [one for one in pending.items() if (rows[0].lvc if rows else after) < one[0] <= upto]
         found: dict[tuple[str | None, str | None], tuple[int, int]] = {}
         for (first, number), (stop, _) in pairwise([*starts, (upto + 1, 0)]):
             if first < stop:
                 author = self.author(number)[:2]
                 found[author] = found.get(author, (0, 0))[0] + stop - first, stop - 1
         return found
+
+    def pending_authors(self, name: str) -> dict[int, int]:
+        """Authors of the rollbacks that the undo window of the space does not show yet, by LVC."""
+        return pending_authors(self._host.machine.registry, name)
 
     def rolled_back_by(self, name: str) -> dict[int, str]:
         """Returns who asked for each rollback of the space, by the LVC that it made, as far as events are kept."""

@@ -75,13 +75,14 @@ class States:
         pinned = await reads.pin_or_before(args.space, args.from_, args.consistency)
         about = reads.about(pinned)
         by, values, following = reads.rolled_back_by(args.space), list[FieldValue](), None
+        pending = reads.pending_authors(args.space)
         while True:
             backs = await reads.back_from(pinned)
             traced = await self._traced(pinned, backs, args.path, args.limit - len(values), strict=following is None)
             for number, json in traced.values:
                 newer = backs[number]
                 made = newer.newer_lvc, rfc3339(newer.newer_ms)
-                author = reads.author(newer.author, by.get(newer.newer_lvc))
+                author = reads.author(pending.get(newer.newer_lvc, newer.author), by.get(newer.newer_lvc))
                 values.append(FieldValue(*made, _raw(json), newer.tx_id, *author))
             if not backs:
                 oldest, older = FieldValue(pinned.lvc, None, _raw(traced.last)), None

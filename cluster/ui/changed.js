@@ -19,7 +19,8 @@ const Author = ({ one, onBack }) => html`<tr>
 </tr>`;
 
 const Space = ({ one }) => html`<tr>
-  <th scope="row"><${SpaceLinks} spaces=${[one]} /></th>
+  <th scope="row">${one.deleted ? one.space : html`<${SpaceLinks} spaces=${[one]} />`}
+    ${(one.deleted || one.restored) && html` <span class="dim">${one.deleted ? "deleted" : "restored"}</span>`}</th>
   <td class="number">${many(one.count, "change")}</td>
   <td><${Fields} ...${one} /></td>
 </tr>`;
@@ -29,9 +30,9 @@ function Found({ since, until, prefix }) {
   const query = new URLSearchParams({ since, ...(until && { until }), prefix, limit: SHOWN });
   const { value, problem, again } = useLoad((signal) => get(`v1/changes?${query}`, signal), [`${query}`]);
   if (!value || problem) return html`<${Waiting} value=${value} problem=${problem} />`;
-  const { authors, spaces, changed, seen } = value;
+  const { authors, spaces, changed, seen, deleted } = value;
   return html`
-    <p><b>${many(value.count, "change")}</b> in ${count(changed)} of ${many(seen, "space")}${" "}
+    <p><b>${many(value.count, "change")}</b> in ${count(changed)} of ${many(seen, "space")}${deleted > 0 && `, ${count(deleted)} of them deleted`}${" "}
       ${changed > 0 && html`<${Action} kind="main" onClick=${() => setBy("")}>Take back …<//>`}</p>
     ${changed > 0 && html`
       <div class="wide"><table class="changed">
@@ -40,7 +41,7 @@ function Found({ since, until, prefix }) {
       </table></div>
       <div class="wide"><table class="changed">
         <thead><tr><th>Space</th><th class="number">How often</th><th>What differs</th></tr></thead>
-        <tbody>${spaces.slice(0, SHOWN).map((one) => html`<${Space} key=${one.space} one=${one} />`)}</tbody>
+        <tbody>${spaces.slice(0, SHOWN).map((one, place) => html`<${Space} key=${`${place} ${one.space}`} one=${one} />`)}</tbody>
       </table></div>
       ${changed > SHOWN && html`<p class="dim">and ${many(changed - SHOWN, "more space")}</p>`}`}
     ${by !== null && html`<${TakeBackBad} prefix=${prefix} since=${since} by=${by} authors=${authors} onClose=${() => {

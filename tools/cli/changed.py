@@ -16,19 +16,21 @@ from lastgood_server.tools.cli.state import change_text
 @click.option("--limit", type=click.IntRange(1, 1000), default=20, help="Show so many spaces.  [default: 20]")
 @client_options
 def changed(client: Client, prefix: str, since: str, until: str | None, limit: int) -> None:
-    """Show which spaces were changed within some time, those with most changes first, and some fields that differ."""
+    """Show which spaces were changed or deleted within some time, how often, and some fields that differ."""
     found = client.run(lambda store: store.changed(prefix, since=since, until=until, limit=limit))
 
     def human() -> None:
         out = client.out
-        out.say(f"{found.count:,} changes in {found.changed:,} of {found.seen:,} spaces")
+        deleted = f", {found.deleted:,} of them deleted" if found.deleted else ""
+        out.say(f"{found.count:,} changes in {found.changed:,} of {found.seen:,} spaces{deleted}")
         for author in found.authors if any(one.program or one.by for one in found.authors) else []:
             who = " ".join(filter(None, [author.program, author.by and f"({author.by})"])) or "(not known)"
             differ = ", ".join(map(change_text, author.example.changes)) + (" …" if author.example.more else "")
             out.say(f"{who}   {author.count:,}   {author.example.space}   {differ}".rstrip())
         for one in found.spaces[:limit]:
             differ = ", ".join(map(change_text, one.changes)) + (" …" if one.more else "")
-            out.say(f"{one.space}   {one.count:,}   {differ}".rstrip())
+            fate = " (deleted)" if one.deleted else " (restored)" if one.restored else ""
+            out.say(f"{one.space}{fate}   {one.count:,}   {differ}".rstrip())
         if found.changed > limit:
             out.say(f"… ({limit} of {found.changed:,}; --limit shows more)")
 

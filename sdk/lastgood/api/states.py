@@ -93,12 +93,16 @@ class ChangedSpace(Struct, frozen=True):
     count: Number of changes that were made.
     changes: Some of the fields that differ between the beginning and the end of that time. Only of the first spaces.
     more: Whether more fields differ.
+    deleted: Whether it was deleted within that time. Another space may have its name now.
+    restored: Whether it was restored within that time, after a deletion before it.
     """
 
     space: str
     count: int
     changes: list[FieldChange] = []
     more: bool = False
+    deleted: bool = False
+    restored: bool = False
 
 
 class ChangedBy(Struct, frozen=True):
@@ -122,10 +126,11 @@ class Changes(Struct, frozen=True):
     """Changes of many spaces within some time.
 
     count: Number of changes that were made, in all.
-    changed: Number of spaces that they were made in.
+    changed: Number of spaces that were changed, deleted or restored.
     seen: Number of spaces that were looked at.
-    spaces: The first 1,000 of those that were changed, the one with most changes first.
+    spaces: The first 1,000 of those: deleted ones first, then the one with most changes.
     authors: Who made the changes in the first 10,000 of these spaces, the one with most changes first.
+    deleted: Number of spaces that were deleted, as far as they can still be restored.
     """
 
     count: int
@@ -133,6 +138,7 @@ class Changes(Struct, frozen=True):
     seen: int
     spaces: list[ChangedSpace]
     authors: list[ChangedBy]
+    deleted: int = 0
 
 
 @operation("GET", "/v1/changes", Role.READ, Changes, "not_found", "outside_window", "unsupported_media_type")

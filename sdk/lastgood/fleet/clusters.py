@@ -341,7 +341,7 @@ class Fleet:
         some = [one for one in found if one is not None]
         if not some:
             raise NotFound(f"no space begins with {args.prefix!r}")
-        spaces = sorted((one for part in some for one in part.spaces), key=lambda one: one.count, reverse=True)
+        spaces = sorted((one for part in some for one in part.spaces), key=lambda one: (-one.deleted, -one.count))
         merged: dict[tuple[str | None, str | None], ChangedBy] = {}
         for one in sorted((one for part in some for one in part.authors), key=lambda one: one.count, reverse=True):
             known = merged.get((one.by, one.program), replace(one, count=0, spaces=0))
@@ -350,7 +350,7 @@ class Fleet:
             )
         authors = sorted(merged.values(), key=lambda one: one.count, reverse=True)
         count, changed, seen = (sum(getattr(part, name) for part in some) for name in ("count", "changed", "seen"))
-        return Changes(count, changed, seen, spaces[:1_000], authors)
+        return Changes(count, changed, seen, spaces[:1_000], authors, sum(part.deleted for part in some))
 
     async def _history(self, args: requests.ListHistory) -> list[Happening]:
         found = await self.all(lambda one: one.stream.ask(replace(args)))

@@ -20,11 +20,13 @@ from lastgood_server.node.commands import (
     TakeSnapshotsOp,
     Tx,
 )
+from lastgood_server.node.follow import FOLLOWING_A_TICK, pending_authors
 from lastgood_server.node.levels import LEVEL, Build
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
 
 ANN, BOB = Author("ann", "shop 1.2", "10.0.0.7"), Author(None, "curl/8", "::1")
+ROOMS = 2 * FOLLOWING_A_TICK  # more than follow a rollback at once
 
 
 @pytest.fixture
@@ -69,10 +71,13 @@ def test_many_records_of_authors_are_undone_together(rig: Rig) -> None:
 
 
 def test_a_rollback_of_many_spaces_names_who_asked_whenever_a_space_follows(rig: Rig) -> None:
-    rig.apply(*[CreateSpaceOp(f"room-{n}") for n in range(3)])
+    rig.apply(*[CreateSpaceOp(f"room-{n}") for n in range(ROOMS)])
     rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
-    rig.apply(*[Tx(f"room-{n}", [(0, b"bad")], ident=Authored(BOB)) for n in range(3)])
+    rig.apply(*[Tx(f"room-{n}", [(0, b"bad")], ident=Authored(BOB)) for n in range(ROOMS)])
     rig.one(RollbackSpacesOp("@good", "room-", ident=Authored(ANN)))
+    registry = rig.machine.registry
+    pending = [pending_authors(registry, f"room-{n}") for n in range(ROOMS)]
+    assert {(lvc, registry.authors.get(who)) for one in pending for lvc, who in one.items()} == {(2, ANN)}
     rig.one(Tx("room-1", [(0, b"new")], ident=Authored(BOB)))
     assert by(rig, "room-1") == [BOB, ANN, BOB]
     told = rig.machine.registry.events.other_ring[-1]
