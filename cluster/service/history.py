@@ -116,6 +116,7 @@ class _Summary:
             "route.changed": self._route_changed,
             "rollback.confirmed": self._rolled_back,
             "space.deleted": lambda event: self._add_to_series(event, "deletion", "was deleted", "done"),
+            "space.restored": lambda event: self._add_to_series(event, "rollback", "was restored", "done"),
             "spaces.rolled_back": self._spaces_rolled_back,
             "kv.rollback": self._keys_rolled_back,
             "member.added": lambda event: self._add("member", f"node {event.body['id']} joined the cluster", event),
@@ -200,6 +201,8 @@ class _Summary:
         if deleted := body.get("deleted"):
             more = f" and {body['made'] - NAMED:,} more" if body["made"] > NAMED else ""
             did += f", and deleted were {', '.join(deleted[:NAMED])}{more}"
+        if restored := body.get("restored"):
+            did += f", and {restored:,} deleted came back"
         row = self._add("rollback", did, event, "back")
         if row is not None:
             row.spaces, row.undone, row.named = body["changed"], body.get("writes", 0), named
@@ -207,7 +210,7 @@ class _Summary:
             self._rollbacks[event.index] = row
 
     def _add_to_series(self, event: EventRecord, kind: str, did: str, state: str) -> _Row | None:
-        cause = did, event.body.get("by"), event.body.get("reason")
+        cause = did, *map(event.body.get, ("by", "program", "reason"))
         row = self._series
         if row is None or self._cause != cause or row.began - event.at_ms > ONE_CAUSE_MS:
             row = self._series = self._add(kind, f"{event.space} {did}", event, state)
@@ -231,7 +234,8 @@ class _Summary:
     # ------------------------------------------------------------ the rest
 
     def _keys_rolled_back(self, event: EventRecord) -> None:
-        self._add("keys", f"{event.body['keys']:,} keys below {event.body['prefix']!r} went back", event, "back")
+        keys, prefix = event.body["keys"], event.body["prefix"]
+        self._add("keys", f"{keys:,} key{'s' * (keys != 1)} below {prefix!r} went back", event, "back")
 
     def _node_away(self, event: EventRecord) -> None:
         member, away_s = event.body["member"], event.body["away_s"]
@@ -257,11 +261,12 @@ def _row_of(info: UpdateInfo) -> _Row:
     for part in info.parts[:NAMED]:
         back = part.snapshot if part.rollback is None else part.rollback.left_snapshot
         named.append(TouchedSpace(part.space, None if info.state == OPEN else back))
+    deleted = f": {info.notice}" if info.made and info.state not in (OPEN, "confirmed") else ""
     return _Row(
         at=info.ended_ms or info.opened_ms,
         began=info.opened_ms,
         kind="update" if service is None else "release",
-        what=f"{name} {ENDED.get(info.state, 'is under way')}",
+        what=f"{name} {ENDED.get(info.state, 'is under way')}{deleted}",
         state="open" if info.state == OPEN else "done" if info.state == "confirmed" else "back",
         reason=info.reason,
         spaces=info.spaces or len(info.parts),

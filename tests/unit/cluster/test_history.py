@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lastgood.answers import Happening
+from lastgood.api.operation import Author
 from lastgood_server.cluster.runtime import LOST_S, Absences
 from lastgood_server.cluster.service.feed import EventFeed
 from lastgood_server.cluster.service.history import NAMED, recent_activity
@@ -12,20 +13,23 @@ from lastgood_server.node.commands import (
     AbortUpdateOp,
     AdoptOp,
     Asker,
+    Authored,
     ConfirmUpdateOp,
     CreateSpaceOp,
+    DeleteSpaceOp,
     ExtendUpdateOp,
     KvOp,
     KvStep,
     OpenHeldUpdateOp,
     OpenUpdateOp,
     RaiseLevel,
+    RestoreSpaceOp,
     RollbackOp,
     RollbackSpacesOp,
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.levels import WIDE, Build
+from lastgood_server.node.levels import LEVEL, WIDE, Build
 from tests.unit.node.rig import Rig
 
 ROOMS = [f"room-{number}" for number in range(8)]
@@ -194,3 +198,27 @@ async def test_an_import_takes_no_changes_back(rig: Rig) -> None:
     rig.one(AdoptOp("room-0", "room-1", "1", reason="import"))
     (row,) = await told(rig)
     assert (row.what, row.undone, row.reason, row.named[0].back) == ("room-0 was replaced", 0, "import", 1)
+
+
+async def test_each_program_answers_for_its_own_deletions_and_restored_spaces_are_told(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(LEVEL, "")))
+    rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
+    for name, program in (("room-0", "game 2"), ("room-1", "lastgood")):
+        rig.one(DeleteSpaceOp(name, ident=Authored(Author(None, program, "::1"))))
+    rig.one(RestoreSpaceOp("room-1"))
+    rig.one(RollbackSpacesOp("@good", "room-"))
+    assert [(row.what, row.program) for row in await told(rig)] == [
+        ("0 spaces below 'room-' went back, and 1 deleted came back", None),
+        ("room-1 was restored", None),
+        ("room-1 was deleted", "lastgood"),
+        ("room-0 was deleted", "game 2"),
+    ]
+
+
+async def test_an_update_that_goes_back_names_what_it_deletes(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(LEVEL, "")))
+    rig.one(OpenUpdateOp("v2", 5_000, prefix="room-"))
+    rig.one(CreateSpaceOp("room-new"))
+    rig.one(AbortUpdateOp(1))
+    (row,) = await told(rig)
+    assert "were deleted: 'room-new'" in row.what
