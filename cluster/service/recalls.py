@@ -26,6 +26,7 @@ from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, rfc3
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import refusal, unwrap
 from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.keys import check_no_release_below
 from lastgood_server.cluster.service.reads import Reads, before_lvc
 from lastgood_server.cluster.service.staging import StageQueue
 from lastgood_server.cluster.service.timeline import with_time
@@ -89,6 +90,7 @@ class Recalls:
 
     async def _keys_back(self, prefix: str, index: int) -> answers.KeysRolledBack:
         await self._reads.caught_up()
+        check_no_release_below(self._host.machine.registry, prefix)
         book = self._host.machine.registry.kv
         found: Past = unwrap(await self._reads.sliced(partial(past, book, prefix, index)))
         changes = []

@@ -120,7 +120,11 @@ def test_the_commands(running: LocalCluster, tmp_path: Path) -> None:
     assert [row[at:].split()[0] for row in rows] == ["-", "v2"]
     _, *rows = run("rollback", "cli/", "--to", str(before), "--dry-run").splitlines()
     assert [row.split()[:2] for row in rows] == [["cli/a", "v2"], ["cli/b", "-"]]
-    assert "keys" in run("rollback", "cli/", "--to", str(before), "--reason", "v2 is bad")
+    undo = run("rollback", "cli/", "--to", str(before), "--reason", "v2 is bad").partition("undo it: lastgood kv ")[2]
+    assert "nothing to take back" in run("rollback", "cli/", "--to", str(before))
+    redo = run(*undo.split()).partition("undo it: lastgood kv ")[2]
+    assert run("get", "cli/a") == "v2"
+    run(*redo.split())
     assert "v1" in run("list", "cli/") and run("get", "cli/b") == "\x00from stdin"
     assert run("delete", "cli/", "--recurse") == "removed cli/…\n"
     assert "there is no key cli/…" in run("delete", "cli/", "--recurse") and "no key cli/a" in run("delete", "cli/a")

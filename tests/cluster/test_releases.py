@@ -347,6 +347,7 @@ async def test_one_way_back_ends_a_release_and_keeps_what_the_old_version_writes
             store.routes.promote("bank"),
             store.routes.delete("bank"),
             store.kv.rollback("route/bank/", 1),
+            store.kv.rollback_dry_run("route/bank/", 1),
             store.release("bank", "v3", weights=[100], every_s=1),
         ):
             with pytest.raises(lastgood.UpdateInProgress, match="`lastgood route rollback bank`"):

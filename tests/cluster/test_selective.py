@@ -154,6 +154,40 @@ def test_what_the_commands_count_and_compare(lastgood_cluster, lastgood_store) -
     assert lastgood_store.changed("told-", since=began).spaces[0].changes == [], "too large to compare, and not gone"
 
 
+def test_deleted_spaces_are_shown_with_the_way_back(lastgood_cluster, lastgood_store) -> None:
+    def ask(*words: str) -> str:
+        return CliRunner().invoke(cli, [*words, "--endpoints", lastgood_cluster.endpoints[0]]).output
+
+    def now() -> datetime:
+        time.sleep(0.01)  # the log counts in whole milliseconds
+        found = datetime.now(UTC)
+        time.sleep(0.01)
+        return found
+
+    def changed(since: datetime, until: datetime | None = None) -> list[tuple[str, int, bool, bool]]:
+        found = lastgood_store.changed("shut-", since=since, until=until).spaces
+        return [(one.space, one.count, one.deleted, one.restored) for one in found]
+
+    room = lastgood_store.space("shut-1", create=True)
+    room.save({"gold": 17})
+    began = now()
+    room.save({"gold": -1})
+    now()
+    room.delete()
+    told = ask("changed", "--prefix", "shut-", "--since", began.isoformat())
+    assert "1 of them deleted" in told and "shut-1 (deleted)   1   gold: 17 → -1" in told
+    assert "`lastgood space restore shut-1`" in ask("rollback", "shut-1", "lvc:1")
+    between = now()
+    lastgood_store.restore_space("shut-1")
+    assert changed(began, between) == [("shut-1", 1, True, False)]
+    assert changed(between) == [("shut-1", 0, False, True)], "its old changes are not of that time"
+    assert changed(began) == [("shut-1", 1, False, False)]
+    assert "is at LVC 2, not 1" in ask("rollback", "shut-1", "lvc:1", "--if-lvc", "1", "--dry-run")
+    lastgood_store.space("shut-2", create=True)
+    hint = ask("rollback", "--prefix", "shut-", began.isoformat()).partition("bring them back: lastgood ")[2]
+    assert ask(*hint.splitlines()[0].split()) == "restored shut-2\n"
+
+
 def test_only_what_one_program_has_done(lastgood_cluster, lastgood_store) -> None:
     names = [f"who-{number}" for number in range(5)]
     for name in names:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from shlex import quote
 from typing import Final
 
 import click
@@ -123,12 +124,24 @@ def rollback(
     if then is None or (time and index):
         raise click.UsageError("name a TIME, or an index with --to")
     if dry_run:
-        found = client.run(lambda store: store.kv.rollback_dry_run(prefix, then))
-        rows = [(one.key, _shown(one.value), _shown(one.then)) for one in found.changes or []]
-        client.out.document(found, lambda: client.out.table(["key", "is", "was"], rows))
-        return
-    done = client.run(lambda store: store.kv.rollback(prefix, then, reason=reason))
-    client.out.document(done, lambda: client.out.show(done, "index to_index keys"))
+        done = client.run(lambda store: store.kv.rollback_dry_run(prefix, then))
+    else:
+        done = client.run(lambda store: store.kv.rollback(prefix, then, reason=reason))
+
+    def human() -> None:
+        out = client.out
+        if not done.keys:
+            out.say(f"nothing to take back: no key below {prefix!r} differs from then")
+        elif dry_run:
+            rows = [(one.key, _shown(one.value), _shown(one.then)) for one in done.changes or []]
+            out.table(["key", "is", "was"], rows)
+            if done.keys > len(rows):
+                out.say(f"… ({len(rows):,} of {done.keys:,})")
+        else:
+            out.show(done, "index to_index keys")
+            out.say(f"undo it: lastgood kv rollback {quote(prefix)} --to {done.index - 1}")
+
+    client.out.document(done, human)
 
 
 def _shown(value: bytes | None) -> str | None:

@@ -110,9 +110,11 @@ def rollback(
 
     async def work(store: lastgood.Store) -> lastgood.RolledBack | lastgood.DryRun:
         nonlocal fields, then
-        handle = await store.space(space)
+        handle = await _living(store, space)
         to, then = await fixed(store, target)
         if dry_run:
+            if if_lvc is not None and (now_lvc := (await handle.info()).lvc) != if_lvc:
+                raise lastgood.Conflict(f"space {space!r} is at LVC {now_lvc}, not {if_lvc}")
             if target is not None and then is not None and (await handle.moment(target)).snapshot is not None:
                 then = None  # it is a label
             if not client.out.as_json:
@@ -144,6 +146,18 @@ def rollback(
             client.out.say(f"undo it: lastgood rollback {space} {done.left_snapshot}")
 
     client.out.document(done, human)
+
+
+async def _living(store: lastgood.Store, name: str) -> lastgood.Space:
+    """Opens a space. If it was deleted, the error says how to get it back."""
+    try:
+        return await store.space(name)
+    except lastgood.NotFound:
+        async for one in store.deleted_spaces(name):
+            if one.name == name:
+                way = f"`lastgood space restore {name}` brings it back, then it can be rolled back"
+                raise lastgood.NotFound(f"space {name!r} was deleted at {moment(one.deleted)}: {way}") from None
+        raise
 
 
 def _names_in(file: IO[bytes]) -> list[str]:
@@ -179,8 +193,10 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
         if done.deleted:
             more = ", …" if done.made > len(done.deleted) else ""
             client.out.say(f"{'to delete' if dry_run else 'deleted'}: {', '.join(done.deleted)}{more}")
-            if not dry_run:
-                client.out.say("lastgood space restore brings them back")
+            if not dry_run and (more or done.restored):  # a restored space may have one of the names now
+                client.out.say("they are kept: lastgood space list --deleted")
+            elif not dry_run:
+                client.out.say(f"bring them back: lastgood space restore {' '.join(done.deleted)}")
         if done.undo is not None:
             client.out.say(f"undo it: lastgood rollback {done.undo}")
 
