@@ -38,12 +38,12 @@ from lastgood.answers import (
     Transfer,
     Update,
 )
+from lastgood.background import BackgroundTasks
 from lastgood.blocking import Blocking, Worker, blocking, iterating
 from lastgood.calls import PAGE, Limits, listed
 from lastgood.checks import Check, EarlyCheck
 from lastgood.door import Door, agent
 from lastgood.endpoints import Allegiance, Credentials, Endpoints, Token, Trust, parse_endpoints
-from lastgood.errands import Errands
 from lastgood.errors import NotFound, StorageFull
 from lastgood.events import follow
 from lastgood.forks import open_socket, own
@@ -60,7 +60,7 @@ from lastgood.watching import watch, watched
 if TYPE_CHECKING:
     from lastgood.fleet import Fleet
 
-_ERRANDS_S: Final = 2.0
+_BACKGROUND_S: Final = 2.0
 _TOGETHER_S: Final = 1_800.0  # nodes may take this long to prepare a rollback of many spaces to a time
 _NOT_OPEN: Final = "open the client first, in each process: `async with lastgood.connect(...) as store`"
 
@@ -172,7 +172,7 @@ class Store:
         self._routes: dict[str, Route] = {}
         self._fleet: Fleet | None = None
         self._joining = asyncio.Lock()
-        self.errands = Errands()
+        self.background = BackgroundTasks()
         self.holder = ""
 
     # ------------------------------------------------------------ life
@@ -217,7 +217,7 @@ class Store:
     def _forked(self) -> None:
         """Resets the client in a forked child, where it may be opened anew."""
         self._http = self._stream = self._door = None
-        self._routes, self.errands, self._fleet = {}, Errands(), None
+        self._routes, self.background, self._fleet = {}, BackgroundTasks(), None
 
     async def close(self) -> None:
         """Closes all connections. Unanswered changes end as UnknownOutcome, readers of events get a RuntimeError.
@@ -228,7 +228,7 @@ class Store:
             route.close()
         if self._fleet is not None:
             await self._fleet.close()
-        await self.errands.close(_ERRANDS_S)
+        await self.background.close(_BACKGROUND_S)
         if self._stream is not None:
             await self._stream.close()
         if self._http is not None and not self._http.closed:

@@ -250,7 +250,7 @@ class Window:
         try:
             self.update = await ask()
         except (asyncio.CancelledError, UnknownOutcome):
-            self._store.errands.start(self._let_go(ask))
+            self._store.background.start(self._let_go(ask))
             raise
         loop = self._loop = asyncio.get_running_loop()
         self.ends_at = loop.time() + self.deadline_s
@@ -376,7 +376,7 @@ class Window:
         If the block failed with StaleEpoch only because the update had been rolled back, this raises UpdateRolledBack
         instead. It continues in the background if the caller is cancelled.
         """
-        await self._store.errands.wait_for(self._finish(error))
+        await self._store.background.wait_for(self._finish(error))
 
     def leave(self, error: GeneratorExit) -> None:
         """Ends the update of a block that was abandoned, such as in a generator. Nothing can be awaited there.
@@ -385,7 +385,7 @@ class Window:
         """
         with suppress(RuntimeError):
             if asyncio.get_running_loop() is self._loop:
-                self._store.errands.start(self._finish(error))
+                self._store.background.start(self._finish(error))
 
     async def _finish(self, error: BaseException | None) -> None:
         if error is None:

@@ -530,7 +530,7 @@ class WriteLease:
         would conflict."""
         if self._ended:  # an interrupt has already ended the lease
             raise asyncio.CancelledError
-        self._commit = self._space.store.errands.start(send())
+        self._commit = self._space.store.background.start(send())
         try:
             return await asyncio.shield(self._commit)
         finally:

@@ -13,7 +13,7 @@ import lastgood
 from lastgood import events as events_module
 from lastgood import updates
 from lastgood.answers import RolledBack, Update, UpdatePart
-from lastgood.errands import Errands
+from lastgood.background import BackgroundTasks
 from lastgood.updates import Window
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
@@ -90,7 +90,7 @@ async def test_who_cancels_twice_does_not_wait_and_the_way_back_goes_on(
     with pytest.raises(asyncio.CancelledError):
         await task
     async with asyncio.timeout(10):
-        await room.store.errands.close(LONG_S)
+        await room.store.background.close(LONG_S)
     assert cluster.updates[0]["state"] == "aborted"
 
 
@@ -110,7 +110,7 @@ async def test_whoever_is_cancelled_while_entering_leaves_no_update_open(
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    await room.store.errands.close(LONG_S)
+    await room.store.background.close(LONG_S)
     assert all(update["state"] != "open" for update in cluster.updates)
     await room.resync()
     await room.write(0, b"next")
@@ -265,7 +265,7 @@ class Scripted:
     def __init__(self, *script: Any) -> None:
         self.asked: list[str] = []
         self._script = list(script)
-        self.errands = Errands()
+        self.background = BackgroundTasks()
         self.updates = SimpleNamespace(**{op: self._answering(op) for op in ("open", "confirm", "abort", "get")})
 
     def _answering(self, op: str) -> Callable[..., Awaitable[Update]]:
@@ -326,7 +326,7 @@ async def test_an_open_outcome_of_entering_is_followed_up_and_nothing_stays_open
     window = Window(store, [], lambda: store.updates.open, LONG_S)  # type: ignore[arg-type]
     with pytest.raises(lastgood.UnknownOutcome):
         await window.open()
-    await store.errands.close(LONG_S)
+    await store.background.close(LONG_S)
     assert store.asked == ["open"] * 6 + ["confirm"] * 2
 
 

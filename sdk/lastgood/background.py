@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Errands:
+class BackgroundTasks:
     """Set of background tasks. When the client closes, they get a moment to finish."""
 
     def __init__(self) -> None:
