@@ -10,9 +10,9 @@ import aiohttp
 import msgspec
 
 from lastgood.answers import Event, Rollback, SpaceInfo, event_of, rollback_of
-from lastgood.door import Reply, error_of
 from lastgood.endpoints import Endpoints, Trust, why_not
 from lastgood.errors import Gone, LastgoodError, Unavailable
+from lastgood.http_client import Reply, error_of
 from lastgood.stream import Timing
 
 if TYPE_CHECKING:

@@ -42,11 +42,11 @@ from lastgood.background import BackgroundTasks
 from lastgood.blocking import Blocking, Worker, blocking, iterating
 from lastgood.calls import PAGE, Limits, listed
 from lastgood.checks import Check, EarlyCheck
-from lastgood.door import Door, agent
 from lastgood.endpoints import Allegiance, Credentials, Endpoints, Token, Trust, parse_endpoints
 from lastgood.errors import NotFound, StorageFull
 from lastgood.events import follow
 from lastgood.forks import open_socket, own
+from lastgood.http_client import HttpClient, agent
 from lastgood.keys import Keys, SyncKeys
 from lastgood.names import ago_of, check_seconds, is_snapshot_text, moment_text, several, time_of
 from lastgood.releases import release
@@ -168,7 +168,7 @@ class Store:
         self._http: aiohttp.ClientSession | None = None
         self._responses: WeakSet[aiohttp.ClientResponse] = WeakSet()
         self._stream: Stream | None = None
-        self._door: Door | None = None
+        self._door: HttpClient | None = None
         self._routes: dict[str, Route] = {}
         self._fleet: Fleet | None = None
         self._joining = asyncio.Lock()
@@ -203,7 +203,7 @@ class Store:
                 allegiance=allegiance,
             )
             endpoints = Endpoints(self.endpoints.urls)
-            self._door = Door(
+            self._door = HttpClient(
                 endpoints,
                 self._http,
                 timing=self.timing,
@@ -263,7 +263,7 @@ class Store:
         return self._stream
 
     @property
-    def door(self) -> Door:
+    def door(self) -> HttpClient:
         """The HTTP client for single requests. RuntimeError before `open()`."""
         if self._door is None:
             raise RuntimeError(_NOT_OPEN)

@@ -15,7 +15,7 @@ import msgspec
 
 import lastgood
 from lastgood.answers import FieldChange, StateDiff, Written
-from lastgood.door import Reply
+from lastgood.http_client import Reply
 from lastgood.names import pointer
 from lastgood_server.cluster.written import check_names, decode_text
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage

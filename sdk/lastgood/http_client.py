@@ -124,7 +124,7 @@ class _Attempt:
             raise
 
 
-class Door:
+class HttpClient:
     """Sends requests, and tries the next endpoint on failure. A change must have an `Idempotency-Key`, so that
     retries are safe."""
 

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 import lastgood
-from lastgood.door import Body
+from lastgood.http_client import Body
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
