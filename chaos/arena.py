@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from lastgood_server.chaos.door import JudgeDoor
 from lastgood_server.chaos.fabricbase import LISTENERS, BaseFabric
+from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.judge import Finding, HistoryPiece
 from lastgood_server.chaos.machines import Machines
 from lastgood_server.chaos.namespaces import NamespaceError
@@ -49,7 +49,7 @@ class ArenaDrill:
         fabric: BaseFabric,
         workload: Workload,
         *,
-        door: JudgeDoor,
+        door: JudgeClient,
         seconds: float,
         seed: int,
         out: Callable[[str], None],

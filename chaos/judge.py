@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from lastgood_server.chaos.door import JudgeDoor, JudgeReply
 from lastgood_server.chaos.history import Op
+from lastgood_server.chaos.http_client import JudgeClient, JudgeReply
 from lastgood_server.chaos.model import PastOperations, SpaceModel, check_from, decode, length_of
 from lastgood_server.chaos.workload import SpaceSeen
 
@@ -44,7 +44,7 @@ async def patiently(attempt: Callable[[], Awaitable[JudgeReply]]) -> JudgeReply:
         await asyncio.sleep(0.1)
 
 
-async def read_log(door: JudgeDoor, space: str, from_seq: int) -> tuple[list[dict[str, Any]], bool]:
+async def read_log(door: JudgeClient, space: str, from_seq: int) -> tuple[list[dict[str, Any]], bool]:
     """Every record of before-images from this one on, oldest first, and whether none of those has been dropped."""
     rows: list[dict[str, Any]] = []
     node, start = next(iter(door.urls)), from_seq
@@ -115,7 +115,7 @@ class Judge:
     says nothing.
     """
 
-    def __init__(self, door: JudgeDoor, spaces: Iterable[SpaceSeen]) -> None:
+    def __init__(self, door: JudgeClient, spaces: Iterable[SpaceSeen]) -> None:
         self._door = door
         self._nodes = list(door.urls)
         self._seen = list(spaces)

@@ -17,10 +17,10 @@ from pathlib import Path
 
 from lastgood_server.chaos import capabilities
 from lastgood_server.chaos.arena import ArenaDrill, NobodyLeads
-from lastgood_server.chaos.door import JudgeDoor
 from lastgood_server.chaos.fabric import Fabric
 from lastgood_server.chaos.fabricbase import BaseFabric, FabricError
 from lastgood_server.chaos.history import append
+from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.judge import Finding, HistoryPiece, Judge
 from lastgood_server.chaos.machines import Machines
 from lastgood_server.chaos.namespaces import NamespaceError, furnish, inside
@@ -181,7 +181,7 @@ def _built(
 async def _hurt_and_judge(stage: _Stage) -> None:
     scenario, cluster, report, timeline = stage.scenario, stage.cluster, stage.report, stage.timeline
     urls = {node.id: node.http for node in cluster.nodes}
-    async with JudgeDoor(urls) as door:
+    async with JudgeClient(urls) as door:
         workload = Workload(door, seed=report.seed, shape=scenario.shape)
         await workload.prepare()
         judge = Judge(door, workload.spaces)

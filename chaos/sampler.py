@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from typing import Any, Final
 
-from lastgood_server.chaos.door import JudgeDoor
+from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.timeline import FaultTimeline
 from lastgood_server.chaos.workload import Workload
 
@@ -17,7 +17,7 @@ ASK_S: Final = 0.7
 class Sampler:
     """`run` until it is cancelled."""
 
-    def __init__(self, door: JudgeDoor, workload: Workload, timeline: FaultTimeline) -> None:
+    def __init__(self, door: JudgeClient, workload: Workload, timeline: FaultTimeline) -> None:
         self._door, self._workload, self._timeline = door, workload, timeline
         self._leader: tuple[str | None, int] = (None, -1)
 

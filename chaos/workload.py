@@ -16,8 +16,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from lastgood_server.chaos.door import JudgeDoor, JudgeReply
 from lastgood_server.chaos.history import Op, OperationHistory
+from lastgood_server.chaos.http_client import JudgeClient, JudgeReply
 from lastgood_server.chaos.model import PAGE, decode, encode, length_of, offset_of
 
 MIX = (("write", 46), ("read", 34), ("snapshot", 6), ("snapread", 8), ("rollback", 6))
@@ -61,7 +61,7 @@ class Workload:
 
     def __init__(
         self,
-        door: JudgeDoor,
+        door: JudgeClient,
         *,
         seed: int,
         shape: Shape | None = None,

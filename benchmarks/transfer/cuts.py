@@ -10,8 +10,8 @@ import lastgood
 from benchmarks.harness import MIB, local_cluster
 from benchmarks.transfer.measures import Results
 from lastgood_server.chaos.arena import ArenaDrill
-from lastgood_server.chaos.door import JudgeDoor
 from lastgood_server.chaos.fabric import Fabric
+from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.partition.cases import CASES, CaseOutcome, run_case
 from lastgood_server.chaos.partition.lag import SETTINGS, Lag, TooLate
 from lastgood_server.chaos.workload import Workload
@@ -30,7 +30,7 @@ def run(results: Results, folder: str | None, size_mib: int, *, link_rate: int =
 async def _cases(results: Results, cluster: LocalCluster, fabric: Fabric, size_mib: int, link_rate: int) -> None:
     calm_rate = 0.0
     async with (
-        JudgeDoor({node.id: node.http for node in cluster.nodes}) as door,
+        JudgeClient({node.id: node.http for node in cluster.nodes}) as door,
         lastgood.connect(cluster.endpoints) as store,
     ):
         for number, case in enumerate(CASES.values()):

@@ -17,8 +17,8 @@ import click
 import lastgood
 from lastgood_server.chaos.demo import faults, steps
 from lastgood_server.chaos.demo.stage import ROOM, DemoDrill, DemoStage, Shown
-from lastgood_server.chaos.door import JudgeDoor
 from lastgood_server.chaos.fabric import Fabric
+from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.workload import Workload
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 
@@ -87,7 +87,7 @@ async def _play(
     played: list[Shown],
 ) -> bool:
     urls = {node.id: node.http for node in cluster.nodes}
-    async with JudgeDoor(urls) as door, lastgood.connect(cluster.endpoints) as store:
+    async with JudgeClient(urls) as door, lastgood.connect(cluster.endpoints) as store:
         idle = Workload(door, seed=SEED)
         arena = DemoDrill(cluster, fabric, idle, door=door, seconds=0, seed=SEED, out=say)
         stage = DemoStage(folder, fabric, cluster, store, arena, say, steps=played)

@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from lastgood_server.chaos.door import JudgeDoor
+from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.judge import Finding
 from lastgood_server.chaos.partition.lag import MIB
 from lastgood_server.chaos.workload import Shape, Workload
@@ -153,7 +153,7 @@ def _address(node: str) -> str:
     return _run("docker", "inspect", "-f", template, _container(node))
 
 
-async def _ready(door: JudgeDoor, nodes: Sequence[str]) -> None:
+async def _ready(door: JudgeClient, nodes: Sequence[str]) -> None:
     deadline = time.monotonic() + WAIT_S
     for node in nodes:
         while (await door.get(node, "/readyz")).outcome != "ok":
@@ -162,7 +162,7 @@ async def _ready(door: JudgeDoor, nodes: Sequence[str]) -> None:
             await asyncio.sleep(0.1)
 
 
-async def _fill(door: JudgeDoor, nodes: Sequence[str], size: int) -> None:
+async def _fill(door: JudgeClient, nodes: Sequence[str], size: int) -> None:
     """Random bytes, written while the receiver is away. Raises RuntimeError."""
     rng = random.Random("fill")
     await door.put(nodes[0], "/v1/spaces/fill", {})
@@ -179,7 +179,7 @@ async def _fill(door: JudgeDoor, nodes: Sequence[str], size: int) -> None:
 async def experiment(seconds: float, trust: Secrets) -> list[Finding]:
     """One install with one cut, in the middle. Raises RuntimeError when it does not come about."""
     half_s = seconds / 2
-    async with JudgeDoor(NODES, trust=trust) as door:
+    async with JudgeClient(NODES, trust=trust) as door:
         await _ready(door, list(NODES))
         view = (await door.get("n1", "/v1/cluster")).body
         victim = next(node for node in NODES if node != view["leader"])
@@ -201,7 +201,7 @@ async def experiment(seconds: float, trust: Secrets) -> list[Finding]:
             await clients
 
 
-async def _cut(door: JudgeDoor, workload: Workload, links: Links, victim: str, silent_s: float) -> list[Finding]:
+async def _cut(door: JudgeClient, workload: Workload, links: Links, victim: str, silent_s: float) -> list[Finding]:
     async def install(share: float, above: int = 0) -> dict[str, Any]:
         """Waits for the node's first install to have this share of its bytes, and more than `above`."""
         deadline, reply = time.monotonic() + WAIT_S, None

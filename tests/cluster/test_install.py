@@ -9,8 +9,8 @@ import pytest
 
 import lastgood
 from lastgood_server.chaos.arena import ArenaDrill
-from lastgood_server.chaos.door import JudgeDoor
 from lastgood_server.chaos.fabric import Fabric
+from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.partition.cases import CASES, run_case
 from lastgood_server.chaos.partition.lag import MIB, SETTINGS, Lag
 from lastgood_server.chaos.workload import Workload
@@ -32,7 +32,7 @@ def world(tmp_path):
 async def lagging(world):
     cluster, fabric = world
     async with (
-        JudgeDoor({node.id: node.http for node in cluster.nodes}) as door,
+        JudgeClient({node.id: node.http for node in cluster.nodes}) as door,
         lastgood.connect(cluster.endpoints) as store,
     ):
         said = []

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from lastgood_server.chaos.door import JudgeDoor, JudgeReply
+from lastgood_server.chaos.http_client import JudgeClient, JudgeReply
 from lastgood_server.chaos.judge import Judge
 from lastgood_server.chaos.workload import Shape, Workload
 
@@ -18,7 +18,7 @@ PREFIXES = (f"judged-{number}" for number in itertools.count())
 SMALL = Shape(clients=9, spaces=3, registers=3, think_s=0.001, op_deadline_s=30)
 
 
-class Lying(JudgeDoor):
+class Lying(JudgeClient):
     """One node under three names, with a `bug`. `silence`: share of changes whose answers get lost."""
 
     def __init__(self, cluster, bug="", silence=0.0):
@@ -116,7 +116,7 @@ async def test_nobody_there_is_a_definite_refusal_and_silence_is_not():
 
     mute = await asyncio.start_server(swallow, "127.0.0.1", 0)
     port = mute.sockets[0].getsockname()[1]
-    async with JudgeDoor({"gone": "http://127.0.0.1:1", "mute": f"http://127.0.0.1:{port}"}) as door:
+    async with JudgeClient({"gone": "http://127.0.0.1:1", "mute": f"http://127.0.0.1:{port}"}) as door:
         assert (await door.post("gone", "/x", {})).outcome == "refused"
         assert (await door.post("mute", "/x", {})).outcome == "unknown"
     mute.close()

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.chaos.door import JudgeDoor
+from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.judge import Judge
 from lastgood_server.chaos.workload import Shape, Workload
 from lastgood_server.tools.local import LocalCluster
@@ -77,7 +77,7 @@ def test_three_five_three_under_load(three: LocalCluster) -> None:
 
 async def _grow_and_shrink(cluster: LocalCluster) -> None:
     urls = {node_id: cluster.node(node_id).http for node_id in ("n1", "n2", "n3")}
-    async with JudgeDoor(urls, timeout_s=3) as door:
+    async with JudgeClient(urls, timeout_s=3) as door:
         workload = Workload(door, seed=3, shape=Shape(clients=4, spaces=4, think_s=0.03))
         await workload.prepare()
         load = asyncio.create_task(workload.run())
@@ -89,7 +89,7 @@ async def _grow_and_shrink(cluster: LocalCluster) -> None:
             workload.stop()
             await load
     left = {node_id: cluster.node(node_id).http for node_id in ("n3", "n4", "n5")}
-    async with JudgeDoor(left, timeout_s=3) as door:
+    async with JudgeClient(left, timeout_s=3) as door:
         judge = Judge(door, workload.spaces)
         await judge.cut(workload.history.ops)
         findings = await judge.findings()

@@ -7,8 +7,8 @@ import time
 import pytest
 import pytest_asyncio
 
-from lastgood_server.chaos.door import JudgeDoor
 from lastgood_server.chaos.fabric import Fabric
+from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.tools.probe import cluster_view, leader_of
 
 pytestmark = pytest.mark.cluster
@@ -26,7 +26,7 @@ def world(tmp_path_factory):
 async def net(world):
     """A whole cluster before and after each test, and a door to it."""
     cluster, fabric = world
-    async with JudgeDoor({node.id: node.http for node in cluster.nodes}, timeout_s=3) as door:
+    async with JudgeClient({node.id: node.http for node in cluster.nodes}, timeout_s=3) as door:
         assert (await door.put("n1", SPACE, {})).outcome == "ok"
         try:
             yield Net(cluster, fabric, door)

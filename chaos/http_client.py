@@ -42,7 +42,7 @@ class JudgeReply:
         return int((self.headers or {})[name])
 
 
-class JudgeDoor:
+class JudgeClient:
     """Connections to all nodes. Use as `async with`."""
 
     def __init__(self, urls: Mapping[str, str], *, timeout_s: float = 1.5, trust: Secrets = NO_TRUST) -> None:
@@ -51,7 +51,7 @@ class JudgeDoor:
         self._timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(1.0, timeout_s))
         self._session: aiohttp.ClientSession | None = None
 
-    async def __aenter__(self) -> JudgeDoor:
+    async def __aenter__(self) -> JudgeClient:
         trust = self._trust
         believed = ssl.create_default_context(cafile=trust.cafile) if trust.cafile else True
         connector = aiohttp.TCPConnector(limit=0, ssl=believed)
@@ -88,7 +88,7 @@ class JudgeDoor:
         timeout_s: float | None = None,
     ) -> JudgeReply:
         if self._session is None:
-            raise RuntimeError("a Door is used as `async with`")
+            raise RuntimeError("a JudgeClient is used as `async with`")
         headers = {} if key is None else {"Idempotency-Key": key}
         content = None
         if body is not None:
