@@ -13,6 +13,7 @@ from functools import partial
 from time import thread_time
 from typing import TYPE_CHECKING, Any, Final
 
+from lastgood_server.cluster.address_book import AddressBook
 from lastgood_server.cluster.api.access import Access, NodePass
 from lastgood_server.cluster.api.connections import ConnectionLimits
 from lastgood_server.cluster.api.http import ApiOptions
@@ -32,7 +33,6 @@ from lastgood_server.cluster.outside import Outside, real_outside
 from lastgood_server.cluster.repair.auditing import Auditing
 from lastgood_server.cluster.repair.lost_state import DAMAGED, LostState
 from lastgood_server.cluster.repair.repairs import NodeRepairs
-from lastgood_server.cluster.roster import Roster
 from lastgood_server.cluster.security import HandshakeWatch, NodeSecurity
 from lastgood_server.cluster.service.feed import EventFeed
 from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
@@ -108,11 +108,11 @@ class NodeRuntime:
             self.metrics.tracer.time(self.machine)
         self.levels = Levels(outside.build, lambda: self.machine.registry.needs, self._fatal)
         self.succession = Succession(lambda: self.machine.registry, self._serves, outside.now, self._fatal)
-        self.roster = Roster(config)
+        self.addresses = AddressBook(config)
         self.disks = self._make_disks()
         self.replica = self.disks.replica = self._make_replica(self.identity)
-        self.roster.attach(self.replica.contacts, lambda: self.replica.configuration)
-        self.replica.on_members = self.roster.refresh
+        self.addresses.attach(self.replica.contacts, lambda: self.replica.configuration)
+        self.replica.on_members = self.addresses.refresh
         self.keeper = CheckpointKeeper(config, self.machine, self.replica, self.metrics, outside.now)
         checkpointer = self.storage.make_checkpointer(
             self._pool, loop.call_soon_threadsafe, self.keeper.on_durable, self._fatal
@@ -125,7 +125,7 @@ class NodeRuntime:
             outside=outside,
             storage=self.storage,
             checkpointer=checkpointer,
-            roster=self.roster,
+            addresses=self.addresses,
             registry=TransferRegistry(
                 now=outside.now, wall_ms=outside.wall_ms, emit=self._transfer_event, threads=outside.threads
             ),
@@ -266,7 +266,7 @@ class NodeRuntime:
                 incarnation=identity.incarnation,
                 listen=split_address(config.raft_listen, name="raft_listen"),
                 peers={peer.id: split_address(peer.raft, name="raft") for peer in config.others},
-                addresses={peer.id: (peer.raft, peer.bulk, peer.http) for peer in self.roster.known()},
+                addresses={peer.id: (peer.raft, peer.bulk, peer.http) for peer in self.addresses.known()},
                 heartbeat_s=config.heartbeat_ms / 1000,
                 election_min_s=config.election_ms_min / 1000,
                 election_max_s=config.election_ms_max / 1000,
@@ -332,7 +332,7 @@ class NodeRuntime:
 
         return NodeParts(
             config=config,
-            roster=self.roster,
+            addresses=self.addresses,
             replica=self.replica,
             machine=self.machine,
             pipeline=pipeline,
@@ -356,7 +356,7 @@ class NodeRuntime:
         config = self.config
         return Forwarder(
             node_id=config.id,
-            url_of=self.roster.url_of,
+            url_of=self.addresses.url_of,
             timeout_s=config.request_timeout_ms / 1000,
             dial=self.outside.dial_stream,
             secret_of=self.replica.run_of,

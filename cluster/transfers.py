@@ -9,11 +9,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from lastgood_server.cluster.address_book import AddressBook
 from lastgood_server.cluster.config import NodeConfig, split_address
 from lastgood_server.cluster.log import get_log
 from lastgood_server.cluster.metrics import Metrics
 from lastgood_server.cluster.outside import Outside
-from lastgood_server.cluster.roster import Roster
 from lastgood_server.cluster.storage import NodeStorage
 from lastgood_server.cluster.tls import NodeTls
 from lastgood_server.cluster.transfer.bulk_server import BulkServer, PageFinder
@@ -45,14 +45,14 @@ class NodeTransfers:
         storage: NodeStorage,
         checkpointer: Checkpointer,
         registry: TransferRegistry,
-        roster: Roster,
+        addresses: AddressBook,
         loop: asyncio.AbstractEventLoop,
         pause_apply: Callable[[bool], None],
         is_void: Callable[[], bool],
         tls: NodeTls | None = None,
     ) -> None:
         """`pause_apply` and `is_void`: see `Fetcher`. An invalid state is not sent to others either."""
-        self._roster = roster
+        self._addresses = addresses
         self.registry = registry
         self._failures_told = 0
         threads, now = outside.threads, outside.now
@@ -151,5 +151,5 @@ class NodeTransfers:
     def peers(self) -> list[PeerAddress]:
         return [
             PeerAddress(peer.id, *split_address(peer.bulk, name=f"peers.{peer.id}.bulk"))
-            for peer in self._roster.others
+            for peer in self._addresses.others
         ]

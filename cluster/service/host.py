@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from lastgood_server.cluster.address_book import AddressBook
     from lastgood_server.cluster.archivist import Archivist
     from lastgood_server.cluster.config import NodeConfig
     from lastgood_server.cluster.consensus.replica import Replica
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from lastgood_server.cluster.metrics import Metrics
     from lastgood_server.cluster.repair.lost_state import LostState
     from lastgood_server.cluster.repair.repairs import NodeRepairs
-    from lastgood_server.cluster.roster import Roster
     from lastgood_server.cluster.service.feed import EventFeed
     from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
     from lastgood_server.cluster.service.pipeline import WritePipeline
@@ -28,7 +28,7 @@ class NodeParts:
     """Parts of one running node. Loop thread only."""
 
     config: NodeConfig
-    roster: Roster
+    addresses: AddressBook
     replica: Replica
     machine: StateMachine
     pipeline: WritePipeline

@@ -47,7 +47,7 @@ def member_of(host: NodeParts, member_id: str) -> answers.Member | None:
         return None
     role, incarnation = "voter" if member.voter else "learner", member.incarnation or None
     # The log has no addresses of the initial members, but each node's own file does.
-    place = next((peer for peer in (host.roster.me, *host.roster.others) if peer.id == member_id), member)
+    place = next((peer for peer in (host.addresses.me, *host.addresses.others) if peer.id == member_id), member)
     return answers.Member(member_id, place.http, place.raft, place.bulk, role, incarnation)
 
 

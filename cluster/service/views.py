@@ -112,7 +112,7 @@ class Views:
         last = replica.last_index
         seen = {status.id: status for status in replica.peers()}
         nodes = [self._self_row(last)]
-        nodes.extend(self._peer_row(peer, seen[peer.id], last) for peer in host.roster.others if peer.id in seen)
+        nodes.extend(self._peer_row(peer, seen[peer.id], last) for peer in host.addresses.others if peer.id in seen)
         nodes.sort(key=lambda row: row["id"])
         tokens_differ: list[str] = []
         if replica.role == "leader":
@@ -181,7 +181,9 @@ class Views:
         host, replica = self._host, self._host.replica
         role = replica.role if replica.votes else "learner"
         lag = max(0, replica.commit_index - _applied(host))
-        return _row(host.roster.me, role, True, last, lag, self._own_state(), replica.config.levels.own, host.disks.own)
+        return _row(
+            host.addresses.me, role, True, last, lag, self._own_state(), replica.config.levels.own, host.disks.own
+        )
 
     def add_own_state(self, body: object) -> None:
         """Puts this node's own state into the leader's view: the leader does not know that a node repairs."""

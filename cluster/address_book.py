@@ -8,7 +8,7 @@ from lastgood_server.cluster.config import NodeConfig, Peer
 from lastgood_server.node.members import Configuration, MemberRecord
 
 
-class Roster:
+class AddressBook:
     """Address book of the members. Has only the addresses of the node's file until `attach`. Changed on the loop
     thread, read by any."""
 
