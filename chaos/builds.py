@@ -16,7 +16,7 @@ from typing import Any, Final
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.cluster import runtime
 from lastgood_server.cluster.node_main import main as run_node
-from lastgood_server.cluster.outside import real_outside
+from lastgood_server.cluster.system import real_system
 from lastgood_server.node import levels
 from lastgood_server.node.commands import Tx, decode_command, encode_command
 from lastgood_server.node.levels import Build
@@ -40,7 +40,7 @@ def become(level: int, patches: Patches) -> None:
     patches.set(StateMachine, "apply", applied)
     build = Build(level, release_of(level))
     patches.set(levels, "THIS", build)
-    patches.set(runtime, "real_outside", lambda: replace(real_outside(), build=build))
+    patches.set(runtime, "real_system", lambda: replace(real_system(), build=build))
 
 
 def reversed_canaries(raw: bytes | memoryview) -> bytes | memoryview:

@@ -29,7 +29,6 @@ from lastgood_server.cluster.disk_space import DiskWatch
 from lastgood_server.cluster.holders import HolderConnections, Holders, WriteLeases, Writers
 from lastgood_server.cluster.log import get_log
 from lastgood_server.cluster.metrics import Metrics, memory_limit_bytes, private_bytes
-from lastgood_server.cluster.outside import Outside, real_outside
 from lastgood_server.cluster.repair.auditing import Auditing
 from lastgood_server.cluster.repair.lost_state import DAMAGED, LostState
 from lastgood_server.cluster.repair.repairs import NodeRepairs
@@ -40,6 +39,7 @@ from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.service.service import NodeService
 from lastgood_server.cluster.storage import CheckpointKeeper, open_node
+from lastgood_server.cluster.system import System, real_system
 from lastgood_server.cluster.threads import in_thread
 from lastgood_server.cluster.tracing import Tracer
 from lastgood_server.cluster.transfer.registry import TransferRegistry
@@ -74,60 +74,60 @@ class NodeRuntime:
         self,
         config: NodeConfig,
         on_fatal: Callable[[BaseException], None],
-        outside: Outside | None = None,
+        system: System | None = None,
         security: NodeSecurity | None = None,
     ) -> None:
         """Raises ConfigError for certificates or tokens that can't be used, unless `security` is given."""
         self.config = config
-        outside = outside or real_outside()
+        system = system or real_system()
         if config.level_max:
-            level = min(config.level_max, outside.build.level)
-            outside = replace(outside, build=outside.build._replace(level=level))
-        self.outside = outside
-        self.levels = Levels(outside.build, lambda: self.machine.registry.needs, self._fatal)
+            level = min(config.level_max, system.build.level)
+            system = replace(system, build=system.build._replace(level=level))
+        self.system = system
+        self.levels = Levels(system.build, lambda: self.machine.registry.needs, self._fatal)
         self.security = security or NodeSecurity(config)
-        self._secret = outside.rng.randbytes(32).hex()  # of this process, told only to members: whoever has it is one
+        self._secret = system.rng.randbytes(32).hex()  # of this process, told only to members: whoever has it is one
         self._reported_leader: str | None = None
         self._on_fatal = on_fatal
         self._folder = posixpath.normpath(config.data)
-        self._pool = outside.threads.pool(HASH_THREADS, name="hash")
+        self._pool = system.threads.pool(HASH_THREADS, name="hash")
         self._tasks: list[asyncio.Task[None]] = []
-        self.metrics = Metrics(env=config.env, cluster=config.cluster, clock_s=outside.now)
+        self.metrics = Metrics(env=config.env, cluster=config.cluster, clock_s=system.now)
         if config.trace_to is not None:
             self.metrics.tracer = Tracer(config.trace_to, config.trace_ratio, config.cluster_id, config.id)
 
     def open(self) -> None:
         """Creates all parts. Raises FolderBusy, WrongFolder, FolderDamaged, NewerLevel, FailStop, OSError."""
         loop = self._loop = asyncio.get_running_loop()
-        config, outside = self.config, self.outside
-        outside.disk.makedirs(self._folder)
-        self._lock = outside.lock_folder(self._folder)
-        self.identity, self.storage = open_node(config, outside, self._pool, loop.call_soon_threadsafe)
+        config, system = self.config, self.system
+        system.disk.makedirs(self._folder)
+        self._lock = system.lock_folder(self._folder)
+        self.identity, self.storage = open_node(config, system, self._pool, loop.call_soon_threadsafe)
         self.machine, self.journal = self.storage.machine, self.storage.journal
         if self.metrics.tracer is not None:
             self.metrics.tracer.time(self.machine)
-        self.levels = Levels(outside.build, lambda: self.machine.registry.needs, self._fatal)
-        self.succession = Succession(lambda: self.machine.registry, self._serves, outside.now, self._fatal)
+        self.levels = Levels(system.build, lambda: self.machine.registry.needs, self._fatal)
+        self.succession = Succession(lambda: self.machine.registry, self._serves, system.now, self._fatal)
         self.addresses = AddressBook(config)
         self.disks = self._make_disks()
         self.replica = self.disks.replica = self._make_replica(self.identity)
         self.addresses.attach(self.replica.contacts, lambda: self.replica.configuration)
         self.replica.on_members = self.addresses.refresh
-        self.keeper = CheckpointKeeper(config, self.machine, self.replica, self.metrics, outside.now)
+        self.keeper = CheckpointKeeper(config, self.machine, self.replica, self.metrics, system.now)
         checkpointer = self.storage.make_checkpointer(
             self._pool, loop.call_soon_threadsafe, self.keeper.on_durable, self._fatal
         )
         self.keeper.checkpointer = checkpointer
         self.disks.keeper = self.keeper
-        self.feed = EventFeed(node_id=config.id, wall_ms=outside.wall_ms)
+        self.feed = EventFeed(node_id=config.id, wall_ms=system.wall_ms)
         self.transfers = NodeTransfers(
             config=config,
-            outside=outside,
+            system=system,
             storage=self.storage,
             checkpointer=checkpointer,
             addresses=self.addresses,
             registry=TransferRegistry(
-                now=outside.now, wall_ms=outside.wall_ms, emit=self._transfer_event, threads=outside.threads
+                now=system.now, wall_ms=system.wall_ms, emit=self._transfer_event, threads=system.threads
             ),
             loop=loop,
             tls=self.security.tls,
@@ -137,7 +137,7 @@ class NodeRuntime:
         self.replica.fetcher, self.replica.on_installed = self.transfers.fetcher, self.feed.signal
         self.repairs = NodeRepairs(
             config=config,
-            outside=outside,
+            system=system,
             storage=self.storage,
             transfers=self.transfers,
             replica=self.replica,
@@ -149,7 +149,7 @@ class NodeRuntime:
         self.lost_state = LostState(
             replica=self.replica,
             metrics=self.metrics,
-            disk=outside.disk,
+            disk=system.disk,
             folder=self._folder,
             submit=self._pool.submit,
             at_start=self.storage.damage,
@@ -167,7 +167,7 @@ class NodeRuntime:
             lost_state=self.lost_state,
             submit=self._pool.submit,
             post=loop.call_soon_threadsafe,
-            now=outside.now,
+            now=system.now,
             on_fatal=self._fatal,
         )
         self.archivist = self._make_archivist(loop)
@@ -182,10 +182,10 @@ class NodeRuntime:
         return DiskWatch(
             node_id=self.config.id,
             machine=self.machine,
-            disk=self.outside.disk,
+            disk=self.system.disk,
             folder=self._folder,
-            now=self.outside.now,
-            wall_ms=self.outside.wall_ms,
+            now=self.system.now,
+            wall_ms=self.system.wall_ms,
             on_fatal=self._fatal,
             purge=lambda: self.host.pipeline.submit(PurgeOp(), 0, lambda outcome: None),
             tokens=lambda: "" if self.security.tokens is None else self.security.tokens.digest,
@@ -193,18 +193,18 @@ class NodeRuntime:
 
     def _make_archivist(self, loop: asyncio.AbstractEventLoop) -> Archivist | None:
         bytes_max = self.config.archive_bytes
-        if bytes_max == 0 or not self.outside.keeps_archive:
+        if bytes_max == 0 or not self.system.keeps_archive:
             return None
         return Archivist(
             member=self.config.id,
             machine=self.machine,
-            archive=Archive(self.outside.disk, f"{self._folder}/{ARCHIVE}"),
+            archive=Archive(self.system.disk, f"{self._folder}/{ARCHIVE}"),
             bytes_max=bytes_max,
             disks=self.disks,
-            threads=self.outside.threads,
+            threads=self.system.threads,
             post=loop.call_soon_threadsafe,
-            now=self.outside.now,
-            wall_ms=self.outside.wall_ms,
+            now=self.system.now,
+            wall_ms=self.system.wall_ms,
             work_s=thread_time,
         )
 
@@ -215,11 +215,11 @@ class NodeRuntime:
         await self.replica.start()
         self.security.warn(config)
         if self.security.tls is not None:
-            self.security.tls.on_handshake_failed = HandshakeWatch(self.metrics, self.outside.now)
+            self.security.tls.on_handshake_failed = HandshakeWatch(self.metrics, self.system.now)
         node_pass = NodePass(config.id, self._secret)
-        access = Access(self.metrics, self.security.tokens, node_pass, now=self.outside.now)
+        access = Access(self.metrics, self.security.tokens, node_pass, now=self.system.now)
         self.security.on_tokens = access.replace_tokens
-        self.api = await self.outside.serve(
+        self.api = await self.system.serve(
             self.service,
             listen=split_address(config.http_listen, name="http_listen"),
             metrics=self.metrics,
@@ -250,9 +250,9 @@ class NodeRuntime:
         )
         for job in jobs:
             self._run_job(job)
-        level, version = self.outside.build
+        level, version = self.system.build
         own = {"incarnation": self.identity.incarnation, "version": version, "feature_level": level}
-        begun = partial(begin_run, self.outside.disk, self._folder)
+        begun = partial(begin_run, self.system.disk, self._folder)
         last_run = await in_thread(self._pool.submit, self._loop.call_soon_threadsafe, begun)
         log.info("node.started", http=self.api.url, last_run=last_run, **own)
 
@@ -280,12 +280,12 @@ class NodeRuntime:
             ),
             journal=self.journal,
             machine=self.machine,
-            now=self.outside.now,
-            random=random.Random(self.outside.rng.getrandbits(128)).random,
-            wall_ms=self.outside.wall_ms,
+            now=self.system.now,
+            random=random.Random(self.system.rng.getrandbits(128)).random,
+            wall_ms=self.system.wall_ms,
             on_fatal=self._fatal,
             has_room=self.disks.can_accept,
-            threads=self.outside.threads,
+            threads=self.system.threads,
             void=self.storage.must_fetch,
         )
 
@@ -309,7 +309,7 @@ class NodeRuntime:
             stamper=self.stamper,
             proposer=self.replica,
             room=self.disks,
-            wall_ms=self.outside.wall_ms,
+            wall_ms=self.system.wall_ms,
             call_soon=loop.call_soon,
             on_batch=self._batch_done,
             now_ms=self.storage.monotonic_ms,
@@ -343,7 +343,7 @@ class NodeRuntime:
             holders=Holders(opened, self._abort),
             holder_connections=HolderConnections(config.id, opened),
             write_leases=WriteLeases(version),
-            writers=Writers(config.id, self.outside.now, self.outside.wall_ms),
+            writers=Writers(config.id, self.system.now, self.system.wall_ms),
             lost_state=self.lost_state,
             disks=self.disks,
             repairs=self.repairs,
@@ -358,7 +358,7 @@ class NodeRuntime:
             node_id=config.id,
             url_of=self.addresses.url_of,
             timeout_s=config.request_timeout_ms / 1000,
-            dial=self.outside.dial_stream,
+            dial=self.system.dial_stream,
             secret_of=self.replica.run_of,
             tls=self.security.tls.http_client if self.security.tls is not None else None,
             tracer=self.metrics.tracer,
@@ -421,12 +421,12 @@ class NodeRuntime:
                 self.stamper.follow(self.machine.now_ms)
             leads = self.replica.role == "leader" and self.replica.accepting_writes
             term = self.replica.term if leads else None
-            self.host.holders.check(term, self.outside.now())
-            self.host.write_leases.check(term, self.outside.now())
+            self.host.holders.check(term, self.system.now())
+            self.host.write_leases.check(term, self.system.now())
             self.host.writers.report_new(self.replica.leader, self.replica.term, self.service.dispatch)
-            self.absences.check(self.replica.peers(), self.outside.now())
+            self.absences.check(self.replica.peers(), self.system.now())
             if leads and self.machine.registry.level >= WIDE:
-                for absence in self.absences.ended(self.outside.now()):
+                for absence in self.absences.ended(self.system.now()):
                     self.host.pipeline.submit(absence, 0, lambda outcome: None)
             batcher = self.host.pipeline.batcher
             if not leads or due is None or len(batcher) or batcher.in_flight:
@@ -481,7 +481,7 @@ class NodeRuntime:
     def _sample(self, metrics: Metrics) -> None:
         metrics.set("ready", 1 if all(check["ok"] for check in self.service.views.ready_checks()) else 0)
         metrics.set("other_clusters", len(self.succession.relatives()))
-        metrics.set("clock_seconds", self.outside.wall_ms() / 1000)
+        metrics.set("clock_seconds", self.system.wall_ms() / 1000)
         metrics.set("batch_queue_operations", len(self.host.pipeline.batcher))
         metrics.set("batch_queue_bytes", self.host.pipeline.batcher.queued_bytes)
 
@@ -541,7 +541,7 @@ class NodeRuntime:
             self.archivist.stop()
         try:
             self.storage.close()
-            end_run(self.outside.disk, self._folder)
+            end_run(self.system.disk, self._folder)
         # The disk failed at the last moment: that is as good as a kill, and logged.
         except (FailStop, OSError) as error:
             log.error("node.closed_uncleanly", error=error)

@@ -20,8 +20,8 @@ from lastgood_server.cluster.consensus.identity import Identity
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.log import get_log
 from lastgood_server.cluster.metrics import Metrics
-from lastgood_server.cluster.outside import Outside
 from lastgood_server.cluster.repair import lost_state
+from lastgood_server.cluster.system import System
 from lastgood_server.cluster.threads import Pool, Post
 from lastgood_server.node.checkpoint import Checkpointer, Storage
 from lastgood_server.node.checkpoint_ledger import Base
@@ -42,14 +42,14 @@ SPARE_SEGMENTS: Final = 2
 SPARE_BATCHES: Final = 6
 
 
-def open_node(config: NodeConfig, outside: Outside, pool: Pool, post: Post) -> tuple[Identity, NodeStorage]:
+def open_node(config: NodeConfig, system: System, pool: Pool, post: Post) -> tuple[Identity, NodeStorage]:
     """Opens a node's folder. Returns its identity and its storage. Raises WrongFolder, FolderDamaged, FailStop or
     OSError.
 
     At the first start the journal is made before the identity counts. So a folder with an identity but without a
     journal has lost it.
     """
-    folder, disk = posixpath.normpath(config.data), outside.disk
+    folder, disk = posixpath.normpath(config.data), system.disk
     names = {"cluster_id": config.cluster_id, "node_id": config.id}
     try:
         identity = identities.load(disk, folder, **names)
@@ -63,7 +63,7 @@ def open_node(config: NodeConfig, outside: Outside, pool: Pool, post: Post) -> t
         if has_journal and not disk.exists(f"{folder}/{identities.STAGED}"):
             raise lost_state.identity_damaged(config.id, folder, f"{folder}/{identities.NAME} is missing")
         identity = identities.stage(disk, folder, **names)
-    storage = NodeStorage(config, outside, pool, post, owner=bytes.fromhex(identity.incarnation))
+    storage = NodeStorage(config, system, pool, post, owner=bytes.fromhex(identity.incarnation))
     if not known:
         identities.settle(disk, folder)
     return identity, storage
@@ -78,12 +78,12 @@ class NodeStorage:
     """
 
     def __init__(
-        self, config: NodeConfig, outside: Outside, pool: Pool | Executor, post: Post, *, owner: bytes = NO_OWNER
+        self, config: NodeConfig, system: System, pool: Pool | Executor, post: Post, *, owner: bytes = NO_OWNER
     ) -> None:
         """`owner`: the folder's incarnation."""
         folder = self._folder = posixpath.normpath(config.data)
-        self._config, self._outside, self._disk, self._owner = config, outside, outside.disk, owner
-        self._now = outside.now
+        self._config, self._system, self._disk, self._owner = config, system, system.disk, owner
+        self._now = system.now
         segment_bytes = config.journal_segment_bytes()
         journal = JournalConfig(bytes_max=config.journal_bytes_max, segment_bytes=segment_bytes)
         try:
@@ -99,7 +99,7 @@ class NodeStorage:
             undo=self.stored.undo,
             submit=pool.submit,
             post=post,
-            monotonic_ms=outside.work_ms,
+            monotonic_ms=system.work_ms,
             limits=config.limits(),
             spare_bytes=SPARE_SEGMENTS * (max(segment_bytes, COMMAND_BYTES_MAX) + undo.segment_bytes)
             + SPARE_BATCHES * config.batches_in_flight_max * config.batch_bytes_max,
@@ -143,7 +143,7 @@ class NodeStorage:
     def _open_files(self) -> None:
         disk, folder = self._disk, self._folder
         disk.makedirs(f"{folder}/{HEAP_FOLDER}")
-        self.heaps = HeapSet(disk, f"{folder}/{HEAP_FOLDER}", **self._outside.heap_options)
+        self.heaps = HeapSet(disk, f"{folder}/{HEAP_FOLDER}", **self._system.heap_options)
         self.stored = open_storage(
             disk,
             folder,
@@ -151,8 +151,8 @@ class NodeStorage:
             undo_config=self._undo_config,
             ballast_bytes=self._config.ballast_bytes,
             owner=self._owner,
-            open_store=self._outside.open_store,
-            build=self._outside.build,
+            open_store=self._system.open_store,
+            build=self._system.build,
         )
         self.journal.on_disk_full(self.stored.ballast.give)
         require_pages(self.heaps)

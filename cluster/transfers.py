@@ -13,8 +13,8 @@ from lastgood_server.cluster.address_book import AddressBook
 from lastgood_server.cluster.config import NodeConfig, split_address
 from lastgood_server.cluster.log import get_log
 from lastgood_server.cluster.metrics import Metrics
-from lastgood_server.cluster.outside import Outside
 from lastgood_server.cluster.storage import NodeStorage
+from lastgood_server.cluster.system import System
 from lastgood_server.cluster.tls import NodeTls
 from lastgood_server.cluster.transfer.bulk_server import BulkServer, PageFinder
 from lastgood_server.cluster.transfer.fetcher import Fetcher
@@ -41,7 +41,7 @@ class NodeTransfers:
         self,
         *,
         config: NodeConfig,
-        outside: Outside,
+        system: System,
         storage: NodeStorage,
         checkpointer: Checkpointer,
         registry: TransferRegistry,
@@ -55,10 +55,10 @@ class NodeTransfers:
         self._addresses = addresses
         self.registry = registry
         self._failures_told = 0
-        threads, now = outside.threads, outside.now
+        threads, now = system.threads, system.now
         self._calls = LoopCalls(loop, threads)
         folder = posixpath.join(posixpath.normpath(config.data), PROGRESS_FOLDER)
-        outside.disk.makedirs(folder)
+        system.disk.makedirs(folder)
         self.link = TransferContext(
             cluster_id=config.cluster_id,
             node=config.id,
@@ -67,28 +67,28 @@ class NodeTransfers:
             settings=TransferSettings(frame_bytes=config.transfer_frame_bytes),
             tls=tls.between_client if tls is not None else None,
             threads=threads,
-            sockets=outside.sockets,
+            sockets=system.sockets,
         )
         self.fetcher = Fetcher(
             machine=storage.machine,
             checkpointer=checkpointer,
             heaps=storage.heaps,
-            disk=outside.disk,
+            disk=system.disk,
             folder=folder,
             calls=self._calls,
             peers=self.peers,
             registry=registry,
             link=self.link,
-            new_id=lambda: outside.rng.randbytes(8).hex(),
+            new_id=lambda: system.rng.randbytes(8).hex(),
             pause_apply=pause_apply,
             is_void=is_void,
-            build=outside.build,
+            build=system.build,
         )
         self._source = StateSource(
             machine=storage.machine,
             on_loop=self._calls,
             term_at=storage.term_at,
-            open_spool=outside.spool_in(folder),
+            open_spool=system.spool_in(folder),
             threads=threads,
             is_void=is_void,
         )
@@ -107,7 +107,7 @@ class NodeTransfers:
             now=now,
             tls=tls.between_server if tls is not None else None,
             threads=threads,
-            sockets=outside.sockets,
+            sockets=system.sockets,
             find_pages=PageFinder(machine=storage.machine, heaps=storage.heaps, on_loop=self._calls).find,
             on_handshake_failed=tell_failed,
         )

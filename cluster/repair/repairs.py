@@ -14,10 +14,10 @@ from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.log import get_log
 from lastgood_server.cluster.metrics import Metrics
-from lastgood_server.cluster.outside import Outside
 from lastgood_server.cluster.repair.repairer import LogDamages, Repairer, fetch_pages, has_state
 from lastgood_server.cluster.service.feed import EventFeed
 from lastgood_server.cluster.storage import CheckpointKeeper, NodeStorage
+from lastgood_server.cluster.system import System
 from lastgood_server.cluster.threads import Pool, Post, in_thread
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.wire import PeerAddress, TransferContext
@@ -39,7 +39,7 @@ class NodeRepairs:
         self,
         *,
         config: NodeConfig,
-        outside: Outside,
+        system: System,
         storage: NodeStorage,
         transfers: NodeTransfers,
         replica: Replica,
@@ -55,7 +55,7 @@ class NodeRepairs:
         self._replica = replica
         self._storage = storage
         self._keeper = keeper
-        threads, post = outside.threads, loop.call_soon_threadsafe
+        threads, post = system.threads, loop.call_soon_threadsafe
         self._pools = [threads.pool(1, name="repair"), threads.pool(1, name="scrub")]  # a repair may wait for peers
         self._moving: asyncio.Task[bool] | None = None
         self._probing: asyncio.Task[None] | None = None
@@ -82,7 +82,7 @@ class NodeRepairs:
             parts=self._parts,
             pool=self._pools[1],
             post=post,
-            now=outside.now,
+            now=system.now,
             bytes_per_s=config.scrub_bytes_per_s,
             pause_s=config.scrub_pause_ms / 1000,
             on_pass=lambda report: self.damages.passed(),

@@ -18,10 +18,10 @@ pytestmark = pytest.mark.cluster
 NODE = """
 import sys
 from dataclasses import replace
-from lastgood_server.cluster import outside, runtime
+from lastgood_server.cluster import runtime, system
 from lastgood_server.cluster.node_main import main
 ahead_ms = 40_000 if "n1" in sys.argv[-1] else 0
-runtime.real_outside = lambda: replace(outside.real_outside(), wall_ms=lambda: outside.wall_ms() + ahead_ms)
+runtime.real_system = lambda: replace(system.real_system(), wall_ms=lambda: system.wall_ms() + ahead_ms)
 sys.exit(main())
 """
 STEP_S = 4.0  # a busy machine takes a second for a question

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 import lastgood
 import lastgood.sync
-from lastgood_server.cluster.outside import real_outside
+from lastgood_server.cluster.system import real_system
 from lastgood_server.node.levels import LEVEL
 from lastgood_server.node.lineage import JUMP
 from lastgood_server.tools.cli.main import cli
@@ -33,7 +33,7 @@ STORED = Path(__file__).parents[1] / "compat" / f"level-{LEVEL}" / "data.tar.xz"
 KILLED = """
 import os, signal, sys
 from lastgood_server.cluster.consensus import identity
-from lastgood_server.cluster.outside import real_outside
+from lastgood_server.cluster.system import real_system
 from lastgood_server.tools.cli.recover import refound
 from lastgood_server.wal.journal import RaftJournal
 
@@ -50,7 +50,7 @@ def counted(step):
 steps = [(identity, "rename_cluster"), *((RaftJournal, name) for name in ("set_term", "append", "sync_now"))]
 for owner, name in steps:
     setattr(owner, name, counted(getattr(owner, name)))
-refound(real_outside(), sys.argv[1], "new")
+refound(real_system(), sys.argv[1], "new")
 """
 
 
@@ -80,7 +80,7 @@ def test_a_survivor_becomes_a_cluster_of_its_own(started, tmp_path: Path) -> Non
 
     user.run("recover", tmp_path, "--yes", code=2)  # no data directory
     owner = Path(left.data, "identity").read_bytes()
-    survivor = look(real_outside(), left.data)
+    survivor = look(real_system(), left.data)
     asked = user.run("recover", left.data, "--as", "new", code=1)
     assert f"its log up to term {survivor.last_term}, entry {survivor.last_index}." in asked
     assert "never received" in asked and Path(left.data, "identity").read_bytes() == owner
@@ -150,6 +150,6 @@ def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
         again = CliRunner().invoke(cli, ["recover", str(copy), "--as", "new", "--yes"])
         assert ("start it" if again.exit_code == 0 else "its only member: start it as that") in again.output
         codes.append(again.exit_code)
-        found = look(real_outside(), str(copy))
+        found = look(real_system(), str(copy))
         assert (found.cluster_id, found.members) == ("new", ("n1",))
     assert codes[:6] == [0] * 6, "it was not finished, and the same command was refused"

@@ -15,9 +15,9 @@ from lastgood_server.cluster.config import ConfigError, NodeConfig
 from lastgood_server.cluster.consensus import identity as identities
 from lastgood_server.cluster.consensus.identity import NAME
 from lastgood_server.cluster.datalock import DataLock, FolderBusy
-from lastgood_server.cluster.outside import Outside, real_outside
 from lastgood_server.cluster.repair.lost_state import FolderDamaged
 from lastgood_server.cluster.storage import NodeStorage
+from lastgood_server.cluster.system import System, real_system
 from lastgood_server.node.commands import (
     Configure,
     InitCluster,
@@ -54,13 +54,13 @@ def recover(folder: Path, cluster_id: str | None, yes: bool, as_json: bool) -> N
     except FolderBusy as error:
         raise Failure(f"{error}: stop the node first") from None
     try:
-        outside = real_outside()
-        seen = look(outside, str(folder))
+        system = real_system()
+        seen = look(system, str(folder))
         _check_id(new, seen)
         _warn(new, seen)
         if not yes:
             click.confirm("Go on?", abort=True, err=True)
-        refound(outside, str(folder), new)
+        refound(system, str(folder), new)
     except (FolderDamaged, Corrupt, FailStop, OSError) as error:
         raise Failure(str(error)) from None
     finally:
@@ -116,24 +116,24 @@ class Survivor:
     last_index: int
 
 
-def look(outside: Outside, folder: str) -> Survivor:
+def look(system: System, folder: str) -> Survivor:
     """Opens the folder as a start would, but appends nothing. Raises FolderDamaged, Corrupt, FailStop or OSError."""
-    return _open(outside, folder, None)
+    return _open(system, folder, None)
 
 
-def refound(outside: Outside, folder: str, cluster_id: str) -> Survivor:
+def refound(system: System, folder: str, cluster_id: str) -> Survivor:
     """Makes the folder part of the new cluster. The caller holds its lock."""
-    return _open(outside, folder, cluster_id)
+    return _open(system, folder, cluster_id)
 
 
-def _open(outside: Outside, folder: str, cluster_id: str | None) -> Survivor:
+def _open(system: System, folder: str, cluster_id: str | None) -> Survivor:
     folder = posixpath.normpath(folder)
-    who = identities.read(outside.disk, folder)
+    who = identities.read(system.disk, folder)
     if who is None:
         raise FolderDamaged(f"{folder} has no identity: it is no node's data folder")
     config = NodeConfig(id=who.node_id, cluster_id=who.cluster_id, data=folder)
     with ThreadPoolExecutor(1) as pool:
-        storage = NodeStorage(config, outside, pool, lambda call: call(), owner=bytes.fromhex(who.incarnation))
+        storage = NodeStorage(config, system, pool, lambda call: call(), owner=bytes.fromhex(who.incarnation))
         try:
             journal, (name, found) = storage.journal, _cluster(storage)
             me = found.find(who.node_id)
@@ -142,11 +142,11 @@ def _open(outside: Outside, folder: str, cluster_id: str | None) -> Survivor:
             members = tuple(one.id for one in found.members)
             seen = Survivor(who.node_id, name, members, journal.last_term, journal.last_index)
             if cluster_id is not None:
-                identities.rename_cluster(outside.disk, folder, who, cluster_id)
-                alone, key = Configuration(found.number + 1, (me,)), outside.disk.entropy(KEY_BYTES).hex()
+                identities.rename_cluster(system.disk, folder, who, cluster_id)
+                alone, key = Configuration(found.number + 1, (me,)), system.disk.entropy(KEY_BYTES).hex()
                 # The configuration comes last: after a power cut before it, the node has no majority and serves
                 # nothing.
-                _append(journal, [RaiseLevel(THIS), RefoundOp(cluster_id, key), Configure(alone)], outside.wall_ms())
+                _append(journal, [RaiseLevel(THIS), RefoundOp(cluster_id, key), Configure(alone)], system.wall_ms())
         finally:
             storage.close()
     return seen

@@ -15,7 +15,7 @@ from lastgood_server.node.levels import LEVEL, Build, NewerLevel
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.node import SimNode
     from lastgood_server.chaos.sim.cluster.world import World
-    from lastgood_server.cluster.outside import Outside
+    from lastgood_server.cluster.system import System
 
 OLD: Final = Build(LEVEL - 1, "1.0")
 NEW: Final = Build(LEVEL, "2.0")
@@ -34,14 +34,14 @@ class Builds:
         self._refused: set[str] = set()
         self.last = False  # the upgrade comes to its end: every start is one of the new build
 
-    def outfit(self, node: SimNode, outside: Outside) -> Outside:
+    def outfit(self, node: SimNode, system: System) -> System:
         """What is around a process that starts, with the build that it is."""
         if not self._world.scenario.builds:
-            return outside
+            return system
         new = self.last or node.name in self._refused or (node.starts > 1 and self._rng.random() < NEW_SHARE)
         build = self._of[node.name] = NEW if new else OLD
         self._world.trace(f"{node.name} is build {build.release}")
-        return replace(outside, build=build)
+        return replace(system, build=build)
 
     def opened(self, node: SimNode) -> None:
         """Before anything is applied: the new build gets its new way."""

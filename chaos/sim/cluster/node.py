@@ -1,7 +1,7 @@
 """One simulated node: a machine with a disk and a clock, and the whole real node that runs on it, life after life.
 
 `start` makes a `NodeRuntime` over a loop, threads, disk and network of the simulation; nothing of it is replaced but
-what `cluster.outside.Outside` names. A node that ends itself without a disk fault broke a rule: a violation.
+what `cluster.system.System` names. A node that ends itself without a disk fault broke a rule: a violation.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from lastgood_server.chaos.sim.cluster.clock import NodeClock
 from lastgood_server.chaos.sim.cluster.config import config_of
 from lastgood_server.chaos.sim.cluster.life import Life
 from lastgood_server.chaos.sim.cluster.loop import NodeLoop
-from lastgood_server.chaos.sim.cluster.outside import sim_outside
+from lastgood_server.chaos.sim.cluster.system import sim_system
 from lastgood_server.chaos.sim.cluster.threads import SimThreads
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
 from lastgood_server.cluster.consensus.seams import Base
@@ -112,7 +112,7 @@ class SimNode:
         threads = self._threads = SimThreads(life, rng, world.scenario.work_s, self._unhandled)
         loop.failed = self._unhandled
         self.disk.on_effect, self.disk.before_sync = life.effect, self._before_sync
-        outside = sim_outside(
+        system = sim_system(
             scenario=world.scenario,
             life=life,
             loop=loop,
@@ -124,7 +124,7 @@ class SimNode:
         )
         members = world.names if self.name in world.names else [*world.names, self.name]
         config = config_of(self.name, members, world.scenario)
-        runtime = NodeRuntime(config, self._fatal, world.builds.outfit(self, outside))
+        runtime = NodeRuntime(config, self._fatal, world.builds.outfit(self, system))
         life.after(0.0, self._boot, runtime, loop)
 
     def _boot(self, runtime: NodeRuntime, loop: NodeLoop) -> None:

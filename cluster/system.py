@@ -1,7 +1,7 @@
 """Operating system of a node in one value, given at start: disk, clocks, randomness, threads, sockets.
 
-`real_outside` is the machine that the process runs on. The simulation of whole nodes gives another one
-(`chaos.sim.cluster.outside`), so that the same runtime runs there.
+`real_system` is the machine that the process runs on. The simulation of whole nodes gives another one
+(`chaos.sim.cluster.system`), so that the same runtime runs there.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from lastgood_server.wal.disk import Disk, RealDisk
 
 
 @dataclass(frozen=True)
-class Outside:
+class System:
     """Operating system as a node uses it. `now`: monotonic seconds; `wall_ms`: the wall clock, for display only. `rng`
     draws times, ids and the secret of the process. `dial_stream` None: WebSockets to other nodes, with proof that this
     node is a member.
@@ -54,8 +54,8 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def real_outside() -> Outside:
-    return Outside(
+def real_system() -> System:
+    return System(
         disk=RealDisk(),
         now=time.monotonic,
         work_ms=lambda: time.monotonic() * 1000,

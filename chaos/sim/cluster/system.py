@@ -1,4 +1,4 @@
-"""What a simulated process has around it: the counterpart of `cluster.outside.real_outside`."""
+"""What a simulated process has around it: the counterpart of `cluster.system.real_system`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lastgood_server.chaos.sim.cluster.sockets import SimSockets
 from lastgood_server.chaos.sim.cluster.store import SimCheckpointStore
 from lastgood_server.chaos.sim.cluster.streams import SimApi, SimDialler
 from lastgood_server.chaos.sim.cluster.threads import SimThreads
-from lastgood_server.cluster.outside import Outside
+from lastgood_server.cluster.system import System
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.scenario import Scenario
@@ -44,7 +44,7 @@ class MemoryFile:
         self._raw.clear()
 
 
-def sim_outside(
+def sim_system(
     *,
     scenario: Scenario,
     life: Life,
@@ -54,7 +54,7 @@ def sim_outside(
     disk: SimDisk,
     rng: random.Random,
     wall_ms: Callable[[], int],
-) -> Outside:
+) -> System:
     """Of one life of a process."""
     clock, looks = life.clock, [0]
 
@@ -73,7 +73,7 @@ def sim_outside(
     ) -> SimApi:
         return SimApi(network, loop, service, listen, metrics, access, outbox)
 
-    return Outside(
+    return System(
         keeps_archive=False,
         disk=disk,
         now=clock.monotonic,
