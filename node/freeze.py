@@ -47,11 +47,11 @@ from lastgood_server.node.packed import (
     summarize,
     unpack,
 )
+from lastgood_server.node.partly_unpacked import repack, unpack_partly
 from lastgood_server.node.registry import Registry
 from lastgood_server.node.rows import RowsImage
 from lastgood_server.node.space import SnapshotState, SpaceState
 from lastgood_server.node.table import Few, widen
-from lastgood_server.node.waking import repack, wake
 from lastgood_server.node.window import Blob, Entry, UndoWindow, columns_of, entries_of
 
 SPACES_TOGETHER: Final = 64  # packed in one tick: a millisecond or two
@@ -72,7 +72,7 @@ class Freezer:
         self._whole: Ahead | None = None  # images for a whole state, while one is being prepared
         self._tried: int | None = None  # objects that are still to be packed before the next freeze; None: not counted
         spaces, book = registry.spaces, registry.book
-        spaces.pack, spaces.wake, spaces.open = self._pack, self._wake, self._open
+        spaces.pack, spaces.unpack_partly, spaces.open = self._pack, self._wake, self._open
         spaces.let_go = book.windows.pop
 
     # ------------------------------------------------------------ spaces that nobody uses
@@ -113,7 +113,7 @@ class Freezer:
         return self._tried > 0
 
     def _wake(self, packed: Packed) -> SpaceState:
-        space = wake(packed)
+        space = unpack_partly(packed)
         self.registry.book.windows[space.uid] = space.window
         if space.left is not None and space.left[1][RETAINS]:
             self._open(space)

@@ -1,8 +1,8 @@
 """Packed spaces: a small space that nobody uses, as one row of bytes, in memory and in the checkpoint.
 
 A row has everything that an image has (node/image.py) and is unpacked when somebody needs the space. The fields that
-writes change are apart from the rest, so a write unpacks only those (node/waking.py). Spaces with more than a few
-pages, snapshots or undo records are not packed: they are as large as their objects anyway.
+writes change are apart from the rest, so a write unpacks only those (node/partly_unpacked.py). Spaces with more than a
+few pages, snapshots or undo records are not packed: they are as large as their objects anyway.
 """
 
 from __future__ import annotations

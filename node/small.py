@@ -13,6 +13,7 @@ from isal.isal_zlib import crc32
 from lastgood_server.node.commands import LogOperation, Tx
 from lastgood_server.node.heap import VERIFIED
 from lastgood_server.node.levels import TAILS
+from lastgood_server.node.partly_unpacked import has_entries
 from lastgood_server.node.registry import Registry
 from lastgood_server.node.results import Outcome, TxDone
 from lastgood_server.node.settings import StateLimits
@@ -30,7 +31,6 @@ from lastgood_server.node.undo_record import (
     SETS_SIZE,
     TX,
 )
-from lastgood_server.node.waking import has_entries
 
 Entry: TypeAlias = list[LogOperation]
 SMALL_WRITES_MAX: Final = 8

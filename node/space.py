@@ -100,7 +100,7 @@ class Watchable:
 class SpaceState(Watchable):
     """One space. Mutable; only apply changes it. Dirtiness is kept in plain attributes (see `Context`) for speed.
 
-    `left`: the parts that small writes don't need are still packed there, and missing here (node/waking.py).
+    `left`: the parts that small writes don't need are still packed there, and missing here (node/partly_unpacked.py).
     """
 
     __slots__ = (

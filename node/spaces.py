@@ -15,8 +15,8 @@ from itertools import chain
 from typing import Final
 
 from lastgood_server.node.packed import RECORDS_MAX, AnyImage, Packed, Summary
+from lastgood_server.node.partly_unpacked import repack
 from lastgood_server.node.space import SpaceState
-from lastgood_server.node.waking import repack
 from lastgood_server.node.window import Weight
 from lastgood_server.wal.checks import invariant
 
@@ -45,8 +45,8 @@ class Spaces:
         self.order = array("Q")  # uids, ascending; some may have gone
         self._gone = 0  # so many of these
         self._unpacked = 0  # since the collector looked
-        self.wake: Callable[[Packed], SpaceState] = _nothing_is_packed
-        self.open: Callable[[SpaceState], object] = lambda space: None  # unpacks what `wake` has left packed
+        self.unpack_partly: Callable[[Packed], SpaceState] = _nothing_is_packed
+        self.open: Callable[[SpaceState], object] = lambda space: None  # unpacks what `unpack_partly` has left packed
         self._written = set[int]()  # uids of spaces that went back into their rows after a write, lately
         self.pack: Callable[[SpaceState], Packed | None] = lambda space: None  # None: it has to stay an object
         self.let_go: Callable[[int], object] = lambda uid: None  # hears of each object that went
@@ -143,7 +143,7 @@ class Spaces:
         image = self.images.get(uid)
         if not isinstance(image, Packed):
             return None
-        space = self.objects[uid] = self.wake(image)
+        space = self.objects[uid] = self.unpack_partly(image)
         self._pack_some()
         self._collect()
         return space

@@ -28,7 +28,7 @@ def has_entries(space: SpaceState, writes: list[tuple[int, memoryview]]) -> bool
     return True
 
 
-def wake(packed: Packed) -> SpaceState:
+def unpack_partly(packed: Packed) -> SpaceState:
     """Makes the object of a packed space with the parts that small writes need. `Spaces.open` adds the rest."""
     raw, heap = packed.raw, packed.heap
     space: SpaceState = _new(SpaceState)
