@@ -7,7 +7,6 @@ from typing import Final
 
 import numpy as np
 
-from lastgood_server.node.ahead import Ahead, Images
 from lastgood_server.node.audit import SPACES_A_SLICE, AuditView
 from lastgood_server.node.digest import DigestTable
 from lastgood_server.node.heap import HeapSet
@@ -48,6 +47,7 @@ from lastgood_server.node.packed import (
     unpack,
 )
 from lastgood_server.node.partly_unpacked import repack, unpack_partly
+from lastgood_server.node.preparing import Images, Preparation
 from lastgood_server.node.registry import Registry
 from lastgood_server.node.rows import RowsImage
 from lastgood_server.node.space import SnapshotState, SpaceState
@@ -60,7 +60,7 @@ SPACES_TOGETHER: Final = 64  # packed in one tick: a millisecond or two
 class Freezer:
     """Makes frozen states of one registry, and packs and unpacks its spaces.
 
-    A freeze takes one tick of the event loop, because `prepare` makes most of its images before: see node/ahead.py.
+    A freeze takes one tick of the event loop, because `prepare` makes most of its images before: see node/preparing.py.
     """
 
     def __init__(self, registry: Registry) -> None:
@@ -69,7 +69,7 @@ class Freezer:
         self._unrecorded: set[int] | None = None  # changed since the archivist last asked; None: there is none
         self._known: DigestTable | None = DigestTable()  # set: the next audit begins anew, from these digests
         self._next = self._changes()
-        self._whole: Ahead | None = None  # images for a whole state, while one is being prepared
+        self._whole: Preparation | None = None  # images for a whole state, while one is being prepared
         self._tried: int | None = None  # objects that are still to be packed before the next freeze; None: not counted
         spaces, book = registry.spaces, registry.book
         spaces.pack, spaces.unpack_partly, spaces.open = self._pack, self._wake, self._open
@@ -132,17 +132,17 @@ class Freezer:
 
     # ------------------------------------------------------------ images
 
-    def _changes(self) -> Ahead:
+    def _changes(self) -> Preparation:
         """Begins to collect changes for the next checkpoint."""
         tables = {
             name: Images(rows.find, newest=rows.newest() if rows.newest is not None else None)
             for name, rows in self.registry.tables.items()
         }
-        return Ahead(Images(self._changed_space), tables)
+        return Preparation(Images(self._changed_space), tables)
 
-    def _everything(self) -> Ahead:
+    def _everything(self) -> Preparation:
         tables = {name: Images(rows.find, rows.names()) for name, rows in self.registry.tables.items()}
-        return Ahead(Images(self._whole_space, self.registry.by_uid), tables)
+        return Preparation(Images(self._whole_space, self.registry.by_uid), tables)
 
     def _changed_space(self, uid: int) -> AnyImage | None:
         """Returns the image of a changed space: packed, or with the undo records since the last freeze."""

@@ -17,7 +17,6 @@ from lastgood_server.chaos.sim.cluster.planting import (
     CRASHES,
     planted,
 )
-from lastgood_server.node.ahead import Ahead, Images
 from lastgood_server.node.apply import Applier
 from lastgood_server.node.catalogue import Catalogue
 from lastgood_server.node.commands import Key
@@ -25,6 +24,7 @@ from lastgood_server.node.events import EventBook, EventRecord
 from lastgood_server.node.freeze import Freezer
 from lastgood_server.node.idempotency import IdempotencyBook
 from lastgood_server.node.image import KEY, STAGE, StageImage
+from lastgood_server.node.preparing import Images, Preparation
 from lastgood_server.node.registry import SNAPSHOT_TTL, Registry
 from lastgood_server.node.results import Refusal
 from lastgood_server.node.rollback import Reverter
@@ -181,7 +181,7 @@ def _spoil(patches: Patches, table: Table, spoil: Callable[[Any, Any], Any]) -> 
     """Each row of that table goes through `spoil` on its way to a checkpoint."""
     changes = Freezer._changes
 
-    def spoiled(self: Freezer) -> Ahead:
+    def spoiled(self: Freezer) -> Preparation:
         ahead, find = changes(self), self.registry.tables[table.name].find
         ahead.tables[table.name] = Images(lambda name: spoil(name, find(name)))
         return ahead

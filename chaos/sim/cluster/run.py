@@ -17,7 +17,7 @@ from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.scenario import draw
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
-from lastgood_server.node import ahead, spaces
+from lastgood_server.node import preparing, spaces
 
 STEP_S = 0.25
 LOOK_S = 0.05  # while something is waited for: time without load or faults finds little, and costs as much
@@ -52,7 +52,7 @@ def run_seed(seed: int, nodes: int, *, plant: str | None = None, loud: bool = Fa
         checker.world = world
         run = SimRun(world, checker, seed, aim)
         patches = stack.enter_context(Patches())
-        patches.set(ahead, "SPACES_AHEAD", scenario.spaces_ahead)
+        patches.set(preparing, "SPACES_AHEAD", scenario.spaces_ahead)
         patches.set(spaces, "OBJECTS_MAX", scenario.objects_max)
         run.nemesis.damage_pages(patches)
         checker.transfers.observe(patches)

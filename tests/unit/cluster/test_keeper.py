@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-import lastgood_server.node.ahead
 import lastgood_server.node.freeze
+import lastgood_server.node.preparing
 from lastgood_server.cluster.storage import CHANGED_MAX, CheckpointKeeper
 from lastgood_server.node.checkpoint_store import NoRoom
 from lastgood_server.node.commands import CreateSpaceOp, Tx
@@ -25,7 +25,7 @@ async def test_the_whole_state_after_a_full_disk_is_imaged_ahead_too(tmp_path, m
     images: list[int] = []
     image = lastgood_server.node.freeze._window_image
     monkeypatch.setattr(lastgood_server.node.freeze, "_window_image", lambda *rest: images.append(1) or image(*rest))
-    monkeypatch.setattr(lastgood_server.node.ahead, "SPACES_AHEAD", 8)
+    monkeypatch.setattr(lastgood_server.node.preparing, "SPACES_AHEAD", 8)
 
     def full(tables: Any) -> None:
         raise NoRoom("full")

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-import lastgood_server.node.ahead
 import lastgood_server.node.freeze
+import lastgood_server.node.preparing
 from lastgood_server.node import idempotency
 from lastgood_server.node.commands import Audit, CreateSpaceOp, DeleteSpaceOp, Key, OpenSessionOp, Seat, Tick, Tx
 from lastgood_server.node.heap import COLLECTED_LEAVES
@@ -22,8 +22,8 @@ from tests.unit.node.test_copy_forward import Looks
 @pytest.fixture(autouse=True)
 def little_at_a_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for part in ("SPACES_AHEAD", "ROWS_AHEAD"):
-        monkeypatch.setattr(lastgood_server.node.ahead, part, 1)
-    monkeypatch.setattr(lastgood_server.node.ahead, "AHEAD", {})
+        monkeypatch.setattr(lastgood_server.node.preparing, part, 1)
+    monkeypatch.setattr(lastgood_server.node.preparing, "AHEAD", {})
     yield
 
 
@@ -94,7 +94,7 @@ def test_changed_sessions_and_windows_that_others_cut_are_imaged_ahead(tmp_path,
 
 def test_a_preparation_ends_though_all_changes_all_the_time(tmp_path, monkeypatch):
     """After as many turns as it may need for what there was, and some more."""
-    monkeypatch.setattr(lastgood_server.node.ahead, "TICKS_MIN", 3)
+    monkeypatch.setattr(lastgood_server.node.preparing, "TICKS_MIN", 3)
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(*[CreateSpaceOp(f"s{number}") for number in range(20)], now_ms=1)
     turns = 0
@@ -142,8 +142,8 @@ def test_no_turn_images_more_than_its_part(tmp_path, monkeypatch):
     image, key_image = lastgood_server.node.freeze._space_image, idempotency.KeyImage
     monkeypatch.setattr(lastgood_server.node.freeze, "_space_image", lambda *a: made.append(1) or image(*a))
     monkeypatch.setattr(idempotency, "KeyImage", lambda *a: made.append(1) or key_image(*a))
-    monkeypatch.setattr(lastgood_server.node.ahead, "SPACES_AHEAD", 7)
-    monkeypatch.setattr(lastgood_server.node.ahead, "ROWS_AHEAD", 7)
+    monkeypatch.setattr(lastgood_server.node.preparing, "SPACES_AHEAD", 7)
+    monkeypatch.setattr(lastgood_server.node.preparing, "ROWS_AHEAD", 7)
     turns = []
     more = True
     while more:
@@ -158,7 +158,7 @@ def test_no_turn_images_more_than_its_part(tmp_path, monkeypatch):
 
 def test_a_whole_state_tells_in_parts_where_undo_records_lie(tmp_path, monkeypatch):
     """After weeks of one small write an entry there are a million, and the leader may be who is asked for the state."""
-    monkeypatch.setattr(lastgood_server.node.ahead, "AHEAD", {"blob": 7})
+    monkeypatch.setattr(lastgood_server.node.preparing, "AHEAD", {"blob": 7})
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(*map(CreateSpaceOp, "abcd"), now_ms=1)
     for number in range(60):

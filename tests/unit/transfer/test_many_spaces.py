@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-import lastgood_server.node.ahead
 import lastgood_server.node.freeze
+import lastgood_server.node.preparing
 from lastgood_server.cluster.transfer import bulk_client, bulk_server
 from lastgood_server.cluster.transfer.bulk_client import FrameReader
 from lastgood_server.cluster.transfer.bulk_server import LINGER_S, BulkServer
@@ -30,7 +30,7 @@ class Turns:
         self.imaged: list[int] = []
         self.node: DurableNode | None = None
         image = lastgood_server.node.freeze._window_image  # of which each space's image has one
-        monkeypatch.setattr(lastgood_server.node.ahead, "SPACES_AHEAD", PART)
+        monkeypatch.setattr(lastgood_server.node.preparing, "SPACES_AHEAD", PART)
         monkeypatch.setattr(lastgood_server.node.freeze, "_window_image", lambda *rest: self._count() or image(*rest))
 
     def _count(self) -> None:
@@ -139,7 +139,7 @@ def test_the_steps_of_a_source_go_up_while_it_works(tmp_path, monkeypatch):
     """With each part of the freeze, each leaf and each call for undo records."""
     here, seen = filled(tmp_path / "n"), []
     source = source_of(here, lambda work: seen.append(source.steps) or work(), tmp_path)
-    monkeypatch.setattr(lastgood_server.node.ahead, "SPACES_AHEAD", PART)
+    monkeypatch.setattr(lastgood_server.node.preparing, "SPACES_AHEAD", PART)
     source.choose(1)
     seen.pop()  # the call that ends it
     assert len(set(seen)) == len(seen) >= SPACES // PART and seen[-1] > SPACES

@@ -63,7 +63,7 @@ class Images(Generic[Name, Image]):
             self.made[name] = image
 
 
-class Ahead:
+class Preparation:
     """Images of spaces and of table rows that the next freeze needs, made a few at a time before it."""
 
     def __init__(self, spaces: Images[int, AnyImage], tables: dict[str, Images[Any, Any]]) -> None:
