@@ -11,8 +11,8 @@
 
 from lastgood.hotswap.core import BrokenRule, HotswapError, Limits, Outcome, Phase, Reason, SwapInProgress
 from lastgood.hotswap.host import Host
-from lastgood.hotswap.keeping import Health, WayBack
 from lastgood.hotswap.loading import Code, load
+from lastgood.hotswap.state_sync import Health, WayBack
 from lastgood.hotswap.threads import ThreadHost
 
 __all__ = [

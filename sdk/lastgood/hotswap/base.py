@@ -45,8 +45,8 @@ from lastgood.hotswap.core import (
     trace_of,
     words_of,
 )
-from lastgood.hotswap.keeping import Health, Keeping, WayBack
 from lastgood.hotswap.loading import Code
+from lastgood.hotswap.state_sync import Health, StateSync, WayBack
 from lastgood.memento import Codec, Memento
 
 G = TypeVar("G")
@@ -105,7 +105,7 @@ class BaseHost(ABC, Generic[G]):
         self._limits = limits or Limits()
         arena = room if hasattr(room, "memory") else None
         if arena is not None:
-            from lastgood.hotswap.memory import MemoryCodec, MemoryKeeping  # needs NumPy
+            from lastgood.hotswap.memory import MemoryCodec, MemorySync  # needs NumPy
 
             codec, room = MemoryCodec(arena.size), arena.space
             if room is None:
@@ -115,11 +115,11 @@ class BaseHost(ABC, Generic[G]):
         self._first: Callable[[], Any] = (lambda: new_state(code)) if state is NOTHING else (lambda: state)
         self._charge = InCharge(code, self._first() if room is None else None)
         self._room = room
-        self._keeping: Keeping | None = None
+        self._state_sync: StateSync | None = None
         if arena is not None:
-            self._keeping = MemoryKeeping(self, arena, arena._link, save_every_s)
+            self._state_sync = MemorySync(self, arena, arena._link, save_every_s)
         elif room is not None:
-            self._keeping = Keeping(self, getattr(room, "_twin", room), save_every_s)
+            self._state_sync = StateSync(self, getattr(room, "_twin", room), save_every_s)
         self._clock = clock
         self._pace = Pace()
         self._budget_s = self._limits.budget_s
@@ -178,10 +178,10 @@ class BaseHost(ABC, Generic[G]):
         return self._kept.way_back
 
     @property
-    def _kept(self) -> Keeping:
-        if self._keeping is None:
+    def _kept(self) -> StateSync:
+        if self._state_sync is None:
             raise HotswapError("this host has no room: give it one, as in Host(rules, room=room)")
-        return self._keeping
+        return self._state_sync
 
     @property
     def phase(self) -> Phase:
@@ -190,16 +190,16 @@ class BaseHost(ABC, Generic[G]):
         return Phase.LIVE if swap is None else swap.machine.phase
 
     async def _begin_keeping(self) -> None:
-        if self._keeping is None:
+        if self._state_sync is None:
             return
         if self._closed:
             raise HotswapError("this host is closed")
-        if not self._keeping.begun:
-            await self._keeping.begin(self._first)
+        if not self._state_sync.begun:
+            await self._state_sync.begin(self._first)
 
     async def _end_keeping(self) -> None:
-        if self._keeping is not None:
-            await self._keeping.end()
+        if self._state_sync is not None:
+            await self._state_sync.end()
 
     # ------------------------------------------------------------ ticks
 
@@ -214,30 +214,30 @@ class BaseHost(ABC, Generic[G]):
     def _made(self, charge: InCharge, function: str, args: tuple[Any, ...]) -> Any:
         """Calls a function of a version past its probation. With a room, a tick that raises is recorded and returns
         None."""
-        keeping = self._keeping
-        if keeping is not None and not keeping.begun:
+        state_sync = self._state_sync
+        if state_sync is not None and not state_sync.begun:
             raise HotswapError("the state is still in the room: `async with` (or `with`) the host loads it")
         call = charge.code.get(function)
         begun = perf_counter()
         try:
             result = call(charge.state, *args)
         except Exception as error:
-            if keeping is None or call is None:
+            if state_sync is None or call is None:
                 raise
             if function != "tick":  # callers of other functions need the answer, which may be a refusal
-                keeping.holds(charge)
+                state_sync.holds(charge)
                 raise
-            keeping.tick_raised(charge, error)
+            state_sync.tick_raised(charge, error)
             return None
         ended = perf_counter()
         if function == "tick":
             self._pace.add(begun, ended)
-        if keeping is not None:
-            if ended >= keeping.watch_at and not keeping.holds(charge):
+        if state_sync is not None:
+            if ended >= state_sync.watch_at and not state_sync.holds(charge):
                 return None
-            if keeping.ticked is not None:
-                keeping.ticked(True, None)
-                keeping.ticked = None
+            if state_sync.ticked is not None:
+                state_sync.ticked(True, None)
+                state_sync.ticked = None
         return result
 
     async def _watched(self, charge: InCharge, function: str, args: tuple[Any, ...]) -> Answered:
@@ -423,9 +423,9 @@ class BaseHost(ABC, Generic[G]):
                 swap.interruption_s = self._clock() - begun
 
     async def _save_at_switch(self, swap: Swap, memento: Memento) -> bool:
-        if self._keeping is not None:
+        if self._state_sync is not None:
             try:
-                swap.lvc = await self._keeping.mark(swap, memento, self._limits.guard_s)
+                swap.lvc = await self._state_sync.mark(swap, memento, self._limits.guard_s)
             except LastgoodError as error:
                 self._accept((False, error), Step.SWITCH, 0)
                 return False
@@ -451,8 +451,8 @@ class BaseHost(ABC, Generic[G]):
             async with self._ticking:
                 await self._close_guard(self._limits.guard_s)
             await self._close_guard(None)
-            if self._keeping is not None and self._given is not None:
-                self._keeping.went_back(self._given.update)
+            if self._state_sync is not None and self._given is not None:
+                self._state_sync.went_back(self._given.update)
         threads = () if live or new is None else tuple(new.threads())
         self._unload(old if live else new)
         if self._lane is not None:
@@ -487,8 +487,8 @@ class BaseHost(ABC, Generic[G]):
         finally:
             if said is not None and said[0]:
                 self._open, self._given = guard, given
-                if self._keeping is not None:
-                    self._keeping.update = self._given.id
+                if self._state_sync is not None:
+                    self._state_sync.update = self._given.id
             else:  # The guard may still open. Nothing was changed under it, so it is then confirmed, not rolled back.
                 guard.leave()
         if self._open is guard:
@@ -498,12 +498,12 @@ class BaseHost(ABC, Generic[G]):
 
     async def _confirm(self) -> None:
         """Confirms the guard, which decides which version stays, and with a room which state."""
-        swap, keeping, memento = self._swapping, self._keeping, None
+        swap, state_sync, memento = self._swapping, self._state_sync, None
         said: Answered = True, None
         async with self._saving:
             try:
-                if keeping is not None:
-                    memento = await keeping.save_new()
+                if state_sync is not None:
+                    memento = await state_sync.save_new()
             except Exception as error:  # the new version's invariant or codec may raise anything
                 said = False, error
             else:
@@ -512,11 +512,11 @@ class BaseHost(ABC, Generic[G]):
                     said = await guard.leave().wait(None)
             async with self._ticking:
                 self._accept(said, Step.CONFIRM, 0)
-                if swap is not None and keeping is not None and memento is not None and said is not None and said[0]:
-                    keeping.confirmed(swap, memento, self._given.update)
+                if swap is not None and state_sync is not None and memento is not None and said is not None and said[0]:
+                    state_sync.confirmed(swap, memento, self._given.update)
                     self._budget_s = swap.budget_s
-                elif keeping is not None:
-                    keeping.not_confirmed()
+                elif state_sync is not None:
+                    state_sync.not_confirmed()
 
     async def _close_guard(self, limit_s: float | None) -> None:
         """Rolls back the guard after a failed swap. Ticks wait for that, but not longer than `guard_s`."""

@@ -11,8 +11,8 @@ from typing import Any, Final, TypeVar
 
 from lastgood.hotswap.base import BaseHost, RolledBack
 from lastgood.hotswap.core import Answered, Failed, InCharge, Outcome, Reason
-from lastgood.hotswap.keeping import WayBack
 from lastgood.hotswap.loading import Code
+from lastgood.hotswap.state_sync import WayBack
 
 T = TypeVar("T")
 CLOSE_S: Final = 5.0

@@ -18,8 +18,8 @@ from lastgood.arena.link import ArenaLink
 from lastgood.arena.linked import LinkedArena
 from lastgood.errors import Conflict, StaleEpoch
 from lastgood.hotswap.core import InCharge, Swap, check_invariant, words_of
-from lastgood.hotswap.keeping import Keeping, last_rollback
 from lastgood.hotswap.loading import Code
+from lastgood.hotswap.state_sync import StateSync, last_rollback
 from lastgood.memento import Unsavable
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class MemoryCodec:
         return memoryview(bytearray(memento))
 
 
-class MemoryKeeping(Keeping):
+class MemorySync(StateSync):
     """Loads, saves and checks the state of one host in an arena."""
 
     def __init__(self, host: BaseHost[Any], arena: LinkedArena, link: ArenaLink, every_s: float) -> None:

@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 from lastgood.hotswap.base import BaseHost, RolledBack
 from lastgood.hotswap.core import Answered, Failed, InCharge, Lane, Outcome, Reason
-from lastgood.hotswap.keeping import WayBack
 from lastgood.hotswap.loading import Code
+from lastgood.hotswap.state_sync import WayBack
 
 T = TypeVar("T")
 Guard = AbstractContextManager[Any]

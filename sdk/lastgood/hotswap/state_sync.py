@@ -96,7 +96,7 @@ class _Before:
     ticks: int
 
 
-class Keeping:
+class StateSync:
     """Loads, saves and checks the state of one host. Take the host's lock `_saving` before `_ticking` if you need
     both."""
 
