@@ -23,7 +23,7 @@ from lastgood_server.cluster.threads import Post, Threads, drained, in_thread
 from lastgood_server.node.archive import past as pasts
 from lastgood_server.node.archive.archive import LEAST_BYTES, Archive, Pair, Past
 from lastgood_server.node.archive.back import Back
-from lastgood_server.node.archive.steps import Seen
+from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.store import FOREVER_MS, LEVELS, Place
 from lastgood_server.node.catalogue import is_receiving, unknown_space
 from lastgood_server.node.lineage import JUMP
@@ -94,7 +94,7 @@ class Archivist:
         self._bytes_max, self._post, self._now, self._wall_ms = bytes_max, post, now, wall_ms
         self._work_s = work_s
         self._registry = machine.registry
-        self._known: OrderedDict[int, Seen] = OrderedDict()  # last recorded states, newest last
+        self._known: OrderedDict[int, StateRef] = OrderedDict()  # last recorded states, newest last
         self._pinned: OrderedDict[tuple[int, int], tuple[PinnedVersion, float]] = OrderedDict()
         self._at_ms = 0  # of the log's clock, in the last tick
         self._index = machine.applied_index  # in the last tick
@@ -236,7 +236,7 @@ class Archivist:
             return []
         if older is not None and older.lvc == space.lvc:
             return []
-        newer = self._known[uid] = self._signed(space, pasts.see(registry, space, self._machine.wall_ms))
+        newer = self._known[uid] = self._signed(space, pasts.present(registry, space, self._machine.wall_ms))
         self._known.move_to_end(uid)
         old_ms = min(self._at_ms, newer.at_ms) - KNOWN_MS
         while len(self._known) > KNOWN_MAX or next(iter(self._known.values())).at_ms < old_ms:
@@ -252,16 +252,16 @@ class Archivist:
         between = self._signed(space, pasts.of_snapshot(registry.by_uid[uid], left))
         return [Pair(between, older, until_ms), Pair(newer, between, self._until_ms(space, between, left.created_ms))]
 
-    def _signed(self, space: Brief | SpaceState, seen: Seen) -> Seen:
+    def _signed(self, space: Brief | SpaceState, state: StateRef) -> StateRef:
         """Adds the author of a state and the time at which it was made, as far as these are known. A tick that takes
         long sees a state long after that time."""
-        made = pasts.change(self._registry, self._registry.window_of(seen.uid), seen.lvc)
+        made = pasts.change(self._registry, self._registry.window_of(state.uid), state.lvc)
         if made is not None:
-            return seen._replace(author=made.author, at_ms=made.head.at_ms)
-        left = pasts.left_at(space, seen.lvc - 1)
-        return seen if left is None or left.led_to is UNSET else seen._replace(at_ms=left.created_ms)
+            return state._replace(author=made.author, at_ms=made.head.at_ms)
+        left = pasts.left_at(space, state.lvc - 1)
+        return state if left is None or left.led_to is UNSET else state._replace(at_ms=left.created_ms)
 
-    def _until_ms(self, space: Brief | SpaceState, older: Seen, unchanged_ms: int) -> int:
+    def _until_ms(self, space: Brief | SpaceState, older: StateRef, unchanged_ms: int) -> int:
         """Returns a time until which an older state lasted. `unchanged_ms`: apply had not changed it by then, but a
         bulk rollback may have that the space followed later."""
         until_ms, window = max(unchanged_ms, older.at_ms), self._registry.window_of(older.uid)
@@ -289,7 +289,7 @@ class Archivist:
         if bridges:
             await self._do_gently(partial(self._archive.record, bridges))
 
-    async def _bridge(self, newer: Seen, recorded: Place | None, before_index: int, before_ms: int) -> Pair | None:
+    async def _bridge(self, newer: StateRef, recorded: Place | None, before_index: int, before_ms: int) -> Pair | None:
         """Finds the state before `newer` if it is not in memory, because the node has just started or the space has not
         changed for long. The undo window may have it."""
         registry = self._registry
@@ -324,13 +324,13 @@ class Archivist:
             changed_ms = older.at_ms + 1 if lvc == older.lvc else newer.at_ms
         return Pair(newer, older, max(changed_ms - 1, older.at_ms))
 
-    async def _from_window(self, space: SpaceState, place: Place) -> Seen | None:
+    async def _from_window(self, space: SpaceState, place: Place) -> StateRef | None:
         lvc = _present_lvc(space.window, place.lvc)
         name = space.name if space.gone is None else Deleted(space.name, space.uid)  # another space may have the name
         pinned = await self._drained(lambda: self._machine.past_slices(name, lvc))
         if isinstance(pinned, Refusal) or pinned.uid != space.uid:
             return None
-        return Seen(
+        return StateRef(
             space.uid, space.name, place.lvc, pinned.epoch, pinned.size, place.made_ms, pinned.heap, pinned.leaves
         )
 
@@ -432,7 +432,7 @@ class Archivist:
 
     async def steps_back(self, pinned: PinnedVersion) -> list[Back]:
         """Consecutive states before that one, newest first, as far as the archive has them. Raises RottenSlot."""
-        base = Seen(pinned.uid, pinned.space, pinned.lvc, pinned.epoch, pinned.size, 0, pinned.heap, pinned.leaves)
+        base = StateRef(pinned.uid, pinned.space, pinned.lvc, pinned.epoch, pinned.size, 0, pinned.heap, pinned.leaves)
         bounds = {"steps_max": STEPS_MAX, "bytes_max": STEPS_BYTES_MAX}
         return await self._do(partial(self._archive.steps_back, base, **bounds))
 
@@ -454,7 +454,7 @@ class Archivist:
         """Drops rebuilt states. The next read rebuilds them."""
         self._pinned.clear()
 
-    async def _base(self, space: SpaceState) -> Seen | None:
+    async def _base(self, space: SpaceState) -> StateRef | None:
         """Last recorded state of a space, from which the differences lead back."""
         known = self._known.get(space.uid)
         if known is not None:
@@ -464,7 +464,7 @@ class Archivist:
             return None
         await self._quiet()
         if recorded.lvc == space.lvc:
-            return pasts.see(self._registry, space, recorded.made_ms)
+            return pasts.present(self._registry, space, recorded.made_ms)
         return await self._from_window(space, recorded)
 
     # ------------------------------------------------------------ extent

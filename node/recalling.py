@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
+from lastgood_server.node.archive.deltas import moved, writes_back
 from lastgood_server.node.archive.past import lvc_at
-from lastgood_server.node.archive.steps import moved, writes_back
 from lastgood_server.node.commands import Recalled, Replacement, pack_pages
 from lastgood_server.node.follow import live
 from lastgood_server.node.levels import PREPARED

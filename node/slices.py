@@ -17,7 +17,7 @@ import numpy.typing as npt
 from lastgood.answers import Diff, DryRun
 from lastgood_server.node.apply import check_rollback
 from lastgood_server.node.archive.back import Back
-from lastgood_server.node.archive.steps import Seen, changed_pages
+from lastgood_server.node.archive.deltas import StateRef, changed_pages
 from lastgood_server.node.catalogue import unknown_space
 from lastgood_server.node.commands import RollbackOp
 from lastgood_server.node.digest import LEAF_PAGES
@@ -300,7 +300,7 @@ def back_by_undo(
     yield found
 
 
-def few_back(registry: Registry, now: PinnedVersion | Seen, to_lvc: int = 0) -> list[Back]:
+def few_back(registry: Registry, now: PinnedVersion | StateRef, to_lvc: int = 0) -> list[Back]:
     """Returns the last few states before a pinned one, newest first, as far as small transactions have changed them,
     and none before `to_lvc`. Makes no tables, which would take many times as long.
 

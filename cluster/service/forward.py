@@ -28,7 +28,7 @@ from lastgood_server.cluster.threads import called_back
 from lastgood_server.cluster.tls import node_names
 from lastgood_server.cluster.tracing import Tracer
 from lastgood_server.node.archive.archive import Past
-from lastgood_server.node.archive.steps import Seen
+from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.pinned import PinnedVersion
 
 if TYPE_CHECKING:
@@ -361,7 +361,7 @@ class PeerHistory:
                 page = piece[at : at + size].ljust(size, b"\0")
                 if page != live.pages([((start + at) // size, 1)]):
                     pages[(start + at) // size] = page
-        seen = Seen(live.uid, space, live.lvc, live.epoch, live.size, 0, live.heap, live.leaves)
+        seen = StateRef(live.uid, space, live.lvc, live.epoch, live.size, 0, live.heap, live.leaves)
         return Past(seen, then["lvc"], then["epoch"], then["size"], pages)
 
     async def _ask(self, peer: str, op: str, args: requests.Request) -> Any:

@@ -33,8 +33,8 @@ from lastgood_server.cluster.service.members import member_of
 from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.cluster.threads import called_back, drained
 from lastgood_server.node.archive.back import Back
+from lastgood_server.node.archive.deltas import changed_pages
 from lastgood_server.node.archive.past import had
-from lastgood_server.node.archive.steps import changed_pages
 from lastgood_server.node.commands import RollbackOp, RollbackSpacesOp
 from lastgood_server.node.faults import RottenPage
 from lastgood_server.node.follow import find, pending_authors

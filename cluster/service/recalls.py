@@ -33,7 +33,7 @@ from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node import commands as ops
-from lastgood_server.node.archive.steps import moved, writes_back
+from lastgood_server.node.archive.deltas import moved, writes_back
 from lastgood_server.node.follow import find
 from lastgood_server.node.kv_changes import Past, keys_then, past
 from lastgood_server.node.levels import HOLDERS, WIDE

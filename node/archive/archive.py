@@ -16,7 +16,16 @@ from typing import Final, NamedTuple, TypeVar
 import zstandard
 
 from lastgood_server.node.archive.back import Back
-from lastgood_server.node.archive.steps import BrokenStep, Seen, Step, TooLarge, Way, moved, step_between, whole
+from lastgood_server.node.archive.deltas import (
+    BrokenDelta,
+    Chain,
+    Delta,
+    StateRef,
+    TooLarge,
+    delta_between,
+    moved,
+    whole,
+)
 from lastgood_server.node.archive.store import MINUTE_MS, Place, Store
 from lastgood_server.node.heap import RottenSlot
 from lastgood_server.node.table import slot_of
@@ -25,8 +34,8 @@ from lastgood_server.wal.disk import Disk
 WAITING_BYTES_MAX: Final = 256 << 10  # of one space
 ALL_WAITING_BYTES_MAX: Final = 32 << 20
 SLACK: Final = 8  # as much of the file, one in so many, stays free for what comes
-HEAVY_BYTES: Final = 64 << 10  # steps that make the way long for him who goes back over hundreds of them
-WHOLE_EVERY: Final = 8  # times as many bytes of steps as a state has, and it is written down whole
+HEAVY_BYTES: Final = 64 << 10  # so many bytes of deltas in a minute make a chain over hundreds of minutes slow
+WHOLE_EVERY: Final = 8  # a state is written whole after deltas of so many times its size
 MERGED: Final = 32  # spaces whose deltas are merged in one go
 LEAST_BYTES: Final = 4 << 20  # with less room there is none
 DAMAGE: Final = (sqlite3.Error, zstandard.ZstdError, struct.error, ValueError, OSError)
@@ -38,15 +47,15 @@ class Pair(NamedTuple):
     """A state of a space, and the one recorded before it, which was current until `until_ms`; None if that one is not
     in memory."""
 
-    newer: Seen
-    older: Seen | None
+    newer: StateRef
+    older: StateRef | None
     until_ms: int
 
 
 class Past(NamedTuple):
     """An older state: these pages, and all others as in `base`."""
 
-    base: Seen
+    base: StateRef
     lvc: int
     epoch: int
     size: int
@@ -59,7 +68,7 @@ class Waiting:
     __slots__ = ("authors", "nbytes", "steps")
 
     def __init__(self) -> None:
-        self.steps: list[Step] = []
+        self.deltas: list[Delta] = []
         self.authors: list[tuple[int, int]] = []  # see `Store.sign`
         self.nbytes = 0
 
@@ -78,8 +87,8 @@ class Archive:
         self._room = 0
         self._waiting: dict[int, Waiting] = {}
         self._waiting_bytes = 0
-        self._unmerged: dict[int, int] = {}  # uid -> the minute of its newest step
-        # uid -> bytes of steps since a state was written whole, and until when the last one's was there
+        self._unmerged: dict[int, int] = {}  # uid -> the minute of its newest delta
+        # uid -> bytes of deltas since a state was written whole, and `until_ms` of the last of them
         self._heavy: dict[int, tuple[int, int]] = {}
 
     def _trying(self, work: Callable[[Store], T], otherwise: T) -> T:
@@ -116,13 +125,13 @@ class Archive:
 
     # ------------------------------------------------------------ recording
 
-    def record(self, pairs: list[Pair]) -> list[tuple[Seen, Place | None]]:
+    def record(self, pairs: list[Pair]) -> list[tuple[StateRef, Place | None]]:
         """Records the delta from each newer state to the older one. Returns the states without an older one, with the
         place of the state recorded last, which the undo window may still have."""
         return self._trying(lambda store: self._record(store, pairs), [])
 
-    def _record(self, store: Store, pairs: list[Pair]) -> list[tuple[Seen, Place | None]]:
-        apart: list[tuple[Seen, Place | None]] = []
+    def _record(self, store: Store, pairs: list[Pair]) -> list[tuple[StateRef, Place | None]]:
+        apart: list[tuple[StateRef, Place | None]] = []
         for newer, older, until_ms in pairs:
             if older is None:
                 self._flush(store, newer.uid)
@@ -131,25 +140,25 @@ class Archive:
                 store.sign(newer.uid, [(newer.lvc, newer.author)])
                 continue
             try:
-                step = step_between(newer, older, until_ms)
+                delta = delta_between(newer, older, until_ms)
             except (RottenSlot, TooLarge):
                 continue  # a gap: what is older is within reach from snapshots only
-            self._keep(store, newer, older, step)
+            self._keep(store, newer, older, delta)
         return apart
 
-    def _keep(self, store: Store, newer: Seen, older: Seen, step: Step) -> None:
-        uid, minute = older.uid, step.until_ms // MINUTE_MS
+    def _keep(self, store: Store, newer: StateRef, older: StateRef, delta: Delta) -> None:
+        uid, minute = older.uid, delta.until_ms // MINUTE_MS
         waiting = self._waiting.get(uid)
         if waiting is not None and (
-            waiting.steps[-1].until_ms // MINUTE_MS != minute or waiting.steps[-1].newer_lvc != step.lvc
+            waiting.deltas[-1].until_ms // MINUTE_MS != minute or waiting.deltas[-1].newer_lvc != delta.lvc
         ):
             self._flush(store, uid)
             waiting = None
         if waiting is None:
-            self._keep_whole(store, older, step.until_ms)
+            self._keep_whole(store, older, delta.until_ms)
             waiting = self._waiting[uid] = Waiting()
-        nbytes = step.nbytes
-        waiting.steps.append(step)
+        nbytes = delta.nbytes
+        waiting.deltas.append(delta)
         if newer.author != older.author:
             waiting.authors.append((newer.lvc, newer.author))
         waiting.nbytes += nbytes
@@ -160,24 +169,24 @@ class Archive:
         while self._waiting_bytes > ALL_WAITING_BYTES_MAX:
             self._flush(store, next(iter(self._waiting)))
 
-    def _keep_whole(self, store: Store, seen: Seen, until_ms: int) -> None:
+    def _keep_whole(self, store: Store, state: StateRef, until_ms: int) -> None:
         """Writes a whole state as a new starting point for another minute, if the deltas since the last one are
         large."""
-        passed, before_ms = self._heavy.get(seen.uid, (0, until_ms))
-        if before_ms // MINUTE_MS != until_ms // MINUTE_MS and passed >= WHOLE_EVERY * seen.size:
-            del self._heavy[seen.uid]
+        passed, before_ms = self._heavy.get(state.uid, (0, until_ms))
+        if before_ms // MINUTE_MS != until_ms // MINUTE_MS and passed >= WHOLE_EVERY * state.size:
+            del self._heavy[state.uid]
             with suppress(RottenSlot, TooLarge):
-                store.add_whole(seen.uid, whole(seen, until_ms), before_ms)
+                store.add_whole(state.uid, whole(state, until_ms), before_ms)
 
     def _flush(self, store: Store, uid: int) -> None:
         waiting = self._waiting.pop(uid, None)
         if waiting is not None:
             self._waiting_bytes -= waiting.nbytes
-            store.add(uid, waiting.steps[::-1])
+            store.add(uid, waiting.deltas[::-1])
             store.sign(uid, waiting.authors)
             if waiting.nbytes > HEAVY_BYTES or uid in self._heavy:
                 passed, _ = self._heavy.get(uid, (0, 0))
-                self._heavy[uid] = passed + waiting.nbytes, waiting.steps[-1].until_ms
+                self._heavy[uid] = passed + waiting.nbytes, waiting.deltas[-1].until_ms
 
     def flush(self) -> None:
         """Writes all waiting deltas, before a stop."""
@@ -285,7 +294,7 @@ class Archive:
 
         return self._trying(work, [])
 
-    def go_back(self, base: Seen, lvc: int) -> Past | None:
+    def go_back(self, base: StateRef, lvc: int) -> Past | None:
         """Rebuilds the state of `lvc`; None if no chain of deltas leads there, or a checksum is wrong. Raises
         RottenSlot."""
 
@@ -295,20 +304,20 @@ class Archive:
         def work(store: Store) -> Past | None:
             self._flush(store, base.uid)
             try:
-                way = store.way(base, lvc)
-                pages = way.pages(read)
-            except (LookupError, BrokenStep, TooLarge):
+                chain = store.chain(base, lvc)
+                pages = chain.pages(read)
+            except (LookupError, BrokenDelta, TooLarge):
                 return None
-            if way.step is None:
+            if chain.delta is None:
                 return Past(base, lvc, base.epoch, base.size, {})
-            if way.is_from_nothing:
+            if chain.is_from_nothing:
                 absent = ((page, base.heap.zeros) for page, _, _ in moved(base.leaves, {}) if page not in pages)
                 pages = {page: content for page, content in (*pages.items(), *absent) if content != read(page)}
-            return Past(base, lvc, way.step.epoch, way.step.size, pages)
+            return Past(base, lvc, chain.delta.epoch, chain.delta.size, pages)
 
         return self._trying(work, None)
 
-    def steps_back(self, base: Seen, *, steps_max: int, bytes_max: int) -> list[Back]:
+    def steps_back(self, base: StateRef, *, steps_max: int, bytes_max: int) -> list[Back]:
         """Returns the shortest deltas from `base` on, as far as the checksums are right. Raises RottenSlot."""
 
         def work(store: Store) -> list[Back]:
@@ -320,17 +329,17 @@ class Archive:
             def read(page: int) -> memoryview:
                 return memoryview(now[page]) if page in now else base.heap.page(slot_of(base.leaves, page))
 
-            for step in islice(store.steps_from(base.uid, base.lvc), steps_max):
-                way = Way(base.heap.page_size)
-                way.add(step)
+            for delta in islice(store.steps_from(base.uid, base.lvc), steps_max):
+                chain = Chain(base.heap.page_size)
+                chain.add(delta)
                 try:
-                    pages = way.pages(read)
-                except BrokenStep:
+                    pages = chain.pages(read)
+                except BrokenDelta:
                     break
                 now |= pages
-                author = store.author(base.uid, step.newer_lvc)
+                author = store.author(base.uid, delta.newer_lvc)
                 found.append(
-                    Back(step.newer_lvc, step.newer_ms, None, step.lvc, step.size, list(pages.items()), author)
+                    Back(delta.newer_lvc, delta.newer_ms, None, delta.lvc, delta.size, list(pages.items()), author)
                 )
                 left -= found[-1].nbytes
                 if left < 0:

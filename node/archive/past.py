@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from lastgood_server.node.archive.archive import Past
-from lastgood_server.node.archive.steps import Seen
+from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.bulk import is_away
 from lastgood_server.node.catalogue import unknown_space
@@ -46,7 +46,7 @@ class Unwritten(NamedTuple):
     lvc_max: int
 
 
-def see(registry: Registry, space: Brief | SpaceState, at_ms: int) -> Seen:
+def present(registry: Registry, space: Brief | SpaceState, at_ms: int) -> StateRef:
     """Returns the present state by reference. A packed space stays packed. Not right after a rollback: see
     `Table.finish_in_slices`."""
     packed = registry.spaces.packed(space.uid)
@@ -55,7 +55,7 @@ def see(registry: Registry, space: Brief | SpaceState, at_ms: int) -> Seen:
     else:
         table = registry.by_uid[space.uid].table
         heap, leaves = table.heap, table.freeze()
-    return Seen(space.uid, space.name, space.lvc, space.epoch, space.size, at_ms, heap, leaves)
+    return StateRef(space.uid, space.name, space.lvc, space.epoch, space.size, at_ms, heap, leaves)
 
 
 def left_since(space: Brief | SpaceState, lvc: int) -> Iterator[SnapshotInfo]:
@@ -74,10 +74,10 @@ def left_at(space: Brief | SpaceState, lvc: int) -> SnapshotInfo | None:
     return next((facts for facts in left_since(space, lvc) if facts.lvc == lvc), None)
 
 
-def of_snapshot(space: SpaceState, facts: SnapshotInfo) -> Seen:
+def of_snapshot(space: SpaceState, facts: SnapshotInfo) -> StateRef:
     """Returns the state of a snapshot, with the time at which it was taken."""
     leaves = space.snapshots[facts.id].leaves
-    return Seen(space.uid, space.name, facts.lvc, facts.epoch, facts.size, facts.created_ms, space.heap, leaves)
+    return StateRef(space.uid, space.name, facts.lvc, facts.epoch, facts.size, facts.created_ms, space.heap, leaves)
 
 
 def taken_ms(space: SpaceState, lvc: int) -> int:
@@ -92,7 +92,7 @@ def _places(space: SpaceState) -> Iterator[Place]:
         yield Place(snapshot.facts.lvc, at_ms, at_ms)
 
 
-def snapshots_from(space: SpaceState, lvc: int) -> list[Seen]:
+def snapshots_from(space: SpaceState, lvc: int) -> list[StateRef]:
     """Returns snapshots from which that LVC may be reached, nearest first."""
     known = [snapshot.facts for snapshot in space.snapshots.values() if snapshot.facts.lvc >= lvc]
     return [of_snapshot(space, facts) for facts in sorted(known, key=lambda facts: facts.lvc)[:BASES_MAX]]

@@ -17,15 +17,15 @@ from typing import Final, NamedTuple
 
 import zstandard
 
-from lastgood_server.node.archive.steps import Seen, Step, Way, decode, encode
+from lastgood_server.node.archive.deltas import Chain, Delta, StateRef, decode, encode
 
 FORMAT: Final = 2
 MINUTE_MS: Final = 60_000
-SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, 24 * 60 * MINUTE_MS)  # of one step of each level
+SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, 24 * 60 * MINUTE_MS)  # of one delta of each level
 KEPT_MS: Final = tuple(days * SPANS_MS[3] for days in (1, 7, 30, 365))
 FOREVER_MS: Final = 1 << 62
 LEVELS: Final = range(len(SPANS_MS))
-WHOLE: Final = len(SPANS_MS)  # added to the level of the steps that a whole state spares, with which it goes
+WHOLE: Final = len(SPANS_MS)  # a whole state is stored at this plus the level of the deltas that it is deleted with
 ROW_BYTES: Final = 64  # that a row takes beside its body
 GIVEN_ROWS_MAX: Final = 256  # given away in one go
 GIVEN_BYTES: Final = 1 << 20  # and about so many bytes
@@ -93,7 +93,7 @@ class Store:
 
     # ------------------------------------------------------------ writing
 
-    def begin(self, first: Seen) -> None:
+    def begin(self, first: StateRef) -> None:
         """Records the first state of a space, to which deltas may lead later."""
         row = (first.uid, first.heap.page_size, first.lvc, first.at_ms)
         self._sql.execute("INSERT OR IGNORE INTO space VALUES(?, ?, ?, ?, 0, 0, 0)", row)
@@ -121,25 +121,25 @@ class Store:
         found = [(start, self.author(uid, first.lvc)), *rows, (newest.lvc + 1, 0)]
         return [(lvc, author) for lvc, author in found if lvc <= upto]
 
-    def add(self, uid: int, steps: list[Step]) -> None:
+    def add(self, uid: int, deltas: list[Delta]) -> None:
         """Adds consecutive deltas of one space, newest first, as one row of the lowest level."""
-        newest, nbytes = steps[0], self._insert(uid, 0, steps)
+        newest, nbytes = deltas[0], self._insert(uid, 0, deltas)
         self._sql.execute(
             "UPDATE space SET bytes = bytes + ?, lvc = max(lvc, ?), made_ms = iif(lvc < ?, ?, made_ms) WHERE uid = ?",
             (nbytes, newest.newer_lvc, newest.newer_lvc, newest.newer_ms, uid),
         )
 
-    def _insert(self, uid: int, level: int, steps: list[Step]) -> int:
+    def _insert(self, uid: int, level: int, deltas: list[Delta]) -> int:
         """Inserts deltas as one row and returns its size, which the caller counts."""
-        body = self._pack(encode(steps))
-        newest, oldest = steps[0], steps[-1]
+        body = self._pack(encode(deltas))
+        newest, oldest = deltas[0], deltas[-1]
         self._sql.execute(
             "INSERT INTO step(uid, level, newer_lvc, lvc, until_ms, body) VALUES(?, ?, ?, ?, ?, ?)",
             (uid, level, newest.newer_lvc, oldest.lvc, newest.until_ms, body),
         )
         return len(body) + ROW_BYTES
 
-    def add_whole(self, uid: int, whole: Step, before_ms: int) -> None:
+    def add_whole(self, uid: int, whole: Delta, before_ms: int) -> None:
         """Adds a state as a delta from an empty one, so that chains for another minute can begin there. The state
         before it was current until `before_ms`."""
         turned = [level for level in LEVELS[:-1] if _unit(before_ms, level + 1) != _unit(whole.until_ms, level + 1)]
@@ -169,22 +169,22 @@ class Store:
             "SELECT body FROM step WHERE uid = ? AND level = ? AND newer_lvc > ? ORDER BY newer_lvc",
             (uid, level - 1, since_lvc),
         )
-        steps = (step for (body,) in rows.fetchall() for step in reversed(list(decode(self._unpack(body)))))
-        fresh = (step for step in steps if step.newer_lvc > since_lvc)
-        for unit, group in groupby(fresh, key=lambda step: _unit(step.until_ms, level)):
+        deltas = (delta for (body,) in rows.fetchall() for delta in reversed(list(decode(self._unpack(body)))))
+        fresh = (delta for delta in deltas if delta.newer_lvc > since_lvc)
+        for unit, group in groupby(fresh, key=lambda delta: _unit(delta.until_ms, level)):
             if unit >= _unit(now_ms, level):
                 break
             for run in _runs(group):
                 if len(run) == 1:  # as with most spaces
                     nbytes += self._insert(uid, level, run)
                     continue
-                way = Way(page_size)
-                for step in reversed(run):
-                    if way.is_long:
-                        nbytes += self._insert(uid, level, [way.as_step()])
-                        way = Way(page_size)
-                    way.add(step)
-                nbytes += self._insert(uid, level, [way.as_step()])
+                chain = Chain(page_size)
+                for delta in reversed(run):
+                    if chain.is_long:
+                        nbytes += self._insert(uid, level, [chain.as_delta()])
+                        chain = Chain(page_size)
+                    chain.add(delta)
+                nbytes += self._insert(uid, level, [chain.as_delta()])
         return nbytes
 
     def _covered(self, uid: int, level: int) -> int:
@@ -263,7 +263,7 @@ class Store:
     # ------------------------------------------------------------ going back
 
     def newest(self, uid: int) -> Place | None:
-        """Returns the state at which the way back begins; None if there is none. Its end is open, as if nothing had
+        """Returns the state at which chains begin; None if there is none. Its end is open, as if nothing had
         changed since."""
         row = self._sql.execute("SELECT lvc, made_ms FROM space WHERE uid = ?", (uid,)).fetchone()
         return None if row is None else Place(row[0], row[1], FOREVER_MS)
@@ -278,8 +278,8 @@ class Store:
             follows = self._row(uid, level, "newer_lvc > ? ORDER BY newer_lvc", last[0] if last else 0)
             soonest = self._row(uid, level, "until_ms >= ? ORDER BY until_ms, newer_lvc", at_ms)
             for _, body in filter(None, {last, follows, soonest}):
-                for step in decode(self._unpack(body)):
-                    place = Place(step.lvc, step.made_ms, step.until_ms)
+                for delta in decode(self._unpack(body)):
+                    place = Place(delta.lvc, delta.made_ms, delta.until_ms)
                     (before if place.made_ms <= at_ms else after).append(place)
         newest = self.newest(uid)
         if newest is not None:
@@ -326,27 +326,27 @@ class Store:
             found.append(None if row is None else list(decode(self._unpack(row[0])))[-1].until_ms)
         return found
 
-    def way(self, base: Seen, lvc: int) -> Way:
+    def chain(self, base: StateRef, lvc: int) -> Chain:
         """Returns the chain to the state of `lvc` from `base`, which was recorded, or from a whole state. Raises
         LookupError if there is none, TooLarge."""
-        way = Way(base.heap.page_size)
+        chain = Chain(base.heap.page_size)
         at = base.lvc
         whole = self._whole(base.uid, lvc)
         if whole is not None and whole.lvc < at:
-            way.add(whole)
+            chain.add(whole)
             at = whole.lvc
-        group: dict[int, Step] = {}  # of the lowest level: one row has many
+        group: dict[int, Delta] = {}  # of the lowest level: one row has many
         while at > lvc:
-            step = group.get(at) or self._longest(base.uid, at, lvc, group)
-            if step is None or step.lvc < lvc:
-                raise LookupError(f"no way leads from LVC {at} to {lvc}")
-            way.add(step)
-            at = step.lvc
+            delta = group.get(at) or self._longest(base.uid, at, lvc, group)
+            if delta is None or delta.lvc < lvc:
+                raise LookupError(f"no chain leads from LVC {at} to {lvc}")
+            chain.add(delta)
+            at = delta.lvc
         if at < lvc:
             raise LookupError(f"LVC {lvc} is later than {at}")
-        return way
+        return chain
 
-    def _whole(self, uid: int, lvc: int) -> Step | None:
+    def _whole(self, uid: int, lvc: int) -> Delta | None:
         """Returns the first whole state that is not older."""
         rows = [
             self._sql.execute(
@@ -362,13 +362,13 @@ class Store:
         (body,) = self._sql.execute("SELECT body FROM step WHERE id = ?", first[1:]).fetchone()
         return next(decode(self._unpack(body)))
 
-    def _longest(self, uid: int, newer_lvc: int, lvc: int, group: dict[int, Step]) -> Step | None:
+    def _longest(self, uid: int, newer_lvc: int, lvc: int, group: dict[int, Delta]) -> Delta | None:
         for level in reversed(LEVELS[1:]):
-            if (step := self._long(uid, level, newer_lvc, lvc)) is not None:
-                return step
+            if (delta := self._long(uid, level, newer_lvc, lvc)) is not None:
+                return delta
         return self._short(uid, newer_lvc, group)
 
-    def _long(self, uid: int, level: int, newer_lvc: int, lvc: int) -> Step | None:
+    def _long(self, uid: int, level: int, newer_lvc: int, lvc: int) -> Delta | None:
         """Returns the delta of a level above the lowest that begins there and does not lead beyond `lvc`."""
         row = self._sql.execute(
             "SELECT body FROM step WHERE uid = ? AND level = ? AND newer_lvc = ? AND lvc >= ?",
@@ -376,27 +376,27 @@ class Store:
         ).fetchone()
         return None if row is None else next(decode(self._unpack(row[0])))
 
-    def _short(self, uid: int, newer_lvc: int, group: dict[int, Step]) -> Step | None:
+    def _short(self, uid: int, newer_lvc: int, group: dict[int, Delta]) -> Delta | None:
         """Returns the delta of the lowest level that begins there. Fills `group` with all deltas of its row."""
         row = self._sql.execute(
             "SELECT body FROM step WHERE uid = ? AND level = 0 AND newer_lvc >= ? ORDER BY newer_lvc LIMIT 1",
             (uid, newer_lvc),
         ).fetchone()
-        group.clear()  # longer steps begin where rows do
-        group.update((step.newer_lvc, step) for step in (() if row is None else decode(self._unpack(row[0]))))
+        group.clear()  # longer deltas begin where rows do
+        group.update((delta.newer_lvc, delta) for delta in (() if row is None else decode(self._unpack(row[0]))))
         return group.get(newer_lvc)
 
-    def steps_from(self, uid: int, lvc: int) -> Iterator[Step]:
+    def steps_from(self, uid: int, lvc: int) -> Iterator[Delta]:
         """Yields the shortest consecutive deltas that lead back from the state of `lvc`."""
-        group: dict[int, Step] = {}
+        group: dict[int, Delta] = {}
         while True:
-            step = group.get(lvc) or self._short(uid, lvc, group)
+            delta = group.get(lvc) or self._short(uid, lvc, group)
             for level in LEVELS[1:]:
-                step = step or self._long(uid, level, lvc, 0)
-            if step is None:
+                delta = delta or self._long(uid, level, lvc, 0)
+            if delta is None:
                 return
-            yield step
-            lvc = step.lvc
+            yield delta
+            lvc = delta.lvc
 
     def beside(self, uid: int, lvc: int) -> tuple[Place | None, Place | None]:
         """Returns the newest reachable state before that LVC, and the first one after it."""
@@ -408,9 +408,9 @@ class Store:
                 row = self._sql.execute(
                     f"SELECT body FROM step WHERE uid = ? AND level = ? AND {wanted} LIMIT 1", (uid, level, lvc)
                 ).fetchone()
-                for step in () if row is None else decode(self._unpack(row[0])):
-                    found.append(Place(step.newer_lvc, step.newer_ms, step.newer_ms))
-                    found.append(Place(step.lvc, step.made_ms, step.until_ms))
+                for delta in () if row is None else decode(self._unpack(row[0])):
+                    found.append(Place(delta.newer_lvc, delta.newer_ms, delta.newer_ms))
+                    found.append(Place(delta.lvc, delta.made_ms, delta.until_ms))
         newest = self.newest(uid)
         found += [] if newest is None else [newest._replace(until_ms=newest.made_ms)]
         before = max((place for place in found if oldest <= place.lvc < lvc), default=None)
@@ -422,13 +422,13 @@ def _unit(at_ms: int, level: int) -> int:
     return at_ms // SPANS_MS[level]
 
 
-def _runs(steps: Iterable[Step]) -> Iterator[list[Step]]:
+def _runs(deltas: Iterable[Delta]) -> Iterator[list[Delta]]:
     """Groups deltas, oldest first, into consecutive runs."""
-    run: list[Step] = []
-    for step in steps:
-        if run and step.lvc != run[-1].newer_lvc:
+    run: list[Delta] = []
+    for delta in deltas:
+        if run and delta.lvc != run[-1].newer_lvc:
             yield run
             run = []
-        run.append(step)
+        run.append(delta)
     if run:
         yield run

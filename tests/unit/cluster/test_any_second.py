@@ -14,7 +14,7 @@ from lastgood_server.cluster import archivist
 from lastgood_server.cluster.archivist import Archivist
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.node.archive import archive as archives
-from lastgood_server.node.archive import steps
+from lastgood_server.node.archive import deltas
 from lastgood_server.node.archive.archive import Archive
 from lastgood_server.node.archive.past import nearest
 from lastgood_server.node.archive.store import Place
@@ -392,7 +392,7 @@ async def test_behind_a_gap_nothing_is_promised(tmp_path):
 
 async def test_more_than_is_compared_at_once_is_replaced(tmp_path, monkeypatch):
     """As by the import of a large file: what was before it is within reach from the snapshot that it leaves."""
-    monkeypatch.setattr(steps, "PAGES_MAX", 3)
+    monkeypatch.setattr(deltas, "PAGES_MAX", 3)
     world = World(tmp_path)
     world.create("room")
     world.write("room", 0, b"first" * 5_000)

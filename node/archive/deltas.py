@@ -25,14 +25,14 @@ U32 = npt.NDArray[np.uint32]
 U16 = npt.NDArray[np.uint16]
 
 WORD_BYTES: Final = 8
-STEP: Final = Layout(">QQQQQQQII")  # newer_lvc newer_ms lvc epoch size made_ms until_ms pages words
-invariant(STEP.size == 64, "docs/format.md, archive", step=STEP.size)
-COLUMNS: Final = (np.uint64, np.int64, np.uint32, np.uint32, np.uint16)  # of a step's differences, in their order
+DELTA: Final = Layout(">QQQQQQQII")  # newer_lvc newer_ms lvc epoch size made_ms until_ms pages words
+invariant(DELTA.size == 64, "docs/format.md, archive", delta=DELTA.size)
+COLUMNS: Final = (np.uint64, np.int64, np.uint32, np.uint32, np.uint16)  # of a delta's differences, in their order
 NO_SLOTS: Final = np.zeros(LEAF_PAGES, np.uint32)
 
 
-PAGES_MAX: Final = 16_384  # of one step: 64 MiB of the smallest pages are in memory then
-WAY_PAGES_MAX: Final = 4 * PAGES_MAX
+PAGES_MAX: Final = 16_384  # of one delta: 64 MiB of the smallest pages are in memory then
+CHAIN_PAGES_MAX: Final = 4 * PAGES_MAX
 COMPARED_AT_ONCE: Final = 64  # pages: little enough for the processor's cache
 
 
@@ -40,11 +40,11 @@ class TooLarge(Exception):
     """More pages differ than may be compared or rebuilt at once."""
 
 
-class BrokenStep(Exception):
+class BrokenDelta(Exception):
     """A page rebuilt from a delta does not have its checksum."""
 
 
-class Seen(NamedTuple):
+class StateRef(NamedTuple):
     """A state of a space by reference, as it was at `at_ms` by the log's wall clock. With `pages` it is only good for a
     delta from the newer state whose `leaves` it has."""
 
@@ -70,7 +70,7 @@ class Differences(NamedTuple):
     places: U16  # of each word in its page
 
 
-class Step(NamedTuple):
+class Delta(NamedTuple):
     """Delta from the state of `newer_lvc`, made at `newer_ms`, to that of `lvc`. The older state was current from about
     `made_ms` to about `until_ms`."""
 
@@ -85,10 +85,10 @@ class Step(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        return STEP.size + sum(column.nbytes for column in self.differences)
+        return DELTA.size + sum(column.nbytes for column in self.differences)
 
 
-def step_between(newer: Seen, older: Seen, until_ms: int) -> Step:
+def delta_between(newer: StateRef, older: StateRef, until_ms: int) -> Delta:
     """Makes the delta between two states. Compares only pages in different slots. Raises RottenSlot, TooLarge."""
     heap, found, many = newer.heap, [], 0
     given = older.pages
@@ -108,12 +108,12 @@ def step_between(newer: Seen, older: Seen, until_ms: int) -> Step:
         if many > PAGES_MAX:
             raise TooLarge(f"more than {PAGES_MAX} pages differ")
     columns = found[0] if len(found) == 1 else Differences(*map(np.concatenate, zip(*found, strict=True)))
-    return Step(newer.lvc, newer.at_ms, older.lvc, older.epoch, older.size, older.at_ms, until_ms, columns)
+    return Delta(newer.lvc, newer.at_ms, older.lvc, older.epoch, older.size, older.at_ms, until_ms, columns)
 
 
-def whole(seen: Seen, until_ms: int) -> Step:
+def whole(state: StateRef, until_ms: int) -> Delta:
     """Makes a delta from an empty state. Raises RottenSlot, TooLarge."""
-    return step_between(seen._replace(leaves={}), seen, until_ms)
+    return delta_between(state._replace(leaves={}), state, until_ms)
 
 
 def _contents(heap: Heap, slots: I64) -> U64:
@@ -168,25 +168,25 @@ def changed_pages(heap: Heap, newer: Leaves, older: Leaves) -> list[tuple[int, b
     return [(page, bytes(heap.page(then)) if then else b"") for page, _, then in moved(newer, older)]
 
 
-class Way:
+class Chain:
     """A chain of consecutive deltas, newest first, merged into one."""
 
     def __init__(self, page_size: int) -> None:
-        self.step: Step | None = None  # the last one
-        self._newest: Step | None = None
+        self.delta: Delta | None = None  # the last one
+        self._newest: Delta | None = None
         self._row_of: dict[int, int] = {}  # page -> where its XOR and its checksum are
         self._rows = np.zeros((1, page_size // WORD_BYTES), np.uint64)
         self._crcs = np.zeros(1, np.uint32)
 
-    def add(self, step: Step) -> None:
+    def add(self, delta: Delta) -> None:
         """Adds the next delta, which must begin where the chain ends. Raises TooLarge."""
-        self._newest = self._newest or step
-        self.step = step
-        words, pages, crcs, counts, places = step.differences
+        self._newest = self._newest or delta
+        self.delta = delta
+        words, pages, crcs, counts, places = delta.differences
         row_of = self._row_of
         rows = np.array([row_of.setdefault(page, len(row_of)) for page in pages.tolist()], np.int64)
-        if len(row_of) > WAY_PAGES_MAX:
-            raise TooLarge(f"more than {WAY_PAGES_MAX} pages differ on the way")
+        if len(row_of) > CHAIN_PAGES_MAX:
+            raise TooLarge(f"more than {WAY_PAGES_MAX} pages differ along the chain")
         if len(row_of) > len(self._rows):
             more = max(len(row_of), 2 * len(self._rows)) - len(self._rows)
             self._rows = np.pad(self._rows, ((0, more), (0, 0)))
@@ -199,11 +199,11 @@ class Way:
         """Tells whether the chain has so many pages that the next delta should begin another one."""
         return len(self._row_of) >= PAGES_MAX
 
-    def as_step(self) -> Step:
+    def as_delta(self) -> Delta:
         """Returns the chain as one delta. It must not be empty."""
-        newest, oldest = self._newest, self.step
+        newest, oldest = self._newest, self.delta
         if newest is None or oldest is None:
-            raise ValueError("a way without a step")
+            raise ValueError("a chain without a delta")
         pages = np.array(list(self._row_of), np.int64)
         found = _differences(pages, self._rows[: len(pages)], self._crcs)
         return oldest._replace(newer_lvc=newest.newer_lvc, newer_ms=newest.newer_ms, differences=found)
@@ -221,31 +221,31 @@ class Way:
             before = 0 if self.is_from_nothing else np.frombuffer(read(page), np.uint64)
             content = (before ^ self._rows[row]).tobytes()
             if crc32(content) != self._crcs[row]:
-                raise BrokenStep(f"page {page} has crc {crc32(content):08x}, {self._crcs[row]:08x} was recorded")
+                raise BrokenDelta(f"page {page} has crc {crc32(content):08x}, {self._crcs[row]:08x} was recorded")
             found[page] = content
         return found
 
 
-def encode(steps: Iterable[Step]) -> bytes:
+def encode(deltas: Iterable[Delta]) -> bytes:
     """Encodes deltas in their order."""
     parts = []
-    for step in steps:
-        columns = step.differences
-        parts.append(STEP.pack(*step[:7], len(columns.pages), len(columns.words)))
+    for delta in deltas:
+        columns = delta.differences
+        parts.append(DELTA.pack(*delta[:7], len(columns.pages), len(columns.words)))
         parts += [column.tobytes() for column in columns]
         parts.append(bytes(-2 * len(columns.places) % WORD_BYTES))
     return b"".join(parts)
 
 
-def decode(raw: bytes) -> Iterator[Step]:
+def decode(raw: bytes) -> Iterator[Delta]:
     """Inverse of `encode`."""
     at = 0
     while at < len(raw):
-        *facts, pages, words = STEP.unpack_from(raw, at)
-        at += STEP.size
+        *facts, pages, words = DELTA.unpack_from(raw, at)
+        at += DELTA.size
         columns: list[Any] = []
         for kind, many in zip(COLUMNS, (words, pages, pages, pages, words), strict=True):
             columns.append(np.frombuffer(raw, kind, many, at))
             at += columns[-1].nbytes
         at += -at % WORD_BYTES
-        yield Step._make((*facts, Differences._make(columns)))
+        yield Delta._make((*facts, Differences._make(columns)))
