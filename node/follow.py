@@ -119,7 +119,7 @@ def _target(space: SpaceState, end: BulkEnd) -> SnapshotState | None:
     return None
 
 
-def see(registry: Registry, space: SpaceState, rolled_back: Callable[[SpaceState], object] = id) -> SpaceState:
+def resolved(registry: Registry, space: SpaceState, rolled_back: Callable[[SpaceState], object] = id) -> SpaceState:
     """Returns the space as a reader has to see it: with all bulk operations that cover it applied, on a copy if there
     are any. Its undo window stays that of before. Calls `rolled_back` with the copy after each rollback."""
     if space.seen == registry.bulk.seq or space.gone is not None:  # bulk operations don't cover deleted spaces
@@ -137,7 +137,7 @@ def pending_authors(registry: Registry, name: str) -> dict[int, int]:
     authors: dict[int, int] = {}
     space = registry.by_name.get(name)
     if space is not None and registry.bulk.reverts(space):
-        see(registry, space, lambda twin: authors.setdefault(twin.lvc, registry.book.author))
+        resolved(registry, space, lambda twin: authors.setdefault(twin.lvc, registry.book.author))
     return authors
 
 
@@ -149,17 +149,17 @@ def brief(registry: Registry, uid: int, *, snapshots: bool = True) -> Brief | Sp
     found, bulk = registry.look_up(uid), registry.bulk
     if isinstance(found, Brief) and found.seen != bulk.seq and (snapshots or bulk.reverts(found)):
         found = registry.by_uid.get(uid)
-    return see(registry, found) if isinstance(found, SpaceState) else found
+    return resolved(registry, found) if isinstance(found, SpaceState) else found
 
 
 def live(registry: Registry, space: SpaceState) -> tuple[SpaceState, int]:
     """Returns a space that has the present bytes, and the epoch. Usually that is the space itself."""
     if registry.bulk.reverts(space):
-        space = see(registry, space)
+        space = resolved(registry, space)
     return space, registry.bulk.epoch_of(space)
 
 
 def find(registry: Registry, name: str) -> SpaceState | None:
     """Returns the space of that name as a reader has to see it."""
     space = registry.by_name.get(name)
-    return None if space is None else see(registry, space)
+    return None if space is None else resolved(registry, space)

@@ -20,7 +20,7 @@ from lastgood_server.node.commands import (
     Tx,
     writes_of,
 )
-from lastgood_server.node.follow import brief, live, see
+from lastgood_server.node.follow import brief, live, resolved
 from lastgood_server.node.kv_changes import KeyChanges
 from lastgood_server.node.levels import CUTS, INVERSE, NAMES, SELECTIVE, UNDONE
 from lastgood_server.node.registry import PREPARED_TTL, Registry
@@ -432,7 +432,7 @@ def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None
         if update := registry.update_over(found):
             yield in_progress(update, f"space {name!r}")
             return
-        space = see(registry, found)
+        space = resolved(registry, found)
         target = before_update(registry, space, str(info.id)) if info is not None else space.find(asked.to)
         if target is None and wide and not space.knows(asked.to):
             late.append(space)

@@ -18,7 +18,7 @@ from lastgood_server.node.catalogue import unknown_space
 from lastgood_server.node.commands import RollbackOp
 from lastgood_server.node.digest import zero_page_digest
 from lastgood_server.node.faults import RottenPage
-from lastgood_server.node.follow import find, live, see
+from lastgood_server.node.follow import find, live, resolved
 from lastgood_server.node.heap import HASHED, RottenSlot
 from lastgood_server.node.image import SpaceMeta
 from lastgood_server.node.packed import policy_of
@@ -210,7 +210,7 @@ class StateReader:
         known = self.registry.by_name.get(name)
         if known is None:
             return unknown_space(name)
-        space, epoch = live(self.registry, known) if snapshot is None else (see(self.registry, known), 0)
+        space, epoch = live(self.registry, known) if snapshot is None else (resolved(self.registry, known), 0)
         leaves, size, lvc, identity = space.table.leaves, space.size, space.lvc, None
         if snapshot is not None:
             found = space.find(snapshot)

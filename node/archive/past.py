@@ -17,7 +17,7 @@ from lastgood_server.node.bulk import is_away
 from lastgood_server.node.catalogue import unknown_space
 from lastgood_server.node.clock import Then
 from lastgood_server.node.faults import LocalCorruption
-from lastgood_server.node.follow import see as follow
+from lastgood_server.node.follow import resolved
 from lastgood_server.node.heap import HeapFull
 from lastgood_server.node.packed import Brief
 from lastgood_server.node.pinned import PinnedVersion
@@ -160,7 +160,7 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
     if registry.bulk.reverts(space):
         # Each rollback that its undo window does not know yet takes a snapshot of the state before it.
         space = registry.by_uid[space.uid]
-        now = follow(registry, space)
+        now = resolved(registry, space)
         taken = (one.facts for identity, one in now.snapshots.items() if identity > space.snapshot_seq)
         later = (one.lvc for one in taken if one.reason != MOMENT and not then.had(one.index, one.created_ms))
         if (lvc := next(later, now.lvc)) > space.lvc:
@@ -221,7 +221,7 @@ def beside(
     registry: Registry, space: SpaceState, lvc: int, recorded: Iterable[Place | None]
 ) -> tuple[Place | None, Place | None]:
     """Returns the nearest readable states before and after that LVC, including those of the archive."""
-    now = follow(registry, space)
+    now = resolved(registry, space)
     found = [*_places(now), Place(space.window.from_lvc, 0, 0), Place(now.lvc, 0, 0)]
     found += [place for place in recorded if place is not None]
     before = max((place for place in found if place.lvc < lvc), default=None)

@@ -47,7 +47,7 @@ from lastgood_server.node.commands import (
     Tx,
 )
 from lastgood_server.node.faults import RottenPage
-from lastgood_server.node.follow import see
+from lastgood_server.node.follow import resolved
 from lastgood_server.node.idempotency import NOT_STORED
 from lastgood_server.node.policy import lately_max
 from lastgood_server.node.results import Refusal, Replayed, RollbackDone, SnapshotsDone, SpaceDone, TxDone, UpdateInfo
@@ -143,7 +143,9 @@ class Truth:
             self._operation(index, operation, outcome, machine)
             touched.update(self._touched.union(_names(operation, outcome)))
         self._touched = set()
-        shown = {uid: see(registry, space) if space.gone is None else space for uid, space in registry.by_uid.items()}
+        shown = {
+            uid: resolved(registry, space) if space.gone is None else space for uid, space in registry.by_uid.items()
+        }
         for uid, space in shown.items():
             truth = self.spaces.get(uid)
             if truth is not None:

@@ -28,7 +28,7 @@ from lastgood_server.node.commands import (
     encode_command,
     pack_pages,
 )
-from lastgood_server.node.follow import see
+from lastgood_server.node.follow import resolved
 from lastgood_server.node.levels import LEVEL, Build
 from lastgood_server.node.many import TOO_LATE, at_bulk_snapshot
 from lastgood_server.node.results import NoResult, Refusal, SpacesRolledBack
@@ -95,7 +95,7 @@ class World:
                 assert isinstance(rig.one(large), NoResult)
             elif self.rng.random() < self.packs:
                 pages = [text[at : at + 4096].ljust(4096, b"\0") for at in range(0, len(text), 4096)]
-                undone = changes_since(see(machine.registry, space), 0)
+                undone = changes_since(resolved(machine.registry, space), 0)
                 numbers = tuple(range(len(pages)))
                 packed.append(Replacement(space.uid, base, 0, len(text), numbers, pack_pages(pages), undone))
             else:
