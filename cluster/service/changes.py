@@ -13,8 +13,8 @@ from lastgood_server.cluster import mending
 from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.point_in_time import each
 from lastgood_server.cluster.service.reads import Reads, before_lvc
-from lastgood_server.cluster.service.recalls import each
 from lastgood_server.cluster.service.selective import Selective, names_below
 from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.node.bulk import is_away

@@ -28,8 +28,8 @@ from lastgood_server.cluster.sandbox import Sandbox, StateRefusal
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import operation_of
 from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.point_in_time import BulkRollbacks, each
 from lastgood_server.cluster.service.reads import PIECE_BYTES, Reads, before_lvc
-from lastgood_server.cluster.service.recalls import Together, each
 from lastgood_server.cluster.service.staging import StageQueue
 from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.cluster.service.writes import Writes
@@ -112,10 +112,10 @@ def is_by(named: str, token: str | None, program: str | None) -> bool:
 
 
 class Selective:
-    """Handles all rollbacks of many spaces. Loop thread only. Passes those of whole prefixes on to `together`."""
+    """Handles all rollbacks of many spaces. Loop thread only. Passes those of whole prefixes on to `bulk`."""
 
-    def __init__(self, host: NodeParts, reads: Reads, writes: Writes, staging: StageQueue, together: Together) -> None:
-        self.host, self.reads, self.writes, self.staging, self._together = host, reads, writes, staging, together
+    def __init__(self, host: NodeParts, reads: Reads, writes: Writes, staging: StageQueue, bulk: BulkRollbacks) -> None:
+        self.host, self.reads, self.writes, self.staging, self._bulk = host, reads, writes, staging, bulk
         self._reader = Sandbox(module="lastgood_server.cluster.mending")
         self._running = asyncio.Lock()  # one such rollback keeps a node busy
         self._last: tuple[ops.Ident | None, Any] = None, None  # the last request that was done, and its answer
@@ -128,13 +128,13 @@ class Selective:
         at = args.to if isinstance(args.at, UnsetType) else args.at
         if is_selective(args) or (at is not None and ago_of(at) is not None):
             return self._post(args, at, reply)
-        return self._together.post_rollbacks(args, reply)
+        return self._bulk.post_rollbacks(args, reply)
 
     async def _post(self, args: requests.PostRollbacks, at: str | None, reply: Reply) -> None:
         started = perf_counter()
         at = None if at is None else await with_time(self.host, at)
         if not is_selective(args):
-            if (waiting := self._together.post_rollbacks(args, reply, at)) is not None:
+            if (waiting := self._bulk.post_rollbacks(args, reply, at)) is not None:
                 await waiting
             return
         async with self._running:

@@ -27,8 +27,8 @@ from lastgood_server.cluster.service.conditions import refusal
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import KeyReads
 from lastgood_server.cluster.service.members import MemberChanges
+from lastgood_server.cluster.service.point_in_time import BulkRollbacks, PointInTime
 from lastgood_server.cluster.service.reads import Reads
-from lastgood_server.cluster.service.recalls import Recalls, Together
 from lastgood_server.cluster.service.selective import Selective
 from lastgood_server.cluster.service.staging import StageQueue, StageSender, tx_of_commit
 from lastgood_server.cluster.service.states import States
@@ -69,10 +69,10 @@ class NodeService:
             host.writers.left,
         )
         self._writes = Writes(host)
-        self._recalls = Recalls(host, self._reads, self._writes)
+        self._point_in_time = PointInTime(host, self._reads, self._writes)
         self._staging = StageQueue(host)
-        self._together = Together(host, self._reads, self._writes, self._recalls, self._staging)
-        self._selective = Selective(host, self._reads, self._writes, self._staging, self._together)
+        self._bulk = BulkRollbacks(host, self._reads, self._writes, self._point_in_time, self._staging)
+        self._selective = Selective(host, self._reads, self._writes, self._staging, self._bulk)
         self._stage_sender = StageSender(host)
         age_ms = host.config.queue_age_ms_max
         self._overloaded = problem(
@@ -85,7 +85,7 @@ class NodeService:
             "commitStaged": self._commit_staged,
             "reportHolders": self._holding.report_holders,
             "reportWriters": self._writes.report_writers,
-            **_handlers(self._writes, self._recalls, self._selective, self._holding, MemberChanges(host)),
+            **_handlers(self._writes, self._point_in_time, self._selective, self._holding, MemberChanges(host)),
         }
         self._states = States(self.dispatch, self._reads)
         self._samples = Samples(host)
@@ -94,7 +94,7 @@ class NodeService:
             self._reads, self._keys, self._watches, self._states, self.views, self._samples, changes
         )
         self._dry_runs: dict[str, Handler] = {
-            "postRollback": self._recalls.dry_run,
+            "postRollback": self._point_in_time.dry_run,
             "postRollbacks": self._selective.post_rollbacks,
         }
 

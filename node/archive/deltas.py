@@ -186,7 +186,7 @@ class Chain:
         row_of = self._row_of
         rows = np.array([row_of.setdefault(page, len(row_of)) for page in pages.tolist()], np.int64)
         if len(row_of) > CHAIN_PAGES_MAX:
-            raise TooLarge(f"more than {WAY_PAGES_MAX} pages differ along the chain")
+            raise TooLarge(f"more than {CHAIN_PAGES_MAX} pages differ along the chain")
         if len(row_of) > len(self._rows):
             more = max(len(row_of), 2 * len(self._rows)) - len(self._rows)
             self._rows = np.pad(self._rows, ((0, more), (0, 0)))

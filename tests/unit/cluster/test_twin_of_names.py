@@ -21,8 +21,8 @@ from lastgood_server.cluster import archivist as archivists
 from lastgood_server.cluster.api.answer import Answer, ProblemError
 from lastgood_server.cluster.archivist import Archivist
 from lastgood_server.cluster.service.barrier import Barrier
+from lastgood_server.cluster.service.point_in_time import BulkRollbacks, PointInTime
 from lastgood_server.cluster.service.reads import Reads
-from lastgood_server.cluster.service.recalls import Recalls, Together
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node import apply
@@ -84,8 +84,8 @@ class Service:
         )  # fmt: skip
         self.archivist, self.reads = archivist, Reads(host, Barrier(host), asyncio.ensure_future)
         writes: Any = Writes(host)
-        self.recalls = Recalls(host, self.reads, writes)
-        self.together = Together(host, self.reads, writes, self.recalls, None)  # type: ignore[arg-type]
+        self.point_in_time = PointInTime(host, self.reads, writes)
+        self.bulk = BulkRollbacks(host, self.reads, writes, self.point_in_time, None)  # type: ignore[arg-type]
 
     async def nowhere(self, space: str, at: str, live: object, refused: Answer) -> None:
         raise ProblemError.of(refused)
@@ -107,7 +107,7 @@ class Service:
 
     async def ask(self, args: requests.PostRollback | requests.PostRollbacks) -> Answer:
         def run(reply: Any) -> None:
-            handler: Any = self.together.post_rollbacks if hasattr(args, "prefix") else self.recalls.post_rollback
+            handler: Any = self.bulk.post_rollbacks if hasattr(args, "prefix") else self.point_in_time.post_rollback
             waiting = handler(args, reply)
             if waiting is not None:
                 asyncio.ensure_future(waiting).add_done_callback(lambda done: failed(done, reply))
@@ -252,7 +252,7 @@ class Play:
         """A new space begins as what the name meant."""
         service, origin = self.service, requests.Fork(space=name, snapshot=shown(at_ms))
         made: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        waiting: Any = service.recalls.put_space(requests.PutSpace(space="copy", from_=origin), made.set_result)
+        waiting: Any = service.point_in_time.put_space(requests.PutSpace(space="copy", from_=origin), made.set_result)
         await waiting
         assert (await made).status == 201 and service.spaces("copy")["copy"][1] == expected
         service.one(DeleteSpaceOp("copy"))

@@ -24,7 +24,7 @@ PACKED_BYTES_MAX: Final = 64 << 10  # if no more pages differ, these go into the
 BYTES_FEW: Final = 256 << 10  # of writes; then it is enough for one go
 
 
-class Told(NamedTuple):
+class PastStates(NamedTuple):
     """Result for the first `looked_at` names: the old states of spaces that have changed since, and names whose old
     state only the archive knows."""
 
@@ -33,9 +33,9 @@ class Told(NamedTuple):
     unwritten: list[str]
 
 
-def recall(
+def past_states(
     registry: Registry, names: Sequence[str], at_ms: int, snapshot_index: int
-) -> Iterator[Told | Refusal | None]:
+) -> Iterator[PastStates | Refusal | None]:
     """Finds the states that these spaces had at `at_ms`. In slices, as in node/slices.py. `snapshot_index`: the entry
     of the `BulkSnapshotOp`."""
     found, unwritten = list[Recalled | Replacement](), list[str]()
@@ -48,9 +48,9 @@ def recall(
                 yield None
         one: Recalled | Replacement | Refusal | None = None
         if isinstance(lvc, int):
-            one = _quickly(registry, name, lvc, snapshot_index)
+            one = _of_small_space(registry, name, lvc, snapshot_index)
         if one is None:
-            for one in _recalled(registry, name, lvc, snapshot_index) if isinstance(lvc, int) else ():
+            for one in _of_any_size(registry, name, lvc, snapshot_index) if isinstance(lvc, int) else ():
                 if one is None:
                     yield None
         if isinstance(one, Refusal):
@@ -64,10 +64,10 @@ def recall(
             if nbytes > BYTES_FEW:
                 break
         yield None
-    yield Told(looked_at, found, unwritten)
+    yield PastStates(looked_at, found, unwritten)
 
 
-def _quickly(registry: Registry, name: str, lvc: int, snapshot_index: int) -> Replacement | None:
+def _of_small_space(registry: Registry, name: str, lvc: int, snapshot_index: int) -> Replacement | None:
     """Returns the state of that LVC if the space is small and has changed little since; None if not."""
     take, space = registry.bulk.at(snapshot_index), registry.look_up(registry.spaces.uids.get(name))
     if registry.level < PREPARED or take is None or space is None:
@@ -94,7 +94,7 @@ def _packed(
     )
 
 
-def _recalled(
+def _of_any_size(
     registry: Registry, name: str, lvc: int, snapshot_index: int
 ) -> Iterator[Recalled | Replacement | Refusal | None]:
     """Returns the state of that LVC; nothing but None if the undo window does not have it."""

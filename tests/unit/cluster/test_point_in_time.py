@@ -11,11 +11,11 @@ import pytest
 from lastgood import requests
 from lastgood.answers import SpacesRolledBack
 from lastgood_server.cluster.api.answer import Answer, ProblemError
-from lastgood_server.cluster.service import recalls
-from lastgood_server.cluster.service.recalls import Together
+from lastgood_server.cluster.service import point_in_time
+from lastgood_server.cluster.service.point_in_time import BulkRollbacks
 from lastgood_server.node.commands import BulkSnapshotOp, CreateSpaceOp, PrepareSpacesOp, RaiseLevel, Recalled, Tx
 from lastgood_server.node.levels import LEVEL, Build
-from lastgood_server.node.recalling import Told
+from lastgood_server.node.past_states import PastStates
 from lastgood_server.node.slices import at_once
 from tests.unit.node.rig import Rig
 
@@ -38,15 +38,15 @@ class Leader:
         reads.caught_up = partial(asyncio.sleep, 0)
         reads.dry_run_of_many = lambda asked, reply, counts: reply(Answer(200, self.told(len(counts))))
         writes = SimpleNamespace(need_many=lambda: None, roll_back_spaces=self.roll_back_spaces)
-        self.together = Together(host, reads, writes, SimpleNamespace(do=self.do), None)
+        self.bulk = BulkRollbacks(host, reads, writes, SimpleNamespace(do=self.do), None)
 
     async def sliced(self, begin):
         found = at_once(begin())
-        if isinstance(found, Told) and self.thinned:  # its undo log does not go back so far
+        if isinstance(found, PastStates) and self.thinned:  # its undo log does not go back so far
             thinned = self.rig.machine.space(self.thinned).uid
             recalled = [one for one in found.recalled if one.uid != thinned]
             gone = [self.thinned] * (len(recalled) < len(found.recalled))
-            return Told(found.looked_at, recalled, gone)
+            return PastStates(found.looked_at, recalled, gone)
         return found
 
     async def then(self, name, at_ms):
@@ -75,7 +75,7 @@ class Leader:
     async def ask(self, **rest):
         answers = []
         args = requests.PostRollbacks(prefix="room-", at=AT, **rest)
-        await self.together.post_rollbacks(args, answers.append)
+        await self.bulk.post_rollbacks(args, answers.append)
         return answers
 
 
@@ -102,7 +102,7 @@ async def test_none_goes_back_where_one_is_thinned(monkeypatch):
     with pytest.raises(ProblemError, match=r"'room-7' is kept less finely.*--or-before"):
         await leader.ask()
     assert {type(one) for one in leader.done} == {BulkSnapshotOp}
-    monkeypatch.setattr(recalls, "BYTES_MAX", 5 * recalls.RECALLED_BYTES)
+    monkeypatch.setattr(point_in_time, "BYTES_MAX", 5 * point_in_time.RECALLED_BYTES)
     leader = Leader()
     with pytest.raises(ProblemError, match="have changed since"):
         await leader.ask()
@@ -112,7 +112,7 @@ def test_what_is_of_one_space_only_is_refused():
     leader = Leader()
     for args in ({"prefix": "room-", "at": "lvc:3"}, {"prefix": "room-", "at": "17"}, {"at": AT}, {"prefix": "a"}):
         with pytest.raises(ProblemError) as refused:
-            leader.together.post_rollbacks(requests.PostRollbacks(**args), print)
+            leader.bulk.post_rollbacks(requests.PostRollbacks(**args), print)
         assert refused.value.answer.status == 400
 
 
@@ -124,8 +124,8 @@ async def test_who_asks_again_gets_the_answer_of_the_same_one(monkeypatch):
         await go_on.wait()
         return Answer(200, len(begun))
 
-    monkeypatch.setattr(Together, "_answer", answer)
-    many, answers = Together(None, None, None, None, None), []
+    monkeypatch.setattr(BulkRollbacks, "_answer", answer)
+    many, answers = BulkRollbacks(None, None, None, None, None), []
     args = requests.PostRollbacks(prefix="room-", session=1, seq=2)
     first = asyncio.ensure_future(many._once(args, 0, answers.append))
     await asyncio.sleep(0)
@@ -150,23 +150,23 @@ async def test_thousands_of_spaces_leave_the_loop_its_turns() -> None:
             turns[-1] += 1
 
     beside = asyncio.ensure_future(others())
-    await recalls.each([str(number) for number in range(800)], look)
+    await point_in_time.each([str(number) for number in range(800)], look)
     beside.cancel()
-    assert turns[-1] >= 800 // recalls.AT_ONCE
+    assert turns[-1] >= 800 // point_in_time.AT_ONCE
 
 
 async def test_what_is_large_goes_by_itself_whoever_comes_beside_it() -> None:
     told: list[list[int]] = []
 
-    async def tell(snapshot_index: int, recalled: list[Recalled], nbytes: int) -> None:
+    async def submit_states(snapshot_index: int, recalled: list[Recalled], nbytes: int) -> None:
         told.append([one.uid for one in recalled])
         assert len(recalled) == 1 or nbytes <= 1_000
         await asyncio.sleep(0)
 
-    teller = recalls._Teller(SimpleNamespace(tell=tell), 1, 1_000)
+    submitter = point_in_time._Submitter(SimpleNamespace(submit_states=submit_states), 1, 1_000)
     sizes = [400, 300, 5_000, 300, 300, 436, 10, 5_000, 300] * 5
     await asyncio.gather(
-        *(teller.add(Recalled(uid, 1, 1, 1, [(0, memoryview(bytes(size)))])) for uid, size in enumerate(sizes))
+        *(submitter.add(Recalled(uid, 1, 1, 1, [(0, memoryview(bytes(size)))])) for uid, size in enumerate(sizes))
     )
-    await teller.flush()
+    await submitter.flush()
     assert sorted(uid for each in told for uid in each) == list(range(len(sizes)))

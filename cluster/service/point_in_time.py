@@ -38,8 +38,8 @@ from lastgood_server.node.follow import find
 from lastgood_server.node.kv_changes import Past, keys_then, past
 from lastgood_server.node.levels import HOLDERS, WIDE
 from lastgood_server.node.many import TOO_LATE, at_bulk_snapshot
+from lastgood_server.node.past_states import PastStates
 from lastgood_server.node.pinned import PinnedVersion, pin_live
-from lastgood_server.node.recalling import Told
 from lastgood_server.node.reserve import RESTORED
 from lastgood_server.node.results import Outcome, Refusal, Replayed, SnapshotsDone
 from lastgood_server.node.rollback import outside_window
@@ -48,13 +48,13 @@ from lastgood_server.node.slices import diff_in_slices
 from lastgood_server.node.undone import changes_since
 
 KEPT_S: Final = 3_600.0  # lifetime of the hidden space, in case its node can't delete it
-KEYS_TOLD_MAX: Final = 1_000  # by a dry run
+KEYS_SHOWN_MAX: Final = 1_000  # by a dry run
 PAGES_A_TX: Final = 128  # half a MiB with the smallest page size
 
 T = TypeVar("T")
 
 
-class Recalls:
+class PointInTime:
     """Rolls back single spaces and keys, and forks spaces. Loop thread only. Changes run on the leader."""
 
     def __init__(self, host: NodeParts, reads: Reads, writes: Writes) -> None:
@@ -101,7 +101,7 @@ class Recalls:
             )
             if now != then:
                 changes.append(answers.KeyBack(key, now[0], then[0]))
-        return answers.KeysRolledBack(book.meta.newest, index, len(changes), True, changes[:KEYS_TOLD_MAX])
+        return answers.KeysRolledBack(book.meta.newest, index, len(changes), True, changes[:KEYS_SHOWN_MAX])
 
     def put_space(self, args: requests.PutSpace, reply: Reply) -> Coroutine[Any, Any, None] | None:
         fork = args.from_
@@ -230,17 +230,25 @@ def _only(done: SnapshotsDone) -> int:
 
 AT_ONCE: Final = 8  # spaces processed at the same time
 BYTES_MAX: Final = 1 << 30  # of pages that differ from now, in all spaces
-TOLD_MAX: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
-TOLD_BYTES: Final = 256 << 10
+SPACES_AN_OPERATION: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
+OPERATION_BYTES_MAX: Final = 256 << 10
 SETTLING_S: Final = 0.02
 RECALLED_BYTES: Final = 64  # bytes of an operation for each space, besides its pages
 
 
-class Together:
+class BulkRollbacks:
     """Rolls back many spaces to a label, an update or a time. Loop thread only. Changes run on the leader."""
 
-    def __init__(self, host: NodeParts, reads: Reads, writes: Writes, recalls: Recalls, staging: StageQueue) -> None:
-        self._host, self._reads, self._writes, self._recalls, self._staging = host, reads, writes, recalls, staging
+    def __init__(
+        self, host: NodeParts, reads: Reads, writes: Writes, point_in_time: PointInTime, staging: StageQueue
+    ) -> None:
+        self._host, self._reads, self._writes, self._point_in_time, self._staging = (
+            host,
+            reads,
+            writes,
+            point_in_time,
+            staging,
+        )
         self._running: dict[tuple[object, ...], asyncio.Task[Answer]] = {}  # by request
 
     def post_rollbacks(
@@ -304,7 +312,7 @@ class Together:
         counter = await reads.sliced(partial(machine.counter_slices, at_ms))
         snapshot_index = 0
         if not args.dry_run:
-            snapshot_index = (await self._recalls.do(ops.BulkSnapshotOp(prefix, counter))).index
+            snapshot_index = (await self._point_in_time.do(ops.BulkSnapshotOp(prefix, counter))).index
         or_none = (args.idempotency_key or "").startswith(FLEET_STEP)
         slices = partial(machine.since_slices, prefix, at_ms, counter, snapshot_index, or_none)
         since: Since = unwrap(await reads.sliced(slices))
@@ -320,10 +328,10 @@ class Together:
             await each(names, partial(self._count, states, counts))
             answer: Answer = await called_back(lambda end: reads.dry_run_of_many(asked, end, counts))
         else:
-            teller = _Teller(self, snapshot_index, self._host.config.batch_bytes_max)
-            pieces = [names[start : start + TOLD_MAX] for start in range(0, len(names), TOLD_MAX)]
-            await each(pieces, partial(self._recall_some, states, snapshot_index, teller))
-            await teller.flush()
+            submitter = _Submitter(self, snapshot_index, self._host.config.batch_bytes_max)
+            pieces = [names[start : start + SPACES_AN_OPERATION] for start in range(0, len(names), SPACES_AN_OPERATION)]
+            await each(pieces, partial(self._prepare_some, states, snapshot_index, submitter))
+            await submitter.flush()
             answer = await called_back(partial(self._writes.roll_back_spaces, asked, args))
         if args.or_before and isinstance(answer.body, SpacesRolledBack):
             answer.body = replace(answer.body, earlier=states.earlier)
@@ -345,18 +353,20 @@ class Together:
         if now is not None and (since := changes_since(now, lvc)) is not None:
             counts[now.uid] = since, now.gone is not None
 
-    async def _recall_some(self, states: _States, snapshot_index: int, teller: _Teller, names: list[str]) -> None:
+    async def _prepare_some(
+        self, states: _States, snapshot_index: int, submitter: _Submitter, names: list[str]
+    ) -> None:
         """Writes the old states of several spaces to the log. Most of them are in the undo log."""
         while names:
-            slices = partial(self._host.machine.recall_slices, names, states.at_ms, snapshot_index)
-            told: Told = unwrap(await self._reads.sliced(slices))
-            for recalled in told.recalled:
-                await teller.add(recalled)
-            for name in told.unwritten:
-                await self._recall(states, snapshot_index, teller, name)
-            names = names[told.looked_at :]
+            slices = partial(self._host.machine.past_states_slices, names, states.at_ms, snapshot_index)
+            found: PastStates = unwrap(await self._reads.sliced(slices))
+            for recalled in found.recalled:
+                await submitter.add(recalled)
+            for name in found.unwritten:
+                await self._prepare(states, snapshot_index, submitter, name)
+            names = names[found.looked_at :]
 
-    async def _recall(self, states: _States, snapshot_index: int, teller: _Teller, name: str) -> None:
+    async def _prepare(self, states: _States, snapshot_index: int, submitter: _Submitter, name: str) -> None:
         """Writes the old state of one space to the log, if it has changed since."""
         past = await states.find(name)
         registry = self._host.machine.registry
@@ -366,30 +376,32 @@ class Together:
             unwrap(TOO_LATE)
         elif now.lvc != past.lvc:
             writes = writes_back(past.heap, now.table.leaves, past.leaves, past.size)
-            await teller.add(ops.Recalled(past.uid, now.lvc, past.lvc, past.size, writes))
+            await submitter.add(ops.Recalled(past.uid, now.lvc, past.lvc, past.size, writes))
 
-    async def tell(self, snapshot_index: int, told: list[ops.Recalled | ops.Replacement], nbytes: int) -> None:
+    async def submit_states(
+        self, snapshot_index: int, states: list[ops.Recalled | ops.Replacement], nbytes: int
+    ) -> None:
         """Submits the old states of these spaces. Raises ProblemError."""
-        if packed := [one for one in told if isinstance(one, ops.Replacement)]:
+        if packed := [one for one in states if isinstance(one, ops.Replacement)]:
             room: dict[int, int] = {}
             for one in packed:
                 if page_size := self._host.machine.registry.spaces.page_size(one.uid):
                     room[page_size] = room.get(page_size, 0) + len(one.pages) + 1
-            await self._recalls.do(ops.PrepareSpacesOp(snapshot_index, packed, room), nbytes)
-        recalled = [one for one in told if isinstance(one, ops.Recalled)]
+            await self._point_in_time.do(ops.PrepareSpacesOp(snapshot_index, packed, room), nbytes)
+        recalled = [one for one in states if isinstance(one, ops.Recalled)]
         if not recalled:
             return
         if nbytes <= self._host.config.batch_bytes_max:
-            await self._recalls.do(ops.RecallSpacesOp(snapshot_index, recalled), nbytes)
+            await self._point_in_time.do(ops.RecallSpacesOp(snapshot_index, recalled), nbytes)
             return
         (large,) = recalled
 
         def commit(tx: ops.Tx, reply: Reply) -> None:
             asked = ops.RecallSpacesOp(snapshot_index, [replace(large, writes=[])], tx.stage, tx.stage_parts)
 
-            def submit(told: Reply) -> None:
+            def submit(end: Reply) -> None:
                 self._host.pipeline.submit(
-                    asked, 0, lambda done: told(refusal(done) if isinstance(done, Refusal) else Answer(200, None))
+                    asked, 0, lambda done: end(refusal(done) if isinstance(done, Refusal) else Answer(200, None))
                 )
 
             self._staging.commit(tx.stage or "", submit, reply)
@@ -431,13 +443,13 @@ class _States:
         return lvc
 
 
-class _Teller:
+class _Submitter:
     """Collects old states of spaces and submits them together. Several tasks may add to it at once."""
 
-    def __init__(self, many: Together, snapshot_index: int, bytes_max: int) -> None:
+    def __init__(self, many: BulkRollbacks, snapshot_index: int, bytes_max: int) -> None:
         """`bytes_max`: limit of an operation. Larger states get an operation of their own."""
         self._many, self._snapshot_index = many, snapshot_index
-        self._bytes_few = min(TOLD_BYTES, bytes_max // 2)
+        self._bytes_few = min(OPERATION_BYTES_MAX, bytes_max // 2)
         self._left = BYTES_MAX
         self._found: list[ops.Recalled | ops.Replacement] = []
         self._found_bytes = 0
@@ -453,18 +465,18 @@ class _Teller:
             detail = f"more than {BYTES_MAX >> 20} MiB have changed since: take fewer spaces, or a label"
             raise ProblemError("too_large", detail)
         if nbytes > self._bytes_few:
-            await self._many.tell(self._snapshot_index, [recalled], nbytes)
+            await self._many.submit_states(self._snapshot_index, [recalled], nbytes)
             return
         self._found.append(recalled)
         self._found_bytes += nbytes
-        if self._found_bytes > self._bytes_few or len(self._found) == TOLD_MAX:
+        if self._found_bytes > self._bytes_few or len(self._found) == SPACES_AN_OPERATION:
             await self.flush()
 
     async def flush(self) -> None:
         found, nbytes = self._found, self._found_bytes
         self._found, self._found_bytes = [], 0
         if found:
-            await self._many.tell(self._snapshot_index, found, nbytes)
+            await self._many.submit_states(self._snapshot_index, found, nbytes)
 
 
 async def each(names: list[T], look: Callable[[T], Awaitable[None]]) -> None:
