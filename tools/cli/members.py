@@ -25,7 +25,7 @@ URL: Final = Word("URL", when(re.compile(r"https?://[^/\s]+/?").fullmatch), "is 
 
 @click.group(epilog="\b\nExample:\n  lastgood members list")
 def members() -> None:
-    """Who belongs to the cluster: list, add, remove. One change at a time."""
+    """Members of the cluster: list, add, remove. One change at a time."""
 
 
 @members.command("list", epilog="\b\nExample:\n  lastgood members list --json")
@@ -102,7 +102,7 @@ def remove(client: Client, member_id: str) -> None:
 
 @click.group(epilog="\b\nExample:\n  lastgood leader show")
 def leader() -> None:
-    """Who leads the cluster: show, move."""
+    """Leader of the cluster: show, move."""
 
 
 @leader.command(epilog="\b\nExample:\n  lastgood leader show --json")

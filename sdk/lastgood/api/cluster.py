@@ -236,7 +236,7 @@ class SafeToRestart(Request, kw_only=True):
 
 
 class Leadership(Struct, frozen=True):
-    """Who leads, and in which term.
+    """The leader and its term.
 
     >>> leader = (await store.cluster()).leader
     >>> (await store.move_leader(leader)).leader == leader
@@ -296,7 +296,7 @@ class GetOpenapi(Nothing):
 
 
 class StorageReport(Struct):
-    """What one check of a node's storage has read so far. The segment of the journal that is being written is not read.
+    """Progress of one check of a node's storage. The segment of the journal that is being written is not read.
 
     node: Id of the node.
     pass: Number of the check since the node started.
@@ -347,7 +347,7 @@ class GetVerify(Nothing):
 
 
 class TokenInfo(Struct, frozen=True):
-    """Who asks, as the node sees it.
+    """The caller, as the node sees it.
 
     name: Name of the token, null where none is needed.
     role: What it may do.

@@ -36,7 +36,7 @@ class ConsulKey(Struct, frozen=True, rename="pascal"):
 
 
 class ConsulResult(Struct, frozen=True):
-    """What one operation of a transaction found or wrote.
+    """The key that one operation of a transaction found or wrote.
 
     KV: The key; its value only where it was read.
     """
@@ -56,7 +56,7 @@ class ConsulResults(Struct, frozen=True, rename="pascal"):
 
 
 class ConsulRequest(Request, kw_only=True):
-    """What all of these take.
+    """Parameters of every Consul request.
 
     dc: Not looked at: there is one cluster.
     token: A token, for clients that send it here. Better are `X-Consul-Token` and `Authorization`.

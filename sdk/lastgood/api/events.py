@@ -82,12 +82,12 @@ class Rollback(RolledBack, frozen=True, kw_only=True):
 
 
 def rollback_of(event: Event) -> Rollback:
-    """What a `rollback.confirmed` tells."""
+    """Members of a `rollback.confirmed` event."""
     return msgspec.convert({**event.facts, "space": event.space, "seq": event.seq, "at": event.at}, Rollback)
 
 
 class EventBody(Struct):
-    """What every event carries. Further members depend on `type`.
+    """Members of every event. Further members depend on `type`.
 
     type: What happened, as `snapshot.created` or `rollback.confirmed`.
     space: Name of the space that it happened to, null if to none.

@@ -1,4 +1,4 @@
-"""What each member of requests and answers means, for the OpenAPI document.
+"""Meanings of the members of requests and answers, for the OpenAPI document.
 
 A name that means the same everywhere is described here. What is special to one request or answer stands in its
 docstring, as a paragraph of lines `name: meaning`, and counts first.
@@ -101,7 +101,7 @@ def meanings(struct: type[msgspec.Struct]) -> dict[str, str]:
 
 
 def about(struct: type[msgspec.Struct]) -> str:
-    """What follows the first line of its docstring, without the lines of members and the examples."""
+    """Returns its docstring after the first line, without the lines of members and the examples."""
     rest = _text(struct).partition("\n")[2]
     return "\n\n".join(" ".join(part.split()) for part in rest.split("\n\n") if part and not _LINE.match(part.strip()))
 

@@ -1,4 +1,4 @@
-"""What the contract says of an operation, said once: on the struct of its request.
+"""Declares each operation of the API once, on the struct of its request.
 
     @operation("GET", "/v1/spaces/{space}/snapshots/{snapshot}", Role.READ, Snapshot)
     class GetSnapshot(Request, kw_only=True): ...
@@ -98,7 +98,7 @@ def one_of(*values: str) -> Meta:
 
 
 class Role(enum.IntEnum):
-    """What one may do; a higher one includes the lower. NOBODY may look at the probes."""
+    """Rights of a token; a higher role includes the lower ones. NOBODY may look at the probes."""
 
     NOBODY = 0
     READ = 1
@@ -125,7 +125,7 @@ class SpaceQuestion(Question, kw_only=True):
 
 
 class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Who made a change. `token`: its name, None where nodes ask for none. `program`: as it names itself."""
+    """Author of a change. `token`: its name, None where nodes ask for none. `program`: as it names itself."""
 
     token: str | None
     program: str
@@ -183,7 +183,7 @@ class Operation:
 
     @cached_property
     def members(self) -> tuple[str, ...]:
-        """Those that HTTP has."""
+        """Names of the members that HTTP requests have."""
         return tuple(name for name in self.args.__struct_encode_fields__ if name not in HIDDEN)
 
     @cached_property

@@ -213,7 +213,7 @@ class ReadPages(SpaceQuestion, kw_only=True):
 
 
 class Diff(Struct, frozen=True):
-    """What differs between two states.
+    """Differences between two states.
 
     pages_changed: Number of pages that differ.
     bytes_changed: Number of bytes that differ.
@@ -289,7 +289,7 @@ class RolledBack(Struct, frozen=True):
 
 
 class DryRun(Struct, frozen=True):
-    """What a rollback would change.
+    """Changes that a rollback would make.
 
     pages_changed: Number of pages that it would change.
     dry_run: Always true: nothing has happened.

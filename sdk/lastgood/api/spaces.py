@@ -290,7 +290,7 @@ class DeleteSpace(Accountable, kw_only=True):
 
 
 class Owned(Struct, frozen=True):
-    """Who alone may write to a space, from `epoch` on.
+    """Owner of a space: its only writer from `epoch` on.
 
     owner: Number of the owner, which each of its writes names; null where anybody may write.
 
@@ -346,7 +346,7 @@ class SpaceVersion(Struct, frozen=True):
 
 
 class SpacesWatched(Struct, frozen=True):
-    """What has changed.
+    """Spaces that have changed.
 
     index: Give it back to wait for the next change.
     spaces: Those that have changed since the given `index`. Null where that is not known any more: look at all.
@@ -493,7 +493,7 @@ class GetData(SpaceQuestion, kw_only=True):
 
 
 class Then(Struct, frozen=True):
-    """What a space was at a moment.
+    """Version of a space at a moment.
 
     lvc: Version that it had: `lvc:N` names the same state again, on the node that was asked.
     snapshot: Id of the snapshot that the moment was named by, null for a time or a version.

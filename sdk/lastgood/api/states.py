@@ -215,7 +215,7 @@ Scalar = str | int | float | bool | None
 
 
 class Rows(Struct, frozen=True):
-    """What a query found.
+    """Result of a query.
 
     columns: Names of the columns.
     rows: The rows, each a list of values; blobs are base64.

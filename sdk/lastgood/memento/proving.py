@@ -30,7 +30,7 @@ Take: TypeAlias = Callable[[Column], Column]
 
 
 class Proof:
-    """What values of one declared type may be: of exactly these classes, and what is inside them likewise."""
+    """Classes that values of one declared type may have, and the same for the values inside them."""
 
     def __init__(self, *kinds: type) -> None:
         self.kinds = set(kinds)
