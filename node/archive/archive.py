@@ -65,7 +65,7 @@ class Past(NamedTuple):
 class Waiting:
     """Deltas of one space that are not written yet, oldest first."""
 
-    __slots__ = ("authors", "nbytes", "steps")
+    __slots__ = ("authors", "deltas", "nbytes")
 
     def __init__(self) -> None:
         self.deltas: list[Delta] = []

@@ -219,7 +219,7 @@ def test_each_space_is_looked_at_by_itself() -> None:
     rig.apply(*[Tx(name, [(0, memoryview(b"x"))]) for name in names])
     snapshot_index = rig.one(BulkSnapshotOp("a", counter)).index
     found = at_once(rig.machine.since_slices("a", at_ms, counter, snapshot_index))
-    *pieces, told = rig.machine.recall_slices(found.changed, at_ms, snapshot_index)
+    *pieces, told = rig.machine.past_states_slices(found.changed, at_ms, snapshot_index)
     assert sorted(found.changed) == sorted(names) and len(pieces) >= len(names)
     assert {(one.base, one.lvc, one.size) for one in told.recalled} == {(1, 0, 0)} and told.looked_at == len(names)
 
