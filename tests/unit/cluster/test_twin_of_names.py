@@ -282,11 +282,19 @@ class Play:
                 prefix, moment, _ = rng.choice(twin.moments)
                 then = [was for over, known, was in twin.moments if known == moment and prefix.startswith(over)][-1]
             answer = await service.ask(requests.PostRollbacks(prefix=prefix, at=moment, keep_new=keep_new))
+            left = dict(twin.now)
             # A time before the first of them is a mistake, and would delete all.
             there = moment != shown(at_ms) or any(name.startswith(prefix) for name in then)
             assert (answer.status == 200) == there or self.is_not_kept(answer), (answer, then)
             if answer.status == 200:
                 twin.go_back(prefix, then, keep_new=keep_new)
+            if answer.status == 200 and rng.random() < 0.4:  # its undo, maybe before any space has followed
+                compare(self)
+                twin.keep()
+                service.now_ms += rng.choice(self.GAPS_MS)
+                undone = await service.ask(requests.PostRollbacks(at=answer.body.undo))
+                assert undone.status == 200, undone
+                twin.go_back(prefix, left, keep_new=False)
         self.turned += answer.status == 200
         twin.keep()
         service.now_ms += 1
@@ -364,7 +372,8 @@ def compare(play: Play) -> None:
 
 
 @pytest.mark.parametrize("seed", first(6, range(60)))
-async def test_a_moment_means_who_had_the_name_then(seed: int, tmp_path: Path) -> None:
+async def test_a_moment_means_who_had_the_name_then(seed: int, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(apply, "FOLLOWING_AN_ENTRY", 8 * (seed % 2))
     await Play(tmp_path, seed).run()
 
 
