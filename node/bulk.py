@@ -235,6 +235,16 @@ class BulkBook:
             return True
         return any(self._ends.get(take, 0) > space.seen for take in (*made, *(take for take, _ in space.taken)))
 
+    def reverting(self, prefix: str) -> list[PendingWork]:
+        """Returns the pending work of rollbacks that may change spaces below the prefix."""
+        found = []
+        for work in self.pending:
+            operation = self.operations[work.seq]
+            overlaps = operation.prefix.startswith(prefix) or prefix.startswith(operation.prefix)
+            if overlaps and (not isinstance(operation, BulkEnd) or operation.back):
+                found.append(work)
+        return found
+
     def takes(self, seqs: Iterable[int], prefix: str | None) -> list[BulkSnapshot]:
         """Returns these bulk snapshots if they cover everything below the prefix together, or if there is no prefix. A
         release covers its spaces share by share, with a bulk snapshot for each share."""

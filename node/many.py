@@ -378,8 +378,10 @@ def _by_bulk_snapshot(
                 (goes if seq in prepared(uid, ()) else followed).append(uid)
             if number % SORTED_A_SLICE == 0:
                 yield None
-    # Spaces that have yet to follow the rollback which is undone have no snapshot of it so far.
-    behind = (only or set()).difference(back, goes, followed)
+    # Spaces that have yet to follow an earlier rollback have changed too, but have no snapshot so far.
+    pending = bulk.reverting(below) if registry.level >= INVERSE and only is None else ()
+    behind = set(only or ()).union(*(bulk.taken[work.take][work.place :] for work in pending))
+    behind = behind.difference(back, goes, followed)
     for number, uid in enumerate([*followed, *sorted(behind)], 1):
         if number % LOOKED_AT_A_SLICE == 0:
             yield None

@@ -232,6 +232,7 @@ AT_ONCE: Final = 8  # spaces processed at the same time
 BYTES_MAX: Final = 1 << 30  # of pages that differ from now, in all spaces
 SPACES_AN_OPERATION: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
 OPERATION_BYTES_MAX: Final = 256 << 10
+UNSETTLED_MAX: Final = 256  # spaces, which take an entry about a tenth of a second
 SETTLING_S: Final = 0.02
 RECALLED_BYTES: Final = 64  # bytes of an operation for each space, besides its pages
 
@@ -262,9 +263,15 @@ class BulkRollbacks:
         asked = conditions.roll_back_spaces(args, to)
         if args.dry_run:
             self._reads.dry_run_of_many(asked, reply)
+        elif self._is_unsettled(args.prefix, self._host.machine.registry.bulk.seq) and not self._writes.replayed(args):
+            return self._when_settled(asked, args, reply)
         else:
             self._writes.roll_back_spaces(asked, args, reply)
         return None
+
+    async def _when_settled(self, asked: ops.RollbackSpacesOp, args: requests.PostRollbacks, reply: Reply) -> None:
+        await self._settled(args.prefix)
+        self._writes.roll_back_spaces(asked, args, reply)
 
     def _named(self, args: requests.PostRollbacks, at: str) -> str | int:
         """Returns the label or update that `at` names, or its time in ms. Raises ProblemError."""
@@ -308,7 +315,7 @@ class BulkRollbacks:
         if args.dry_run:  # any node can answer
             await reads.caught_up()
         else:
-            await self._settled()
+            await self._settled(prefix)
         counter = await reads.sliced(partial(machine.counter_slices, at_ms))
         snapshot_index = 0
         if not args.dry_run:
@@ -337,15 +344,18 @@ class BulkRollbacks:
             answer.body = replace(answer.body, earlier=states.earlier)
         return answer
 
-    async def _settled(self) -> None:
-        """Waits until the spaces have followed all earlier rollbacks, while this node leads. To prepare a space that
-        has not takes several times as long, within entries for which other writes wait."""
-        machine = self._host.machine
-        seq = machine.registry.bulk.seq
-        while (pending := machine.registry.bulk.pending) and pending[0].seq <= seq:
-            if not self._host.replica.accepting_writes:
-                return
+    async def _settled(self, prefix: str | None) -> None:
+        """Waits until the spaces have followed earlier rollbacks. For each space that has not, an entry would have to
+        work out what it will be, and all other writes wait for that entry."""
+        seq = self._host.machine.registry.bulk.seq
+        while self._is_unsettled(prefix, seq):
             await asyncio.sleep(SETTLING_S)
+
+    def _is_unsettled(self, prefix: str | None, seq: int) -> bool:
+        """True if this node leads, and many spaces below the prefix have yet to follow a rollback up to `seq`."""
+        bulk = self._host.machine.registry.bulk
+        left = sum(len(bulk.taken[work.take]) - work.place for work in bulk.reverting(prefix or "") if work.seq <= seq)
+        return left > UNSETTLED_MAX and self._host.replica.accepting_writes
 
     async def _count(self, states: _States, counts: dict[int, tuple[int, bool]], name: str) -> None:
         """Counts the changes of a space since that time, for a dry run."""

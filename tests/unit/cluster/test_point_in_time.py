@@ -13,7 +13,16 @@ from lastgood.answers import SpacesRolledBack
 from lastgood_server.cluster.api.answer import Answer, ProblemError
 from lastgood_server.cluster.service import point_in_time
 from lastgood_server.cluster.service.point_in_time import BulkRollbacks
-from lastgood_server.node.commands import BulkSnapshotOp, CreateSpaceOp, PrepareSpacesOp, RaiseLevel, Recalled, Tx
+from lastgood_server.node.commands import (
+    BulkSnapshotOp,
+    CreateSpaceOp,
+    PrepareSpacesOp,
+    RaiseLevel,
+    Recalled,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+)
 from lastgood_server.node.levels import LEVEL, Build
 from lastgood_server.node.past_states import PastStates
 from lastgood_server.node.slices import at_once
@@ -33,11 +42,13 @@ class Leader:
         self.rig.apply(*(Tx(f"room-{number}", [(0, memoryview(b"bad"))]) for number in range(20)))
         feed = SimpleNamespace(wall_ms=lambda: 1 << 40)
         host = SimpleNamespace(machine=self.rig.machine, archivist=None, feed=feed)
+        host.replica = SimpleNamespace(accepting_writes=True)
         host.config = SimpleNamespace(batch_bytes_max=1 << 20)
         reads = SimpleNamespace(sliced=self.sliced, pin_at_time=self.then, lvc_at_time=self.lvc_at_time, pin=self.pin)
         reads.caught_up = partial(asyncio.sleep, 0)
         reads.dry_run_of_many = lambda asked, reply, counts: reply(Answer(200, self.told(len(counts))))
         writes = SimpleNamespace(need_many=lambda: None, roll_back_spaces=self.roll_back_spaces)
+        writes.replayed = lambda args: False
         self.bulk = BulkRollbacks(host, reads, writes, SimpleNamespace(do=self.do), None)
 
     async def sliced(self, begin):
@@ -86,6 +97,24 @@ async def test_all_go_back_by_one_entry():
     assert isinstance(snapshot, BulkSnapshotOp) and turn.then.snapshot_index == recall.snapshot_index
     assert isinstance(recall, PrepareSpacesOp) and len({one.uid for one in recall.spaces}) == 20
     assert answer.body.changed == 20 and leader.rig.bytes_of("room-7") == b""
+
+
+@pytest.mark.parametrize("at", [AT, "@bad"])
+async def test_a_second_rollback_waits_for_the_first_unless_it_is_of_other_spaces(monkeypatch, at):
+    monkeypatch.setattr(point_in_time, "UNSETTLED_MAX", 2)
+    leader = Leader()
+    leader.rig.apply(CreateSpaceOp("other"), TakeSnapshotsOp(prefix="", label="bad"))
+    await leader.ask()
+    assert leader.bulk.post_rollbacks(requests.PostRollbacks(prefix="other", at="@bad"), print) is None
+    answers = []
+    waiting = leader.bulk.post_rollbacks(requests.PostRollbacks(prefix="room-", at=at), answers.append)
+    second = asyncio.ensure_future(waiting)
+    for _ in range(50):
+        await asyncio.sleep(0)
+    assert not answers
+    leader.rig.one(Tick())
+    await second
+    assert answers[0].body.changed == (20 if at == "@bad" else 0)
 
 
 async def test_who_is_kept_less_finely_goes_back_to_the_state_before_where_that_will_do():

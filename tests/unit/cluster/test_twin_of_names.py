@@ -72,7 +72,7 @@ class Service:
         )  # fmt: skip
         replica = SimpleNamespace(
             now=time.monotonic, state_void=False, installing=False, job_running=False, peers=list,
-            read_barrier=lambda done: done(1), accepting_writes=False,  # nobody would carry pending work out
+            read_barrier=lambda done: done(1),
         )  # fmt: skip
         host: Any = SimpleNamespace(
             machine=machine, archivist=archivist, replica=replica, peer_history=SimpleNamespace(find=self.nowhere),

@@ -315,3 +315,21 @@ def test_what_waits_in_vain_is_forgotten(tmp_path) -> None:
     assert not (registry.bulk.replacements or registry.bulk.waiting or registry.bulk.bytes_awaited)
     (late,) = again.apply(RollbackSpacesOp("then", "a", then=PastMoment(taken.index, 9, 1_500)), now_ms=2_000_000)
     assert late == TOO_LATE and again.machine.read("a1", 0, None).data == b"bad!"
+
+
+@pytest.mark.parametrize("entries", [0, 2, 9])
+def test_the_undo_of_a_second_rollback_includes_spaces_that_had_not_followed_the_first(entries: int) -> None:
+    world, names = World(many=1), [f"a{number}" for number in range(60)]
+    rig = world.rig
+    rig.apply(*map(CreateSpaceOp, names))
+    for label in ("old", "new"):
+        rig.apply(*(Tx(name, [(0, memoryview(label.encode()))]) for name in names))
+        rig.one(TakeSnapshotsOp(prefix="a", label=label))
+    rig.one(RollbackSpacesOp("@old", "a"))
+    for _ in range(entries):  # some spaces follow with each
+        rig.one(CreateSpaceOp("b"))
+    second = rig.one(RollbackSpacesOp("@new", "a"))
+    assert {rig.bytes_of(name) for name in names} == {b"new"}
+    undone = rig.one(RollbackSpacesOp(f"@{second.undo}"))
+    assert {rig.bytes_of(name) for name in names} == {b"old"}
+    assert (second.changed, undone.changed) == (60, 60)
