@@ -10,7 +10,7 @@ from lastgood_server.chaos.sim.cluster.command import ClusterJob, run_one
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from tests.effort import some
 
-SEEDS = range(24)
+SEEDS = range(40)
 # Seeds that show it, tried first: these runs are long.
 LATE = {
     "cut-early": 1,
@@ -26,6 +26,7 @@ LATE = {
     "passed-by": 2,
     "unknown-refused": 3,
     "untold": 22,
+    "unverified-counted": 31,
     "vote-forgotten": 6,
 }
 QUICK = {

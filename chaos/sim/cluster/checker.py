@@ -21,6 +21,7 @@ from lastgood_server.chaos.sim.cluster.watch import Watch
 from lastgood_server.cluster.consensus.seams import Base, EntryCommitted
 from lastgood_server.node.commands import decode_command
 from lastgood_server.node.events import EventRecord
+from lastgood_server.node.follow import resolved
 from lastgood_server.node.results import Refusal
 from lastgood_server.node.space import SpaceState
 from lastgood_server.node.state import StateMachine
@@ -300,7 +301,9 @@ class Checker(Watch):
             for identity, snapshot in space.snapshots.items():
                 known = truth.snapshots.get(identity) if truth is not None else None
                 if known is None:
-                    self.bad("5 snapshots", f"{name} has {space.name}@{identity} at {index}, which was never taken")
+                    # A bulk snapshot of the same entry may have pushed it out before any reader could see it.
+                    if identity in resolved(machine.registry, space).snapshots:
+                        self.bad("5 snapshots", f"{name} has {space.name}@{identity} at {index}, which was never taken")
                     continue
                 crc = look.sum_of(snapshot.leaves)
                 if crc is None:
