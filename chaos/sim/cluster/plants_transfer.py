@@ -26,7 +26,7 @@ def progress_forgotten(patches: Patches) -> None:
 
 @planted("transfer", INSTALLS, sizes=SHORT)
 def leftovers_dropped(patches: Patches) -> None:
-    """What a killed process received is dropped."""
+    """Pages that a killed process had received are dropped."""
     begin = TransferStore.open
 
     def impatient(self: TransferStore) -> bool:

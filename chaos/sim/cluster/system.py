@@ -1,4 +1,4 @@
-"""What a simulated process has around it: the counterpart of `cluster.system.real_system`."""
+"""Operating system of a simulated process: the counterpart of `cluster.system.real_system`."""
 
 from __future__ import annotations
 
