@@ -232,7 +232,7 @@ AT_ONCE: Final = 8  # spaces processed at the same time
 BYTES_MAX: Final = 1 << 30  # of pages that differ from now, in all spaces
 SPACES_AN_OPERATION: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
 OPERATION_BYTES_MAX: Final = 256 << 10
-UNSETTLED_MAX: Final = 256  # spaces, which take an entry about a tenth of a second
+UNSETTLED_MAX: Final = 256  # spaces that an entry may have to work out while other writes wait
 SETTLING_S: Final = 0.02
 RECALLED_BYTES: Final = 64  # bytes of an operation for each space, besides its pages
 
