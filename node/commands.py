@@ -47,8 +47,8 @@ class Seat(Struct, array_like=True, tag="s", frozen=True, gc=False):
 Ident: TypeAlias = Key | Seat
 
 
-class Asker(Struct, array_like=True, tag="b", frozen=True, gc=False):
-    """An ident with the name of the token that asked, which events tell. Known from level HOLDERS on."""
+class WithCaller(Struct, array_like=True, tag="b", frozen=True, gc=False):
+    """An ident with the name of the caller's token, for events. Known from level HOLDERS on."""
 
     by: str
     ident: Ident | None = None
@@ -62,7 +62,7 @@ class Authored(Struct, array_like=True, tag="a", frozen=True, gc=False):
     ident: Ident | None = None
 
 
-Asked: TypeAlias = Key | Seat | Asker | Authored
+RequestId: TypeAlias = Key | Seat | WithCaller | Authored
 
 
 class Tx(Struct, array_like=True, tag="tx", gc=False):
@@ -75,7 +75,7 @@ class Tx(Struct, array_like=True, tag="tx", gc=False):
 
     space: str
     writes: list[tuple[int, memoryview]]
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
     lvc: int | None = None
     etag: tuple[int, int, int] | None = None
@@ -97,7 +97,7 @@ class TakeOverOp(Struct, array_like=True, tag="ow"):
     afterwards."""
 
     space: str
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
     leave: bool = False
 
@@ -123,7 +123,7 @@ class CreateSpaceOp(Struct, array_like=True, tag="cs"):
     """
 
     space: str
-    ident: Asked | None = None
+    ident: RequestId | None = None
     page_size: int | None = None
     max_pages: int | None = None
     policy: dict[str, float | int | None] | None = None
@@ -137,13 +137,13 @@ class SetPolicyOp(Struct, array_like=True, tag="po"):
 
     space: str
     policy: dict[str, float | int | None]
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
 
 
 class DeleteSpaceOp(Struct, array_like=True, tag="ds"):
     space: str
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
 
 
@@ -154,7 +154,7 @@ class RestoreSpaceOp(Struct, array_like=True, tag="rs"):
     """
 
     space: str
-    ident: Asked | None = None
+    ident: RequestId | None = None
     uid: int | None = None
 
 
@@ -170,7 +170,7 @@ class TakeSnapshotsOp(Struct, array_like=True, tag="sn"):
 
     spaces: list[str] | None = None
     prefix: str | None = None
-    ident: Asked | None = None
+    ident: RequestId | None = None
     label: str | None = None
     kind: str = "auto"
     ttl_ms: int | None = None
@@ -183,7 +183,7 @@ class DeleteSnapshotOp(Struct, array_like=True, tag="sd"):
 
     space: str
     snapshot: str
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
 
 
@@ -192,7 +192,7 @@ class PinSnapshotOp(Struct, array_like=True, tag="pi"):
     snapshot: str
     holder: str = "default"
     pin: bool = True  # False = unpin
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
 
 
@@ -205,7 +205,7 @@ class RollbackOp(Struct, array_like=True, tag="rb"):
     space: str
     snapshot: str | None = None
     to_lvc: int | None = None
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
     if_lvc: int | None = None
     reason: str | None = None
@@ -222,7 +222,7 @@ class AdoptOp(Struct, array_like=True, tag="ad"):
     space: str
     from_space: str
     from_snapshot: str
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
     if_lvc: int | None = None
     reason: str | None = None
@@ -258,7 +258,7 @@ class OpenUpdateOp(Struct, array_like=True, tag="uo"):
     deadline_ms: int
     spaces: list[str] | None = None
     prefix: str | None = None
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
 
 
@@ -294,7 +294,7 @@ class ExtendUpdateOp(Struct, array_like=True, tag="ux"):
     deadline_ms: int
     spaces: list[str]
     fence: bool = False
-    ident: Asked | None = None
+    ident: RequestId | None = None
     steps: list[KvStep] = msgspec.field(default_factory=list)
     reason: str | None = None  # for the events of routes
 
@@ -308,7 +308,7 @@ class GrowUpdateOp(Struct, array_like=True, tag="ug"):
     prefix: str
     parts: int
     spaces: list[str] = msgspec.field(default_factory=list)
-    ident: Asked | None = None
+    ident: RequestId | None = None
     steps: list[KvStep] = msgspec.field(default_factory=list)
     reason: str | None = None
 
@@ -367,7 +367,7 @@ class RollbackSpacesOp(Struct, array_like=True, tag="rp"):
     to: str
     prefix: str | None = None
     keep_new: bool = False
-    ident: Asked | None = None
+    ident: RequestId | None = None
     reason: str | None = None
     fence: str | None = None
     steps: list[KvStep] = msgspec.field(default_factory=list)
@@ -437,7 +437,7 @@ class ReplaceSpacesOp(Struct, array_like=True, tag="re"):
     room: dict[int, int]
     prefix: str | None = None
     only: str | None = None
-    ident: Asked | None = None
+    ident: RequestId | None = None
     reason: str | None = None
     stage: str | None = None
     stage_parts: int = 0
@@ -449,7 +449,7 @@ class ConfirmUpdateOp(Struct, array_like=True, tag="uc"):
 
     update: int
     space: str | None = None
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
 
 
@@ -458,7 +458,7 @@ class AbortUpdateOp(Struct, array_like=True, tag="ua"):
 
     update: int
     space: str | None = None
-    ident: Asked | None = None
+    ident: RequestId | None = None
     epoch: int | None = None
     reason: str | None = None
 
@@ -467,7 +467,7 @@ class KvOp(Struct, array_like=True, tag="kv"):
     """Runs steps on keys and values: all or none. Known from level KV on: before that no log has it."""
 
     steps: list[KvStep]
-    ident: Asked | None = None
+    ident: RequestId | None = None
     reason: str | None = None  # for the events of routes
 
 
@@ -476,14 +476,14 @@ class RollbackKvOp(Struct, array_like=True, tag="kr"):
 
     prefix: str
     index: int
-    ident: Asked | None = None
+    ident: RequestId | None = None
     reason: str | None = None
 
 
 class OpenSessionOp(Struct, array_like=True, tag="os"):
     """Opens an SDK session; its id is drawn from a replicated counter."""
 
-    ident: Asked | None = None
+    ident: RequestId | None = None
 
 
 class Tick(Struct, array_like=True, tag="ti"):
@@ -520,7 +520,7 @@ class Configure(Struct, array_like=True, tag="cf"):
     decode every command. Consensus uses it from the moment it is appended; applying it only records it."""
 
     configuration: Configuration
-    asked: Asked | None = None  # not `ident`: it is in force whatever the idempotency table says
+    request_id: RequestId | None = None  # not `ident`: it is in force whatever the idempotency table says
 
 
 class RaiseLevel(Struct, array_like=True, tag="lv"):

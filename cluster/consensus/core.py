@@ -38,10 +38,10 @@ from lastgood_server.cluster.consensus.seams import (
 from lastgood_server.node.commands import (
     CONFIGURE_HEAD,
     RAISE_HEAD,
-    Asked,
     BadCommand,
     Configure,
     InitCluster,
+    RequestId,
     configuration_of,
     decode_command,
     encode_command,
@@ -2177,7 +2177,7 @@ class Changes:
         self._proposing = False
 
     # ---------------------------------------------------------------- asked for
-    def add(self, member: MemberRecord, done: Done, asked: Asked | None = None) -> None:
+    def add(self, member: MemberRecord, done: Done, request_id: RequestId | None = None) -> None:
         """Adds `member` as a learner at its addresses. Succeeds at once, with index 0, if it is already a member with
         the same ones."""
         refusal = self._why_not_now()
@@ -2201,9 +2201,9 @@ class Changes:
         if len(found.members) >= MEMBERS_MAX:
             return done(Declined("conflict", f"the cluster has {MEMBERS_MAX} members, that is the limit"))
         learner = msgspec.structs.replace(member, incarnation="", voter=False, since=found.number + 1)
-        return self._append(taken.with_member(learner), done, asked)
+        return self._append(taken.with_member(learner), done, request_id)
 
-    def remove(self, member_id: str, done: Done, asked: Asked | None = None) -> None:
+    def remove(self, member_id: str, done: Done, request_id: RequestId | None = None) -> None:
         """Removes `member_id`. Answers `leads` for the leader itself: its host has to hand the leadership over
         first."""
         refusal = self._why_not_now()
@@ -2233,7 +2233,7 @@ class Changes:
                 )
         if member_id == self._core.settings.node_id:
             return done(Declined("leads", f"{member_id} leads"))
-        return self._append(self._with_addresses(found).without(member_id), done, asked)
+        return self._append(self._with_addresses(found).without(member_id), done, request_id)
 
     # ---------------------------------------------------------------- by itself
     def advance(self) -> None:
@@ -2327,13 +2327,13 @@ class Changes:
             filled.append(member)
         return Configuration(found.number, tuple(filled))
 
-    def _append(self, configuration: Configuration, done: Done, asked: Asked | None = None) -> None:
+    def _append(self, configuration: Configuration, done: Done, request_id: RequestId | None = None) -> None:
         def ended(outcome: Outcome) -> None:
             self._proposing = False
             done(outcome)
 
         self._proposing = True
-        command = encode_command([Configure(configuration, asked)], stamp_ms=0, wall_ms=self._core.wall_ms())
+        command = encode_command([Configure(configuration, request_id)], stamp_ms=0, wall_ms=self._core.wall_ms())
         self._core.propose(command, ended)
 
 

@@ -35,7 +35,7 @@ from lastgood_server.cluster.consensus.seams import (
 from lastgood_server.cluster.consensus.succession import Succession
 from lastgood_server.cluster.log import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
-from lastgood_server.node.commands import Asked, InitCluster, RaiseLevel, Tick, encode_command
+from lastgood_server.node.commands import InitCluster, RaiseLevel, RequestId, Tick, encode_command
 from lastgood_server.node.levels import FIRST, THIS, Build, NewerLevel, require_level
 from lastgood_server.node.members import Configuration, MemberRecord
 from lastgood_server.wal.journal import RaftJournal, SyncMark
@@ -403,15 +403,15 @@ class Replica:
         else:
             done(NotSubmitted("the leadership moves" if self.moving else "the cluster is not open yet"))
 
-    def add_member(self, member: MemberRecord, done: Done, ident: Asked | None = None) -> None:
+    def add_member(self, member: MemberRecord, done: Done, ident: RequestId | None = None) -> None:
         """Adds a member; see `Changes.add`."""
         self._change(self.core.changes.add, member, done, ident)
 
-    def remove_member(self, member_id: str, done: Done, ident: Asked | None = None) -> None:
+    def remove_member(self, member_id: str, done: Done, ident: RequestId | None = None) -> None:
         """Removes a member; see `Changes.remove`."""
         self._change(self.core.changes.remove, member_id, done, ident)
 
-    def _change(self, act: Callable[..., None], what: Any, done: Done, ident: Asked | None) -> None:
+    def _change(self, act: Callable[..., None], what: Any, done: Done, ident: RequestId | None) -> None:
         if self._dead or self._stopped or self.moving:
             done(NotSubmitted("the leadership moves" if self.moving else "this node stops"))
         else:

@@ -49,13 +49,13 @@ def identity(args: requests.Seated) -> ops.Ident | None:
     return None
 
 
-def authored(args: requests.Seated) -> ops.Asked | None:
+def authored(args: requests.Seated) -> ops.RequestId | None:
     """`identity` together with the author, as an entry of the log has them. Below feature level AUTHORS the author is
     only the name of the token."""
     if args.author is not UNSET:
         return ops.Authored(args.author, identity(args))
     by = getattr(args, "by", msgspec.UNSET)
-    return identity(args) if by is msgspec.UNSET else ops.Asker(by, identity(args))
+    return identity(args) if by is msgspec.UNSET else ops.WithCaller(by, identity(args))
 
 
 def fingerprint(args: requests.Seated) -> bytes:

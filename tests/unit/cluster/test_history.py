@@ -12,7 +12,6 @@ from lastgood_server.cluster.service.history import NAMED, recent_activity
 from lastgood_server.node.commands import (
     AbortUpdateOp,
     AdoptOp,
-    Asker,
     Authored,
     ConfirmUpdateOp,
     CreateSpaceOp,
@@ -28,12 +27,13 @@ from lastgood_server.node.commands import (
     RollbackSpacesOp,
     TakeSnapshotsOp,
     Tx,
+    WithCaller,
 )
 from lastgood_server.node.levels import LEVEL, WIDE, Build
 from tests.unit.node.rig import Rig
 
 ROOMS = [f"room-{number}" for number in range(8)]
-ANN = Asker("ann")
+ANN = WithCaller("ann")
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ async def test_many_rollbacks_of_one_hand_are_one_row(rig: Rig) -> None:
         rig.now_ms += 5_000  # a slow script
         rig.one(RollbackOp(name, to_lvc=0, ident=ANN, reason="wrong scores"))
     rig.one(RollbackOp(ROOMS[-1], to_lvc=1, ident=ANN, reason="wrong scores"))  # again: that is no ninth space
-    rig.one(RollbackOp("room-0", to_lvc=1, ident=Asker("bob"), reason="they were right"))
+    rig.one(RollbackOp("room-0", to_lvc=1, ident=WithCaller("bob"), reason="they were right"))
     assert [(row.what, row.by, row.undone) for row in await told(rig)] == [
         ("room-0 went back", "bob", 1),
         ("8 spaces went back", "ann", 9),

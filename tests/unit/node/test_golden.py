@@ -13,7 +13,6 @@ from lastgood_server.node.commands import (
     AbortUpdateOp,
     AbsenceOp,
     AdoptOp,
-    Asker,
     Audit,
     Authored,
     BadCommand,
@@ -56,6 +55,7 @@ from lastgood_server.node.commands import (
     TakeSnapshotsOp,
     Tick,
     Tx,
+    WithCaller,
     configuration_of,
     decode_command,
     encode_command,
@@ -165,7 +165,7 @@ def test_an_extended_update():
 def test_many_spaces():
     ident, steps = Key("k", b"\x05" * 16), [KvStep("cas", "route/a/current", b"v2", 0, 7)]
     operations = [
-        RestoreSpaceOp("a", Asker("ci"), 7),
+        RestoreSpaceOp("a", WithCaller("ci"), 7),
         PurgeOp(),
         GrowUpdateOp(3, 5000, "room-", 1_000, ["room-7"], ident, steps, "10 %"),
         RollbackSpacesOp("update:7", "room-", True, ident, "why", "room-", steps),
@@ -182,7 +182,9 @@ def test_many_spaces():
 
 def test_replacements():
     one = Replacement(7, 5, 3, 4, (0,), b"packed", 2)
-    replace = ReplaceSpacesOp("its last good state", [one], {4096: 3}, "room-", "gold", Asker("ci"), "why", "s", 1, [9])
+    replace = ReplaceSpacesOp(
+        "its last good state", [one], {4096: 3}, "room-", "gold", WithCaller("ci"), "why", "s", 1, [9]
+    )
     operations = [replace, PrepareSpacesOp(9, [one], {4096: 3})]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-replace.bin", raw)
@@ -191,9 +193,9 @@ def test_replacements():
 
 def test_an_owner():
     operations = [
-        TakeOverOp("a", Asker("ci"), 7, leave=True),
+        TakeOverOp("a", WithCaller("ci"), 7, leave=True),
         OwnedTx("a", [(5, memoryview(b"new"))], Seat(3, 4, 2), 7, size=9, owner=7),
-        OwnedAdoptOp("a", "b", "@v1", Asker("ci"), 7, owner=7),
+        OwnedAdoptOp("a", "b", "@v1", WithCaller("ci"), 7, owner=7),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-owner.bin", raw)
@@ -202,7 +204,7 @@ def test_an_owner():
 
 def test_keys():
     steps = [KvStep("set", "a/b", b"\x00\xff", 2**64 - 1), KvStep("cas", "c", b"1", 0, 7), KvStep("delete-tree", "d/")]
-    turn = RollbackKvOp("a/", 7, Asker("ci"), "why")
+    turn = RollbackKvOp("a/", 7, WithCaller("ci"), "why")
     operations = [KvOp(steps, Key("k", b"\x08" * 16)), KvOp(steps[:1]), turn]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-kv.bin", raw)
@@ -211,9 +213,9 @@ def test_keys():
 
 def test_who_asks():
     operations = [
-        RollbackOp("a", "@v1", ident=Asker("operators", Key("k", b"\x07" * 16))),
-        DeleteSpaceOp("a", Asker("ci", Seat(1, 2, 1))),
-        DeleteSpaceOp("b", Asker("ci")),
+        RollbackOp("a", "@v1", ident=WithCaller("operators", Key("k", b"\x07" * 16))),
+        DeleteSpaceOp("a", WithCaller("ci", Seat(1, 2, 1))),
+        DeleteSpaceOp("b", WithCaller("ci")),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-asker.bin", raw)

@@ -7,7 +7,6 @@ import pytest
 from lastgood_server.node.commands import (
     AbortUpdateOp,
     AdoptOp,
-    Asker,
     ConfirmUpdateOp,
     CreateSpaceOp,
     DeleteSnapshotOp,
@@ -24,6 +23,7 @@ from lastgood_server.node.commands import (
     TakeSnapshotsOp,
     Tick,
     Tx,
+    WithCaller,
     encode_command,
 )
 from lastgood_server.node.levels import RELEASES, WIDE, Build
@@ -201,7 +201,7 @@ def test_keys_go_back_with_the_spaces(rig: Rig) -> None:
     rig.one(ExtendUpdateOp(info.id, DEADLINE_MS, ["room-1"], fence=True))
     write(rig, "room-1", b"bad  room-1")
     bad = [KvStep("set", "route/shop/current", b"v2"), KvStep("set", "route/shop/v2/rules", b"2")]
-    rig.one(KvOp([*bad, KvStep("delete", "route/shop/v1/rules")], ident=Asker("ann"), reason="10 %"))
+    rig.one(KvOp([*bad, KvStep("delete", "route/shop/v1/rules")], ident=WithCaller("ann"), reason="10 %"))
     rig.one(KvOp([KvStep("set", "x", b"stays")]))
     for taken in ("route/shop/v2", "route/"):
         assert rig.one(OpenHeldUpdateOp("v3", DEADLINE_MS, keys=taken)).code == "update_in_progress"
