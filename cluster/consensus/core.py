@@ -92,7 +92,7 @@ class ConsensusCore:
         if not void:
             self._meet_checkpoint(log, self._base)
         self.journal = JournalAdapter(log, message_bytes=settings.message_bytes)
-        self.witness = Witness(self)
+        self.rewind_detector = RewindDetector(self)
         self.membership, self.changes = Membership(self), Changes(self)
         self.wire, self.flow, self.prevote = Wire(self), ReplicationFlow(self), PreVote(self)
         self.proposals, self.applier = Proposals(self), ApplyQueue(self)
@@ -243,7 +243,7 @@ class ConsensusCore:
         peer.connected(cid, incarnation, members)
         self.flow.left = True
         self.membership.on_told(members)
-        self.witness.tell(peer)
+        self.rewind_detector.tell(peer)
         self.wire._onNodeConnected(peer.node)
         self.settle()
 
@@ -281,7 +281,7 @@ class ConsensusCore:
         if kind == "append_entries" and self._append_more(peer, message):
             return
         if kind == "next_node_idx" and message["success"] and message["term"] == self.journal.term:  # no role changes
-            self.witness.note(peer, message["term"], message["next_node_idx"] - 1)
+            self.rewind_detector.note(peer, message["term"], message["next_node_idx"] - 1)
             self.flow.on_ack(peer, cid, message)
             return
         self._depth += 1
@@ -360,7 +360,7 @@ class ConsensusCore:
             return self.reads.on_pong(peer, message) if self.membership.counts(peer) else None
         promised = _promise(message)
         if promised is not None:
-            self.witness.note(peer, message["term"], promised)
+            self.rewind_detector.note(peer, message["term"], promised)
         if kind in FROM_LEADER:
             self._from_leader(peer, message)
         elif kind == "next_node_idx":
@@ -385,7 +385,7 @@ class ConsensusCore:
             if self.membership.lost_disk is None and not self.installer.void:
                 self.engine.receive(peer.node, message)
         elif kind == "witness":
-            self.witness.on_told(peer, message)
+            self.rewind_detector.on_told(peer, message)
         elif kind == "audit":
             if self.on_audit is not None and self.membership.follows(peer):
                 self.on_audit(peer.id, message["index"], message["digest"])
@@ -428,7 +428,7 @@ class ConsensusCore:
         ):
             return False
         self.prevote.leader_is_alive()
-        self.witness.note(peer, term, message["commit_index"])
+        self.rewind_detector.note(peer, term, message["commit_index"])
         for command, index, entry_term in entries:
             journal.add(command, index, entry_term)
         self.engine.learn_commit(min(message["commit_index"], log.last_index))
@@ -439,7 +439,7 @@ class ConsensusCore:
         about = Answering(message["seq"])
         found = decide(self.journal, message["prevLogIdx"], message["prevLogTerm"], message["entries"])
         if isinstance(found, Contradicted):
-            return self.witness.on_contradicted(peer, found.index)
+            return self.rewind_detector.on_contradicted(peer, found.index)
         if isinstance(found, Deliver):
             if not self._have_room_for(found.entries):
                 self.stats["append_without_room"] += 1
@@ -788,7 +788,7 @@ class ReplicationFlow:
         for entry in entries:
             size += len(entry[0])
         following = first + len(entries)
-        core.witness.promises(term, commit)
+        core.rewind_detector.promises(term, commit)
         to = []
         for peer in peers:
             if peer.inflight_bytes:
@@ -1457,13 +1457,13 @@ class Installer:
         base = Base(*message["base"])
         journal = core.journal
         if contradicts(journal, base.index, base.term):
-            return core.witness.on_contradicted(peer, base.index)
+            return core.rewind_detector.on_contradicted(peer, base.index)
         # The leader's log may begin after the last entry that is committed here, but it may know the term of that
         # entry.
         ours = journal.term_at(journal.commit)
         theirs = next((term for first, term in reversed(message.get("terms", [])) if first <= journal.commit), ours)
         if ours is not None and theirs != ours:
-            return core.witness.on_contradicted(peer, journal.commit)
+            return core.rewind_detector.on_contradicted(peer, journal.commit)
         if base.index <= max(journal.commit, core.engine.applied) or journal.term_at(base.index) == base.term:
             # Log matching: a log that has this entry has everything before it.
             return core.deliver_append(peer, message, Answering(message["seq"], verified=base.index), (), base.index)
@@ -1691,7 +1691,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         core = self._core
         promised = _promise(message)
         if promised is not None:
-            core.witness.promises(message["term"], promised)
+            core.rewind_detector.promises(message["term"], promised)
         peer.out.append((needs_lsn, message))
         self.flush(peer)
         if len(peer.out) > WAITING_MAX and peer.cid is not None:
@@ -1732,7 +1732,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
 TERMS_MAX: Final = 64  # terms remembered of this run; the oldest are forgotten
 
 
-class Witness:
+class RewindDetector:
     """Highest (term, index) that each peer has promised, and a check of what the others remember of this node.
 
     `broken`: the reason why this node neither votes nor acknowledges, with the remedy; None if all is well.
@@ -2084,8 +2084,8 @@ class Membership:
 
     def _why_lost(self) -> str | None:
         settings, view = self._core.settings, self._view
-        if self._core.witness.broken is not None:
-            return self._core.witness.broken
+        if self._core.rewind_detector.broken is not None:
+            return self._core.rewind_detector.broken
         if view is None or view.incarnation in ("", settings.incarnation):
             return None
         return (

@@ -18,8 +18,8 @@ from lastgood_server.cluster.consensus.core import (
     PreVote,
     ReadIndex,
     ReplicationFlow,
+    RewindDetector,
     Wire,
-    Witness,
 )
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
 from lastgood_server.cluster.consensus.seams import Message
@@ -35,7 +35,7 @@ def barrier(patches: Patches) -> None:
     """Votes and acknowledgements leave only when what they promise is on the disk."""
     queue = Wire._queue
     patches.set(Wire, "_queue", lambda self, peer, needs_lsn, message: queue(self, peer, 0, message))
-    witness(patches)  # promises are broken now without any damage, which is not what it is for
+    rewind_detector(patches)  # promises are broken now without any damage, which is not what it is for
 
 
 def self_durable(patches: Patches) -> None:
@@ -49,7 +49,7 @@ def self_durable(patches: Patches) -> None:
 
     patches.set(ReplicationFlow, "_on_success", counted)
     patches.set(ConsensusCore, "visible_commit", lambda self: self.engine.commit)
-    witness(patches)
+    rewind_detector(patches)
 
 
 def votes(patches: Patches) -> None:
@@ -59,12 +59,12 @@ def votes(patches: Patches) -> None:
         self.term, self._vote = term, vote
 
     patches.set(JournalAdapter, "setCurrentTerm", forgotten)
-    witness(patches)
+    rewind_detector(patches)
 
 
-def witness(patches: Patches) -> None:
+def rewind_detector(patches: Patches) -> None:
     """A node whose journal has less than others remember neither votes nor acknowledges."""
-    patches.set(Witness, "on_told", lambda self, peer, message: None)
+    patches.set(RewindDetector, "on_told", lambda self, peer, message: None)
 
 
 # ---------------------------------------------------------------------- the log
@@ -138,7 +138,7 @@ def incarnations(patches: Patches) -> None:
 
     patches.set(Membership, "follows", whatever_disk)
     patches.set(Membership, "is_known_by_another_disk", lambda self, peer, incarnation: False)
-    patches.set(Membership, "_why_lost", lambda self: self._core.witness.broken)
+    patches.set(Membership, "_why_lost", lambda self: self._core.rewind_detector.broken)
 
 
 def read_round(patches: Patches) -> None:

@@ -69,7 +69,7 @@ class Promises:
     def _vote(self, node: SimNode, term: int, candidate: str) -> None:
         """A node says yes to one candidate in a term, whatever it has been through since."""
         if node.name in self._checker.rotten:
-            return  # its journal may have lost it: the others remember (`Witness`), the promise is broken
+            return  # its journal may have lost it: the others remember (`RewindDetector`), the promise is broken
         other = self._votes.setdefault((node.runtime.identity.incarnation, term), candidate)
         if other != candidate:
             self._checker.bad("1 one vote", f"{node.name} voted for {other} and for {candidate} in term {term}")

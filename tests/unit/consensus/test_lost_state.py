@@ -174,7 +174,7 @@ def test_what_it_promised_since_its_start_is_no_sign_of_damage():
     assert solo.core.membership.lost_disk is None
 
 
-@pytest.mark.parametrize("without", [guards.witness], indirect=True)
+@pytest.mark.parametrize("without", [guards.rewind_detector], indirect=True)
 def test_without_the_guard_it_is_not_noticed(without):
     solo = set_back()
     solo.receive("b", type="witness", term=2, index=20)
