@@ -216,7 +216,7 @@ class DiskWatch:
             self._without_room = "; ".join([*told, *(f"{node_id} can't be reached" for node_id in away)])
         # A node with a full disk accepts deletes, but not after entries that it has no space for. If most nodes are in
         # this state, one of them leads soon (`ConsensusCore.tick`). If others can't be reached, no other node can lead.
-        behind = [peer for peer in voters if peer.reachable and peer.roomless >= BEHIND_TRIES]
+        behind = [peer for peer in voters if peer.reachable and peer.disk_full_refusals >= BEHIND_TRIES]
         one_of_them_leads_soon = 2 * len(behind) > count
         has_no_majority = 2 * (count - len(away) - len(behind)) <= count
         self.stuck = bool(self._without_room and away and behind) and has_no_majority and not one_of_them_leads_soon

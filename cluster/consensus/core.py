@@ -706,7 +706,7 @@ class PreVote:
 # Replication on the leader: which follower gets an append now, and what its answer means. The engine decides what to
 # send. Members whose window is full, or that need a snapshot, are hidden from it meanwhile.
 
-ROOMLESS_TRIES: Final = 6  # refused appends in a row; takes 2.5 s, in which a checkpoint would have freed space
+DISK_FULL_REFUSALS_MAX: Final = 6  # refused appends in a row; takes 2.5 s, in which a checkpoint would have freed space
 
 
 class ReplicationFlow:
@@ -869,7 +869,7 @@ class ReplicationFlow:
             peer.news = message["news"]
             peer.ahead_ms = message["news"].wall_ms - core.wall_ms()
         if message["success"]:
-            peer.roomless = 0
+            peer.disk_full_refusals = 0
             self._on_success(peer, cid, message)
         elif message["reset"]:
             self.left = True
@@ -923,7 +923,7 @@ class ReplicationFlow:
         """True if most voters lack disk space for their next entries. Nothing can be committed then, not even what
         would free space. With another leader, one of these voters, it can."""
         core = self._core
-        refusing = {peer.id for peer in core.membership.followers if peer.roomless >= ROOMLESS_TRIES}
+        refusing = {peer.id for peer in core.membership.followers if peer.disk_full_refusals >= DISK_FULL_REFUSALS_MAX}
         return bool(refusing) and 2 * len(refusing & core.membership.voters) > len(core.membership.voters)
 
     def forget(self, peer_id: str) -> None:

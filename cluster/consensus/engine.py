@@ -352,6 +352,7 @@ class Progress:
         "beat_at",
         "cid",
         "commit_sent",
+        "disk_full_refusals",
         "echo",
         "floor",
         "greeted",
@@ -367,7 +368,6 @@ class Progress:
         "probing",
         "progress_at",
         "room_at",
-        "roomless",
         "seq",
         "told",
     )
@@ -408,7 +408,7 @@ class Progress:
         self.ping_at = -1e9
         self.news: News | None = None  # its latest report about itself
         self.ahead_ms = 0  # its clock minus this node's
-        self.roomless = 0  # appends in a row that it refused for lack of disk space
+        self.disk_full_refusals = 0  # appends in a row that it refused for lack of disk space
         self.room_at = -1e9  # earliest time for the next append
 
     def next_seq(self) -> int:
@@ -440,8 +440,8 @@ class Progress:
     def has_no_room(self, now: float) -> None:
         """Records that it is alive, but refused all entries for lack of disk space: the next try comes later each
         time."""
-        self.roomless = min(self.roomless + 1, 16)
-        self.room_at = now + min(ROOM_RETRY_MAX_S, ROOM_RETRY_S * 2.0**self.roomless)
+        self.disk_full_refusals = min(self.disk_full_refusals + 1, 16)
+        self.room_at = now + min(ROOM_RETRY_MAX_S, ROOM_RETRY_S * 2.0**self.disk_full_refusals)
 
     def step_back(self) -> None:
         """Starts over after a rejection that counts: forgets messages on their way, and sends a single probe next."""

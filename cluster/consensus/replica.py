@@ -109,7 +109,7 @@ class PeerStatus:
     mute: bool = False  # connected, but acknowledges nothing to its leader: `ConsensusCore.is_mute`
     voter: bool = True
     news: News | None = None  # what it last told this node, the leader
-    roomless: int = 0  # appends in a row that it refused for lack of disk space
+    disk_full_refusals: int = 0  # appends in a row that it refused for lack of disk space
     ahead_ms: int = 0  # its clock minus this node's, when it last told
 
 
@@ -380,7 +380,7 @@ class Replica:
                 mute=leads and peer in followers and core.is_mute(peer),
                 voter=peer.id in core.membership.voters,
                 news=peer.news if leads and peer.cid is not None else None,
-                roomless=peer.roomless,
+                disk_full_refusals=peer.disk_full_refusals,
                 ahead_ms=peer.ahead_ms,
             )
             for peer in sorted((core.peer(name) for name in contacts), key=lambda peer: peer.id)

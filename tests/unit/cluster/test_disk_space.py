@@ -110,7 +110,9 @@ async def test_deletes_are_refused_where_they_would_wait_behind_writes(
     other: int | None, behind: int, stuck: bool
 ) -> None:
     answered: list[str] = []
-    node = Node(900, peer("n2", 0, roomless=behind), peer("n3", other, roomless=behind if other == 0 else 0))
+    node = Node(
+        900, peer("n2", 0, disk_full_refusals=behind), peer("n3", other, disk_full_refusals=behind if other == 0 else 0)
+    )
     node.watch.replica.core.proposals = SimpleNamespace(on_role_lost=lambda: answered.append("unknown"))  # type: ignore[assignment]
     await node.look()
     assert node.watch.stuck is stuck
