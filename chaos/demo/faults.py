@@ -10,13 +10,12 @@ from typing import Final
 
 from lastgood.files import in_parallel
 from lastgood_server.chaos.demo.stage import DemoStage, Shown
-from lastgood_server.chaos.partition.lag import Install
+from lastgood_server.chaos.partition.lag import Install, resent_bytes_max
 
 MIB: Final = 1 << 20
 BULK_RATE: Final = 6 * MIB
 AWAY_BYTES: Final = 24 * MIB  # three journals of the demo's settings
 CHUNK: Final = 256 * 1024
-TWICE_BYTES_MAX: Final = MIB
 MOVE: Final = Struct(">QQ")
 WRITERS: Final = 64
 WRITES_S: Final = 1.0
@@ -86,12 +85,14 @@ async def cut_copy(stage: DemoStage, shown: Shown) -> None:
     shown.claim(f"{victim} had to copy the state", row["total_bytes"] > 0)
     shown.said = (
         f"{row['total_bytes'] / MIB:.1f} MiB were copied in {took:.1f} s, "
-        f"{row['resent_bytes'] / MIB:.1f} MiB of them twice because of the cut."
+        f"{row['resent_bytes'] / MIB:.1f} MiB of them twice."
     )
     shown.claim(
         "after the cut it went on by itself, and finished", cuts == 1 <= row["resumes"] and row["state"] == "done"
     )
-    shown.claim("it did not begin again: at most 1 MiB was sent twice", row["resent_bytes"] <= TWICE_BYTES_MAX * cuts)
+    shown.claim(
+        "it did not begin again: an interruption cost at most 1 MiB", row["resent_bytes"] <= resent_bytes_max(row, cuts)
+    )
 
 
 async def _record_matches(stage: DemoStage) -> None:

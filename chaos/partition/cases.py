@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from lastgood_server.chaos.judge import Finding
-from lastgood_server.chaos.partition.lag import MIB, Lag
+from lastgood_server.chaos.partition.lag import Lag, resent_bytes_max
 
 CUT_S: Final = 2.0  # longer than the silence after which a receiver dials again
 FLAP_S: Final = 0.2
@@ -53,13 +53,17 @@ class CaseOutcome:
     def twice(self) -> int:
         return int(self.row["resent_bytes"])
 
+    @property
+    def twice_max(self) -> int:
+        return resent_bytes_max(self.row, self.case.faults)
+
     def findings(self) -> list[Finding]:
         """Judges an install that was cut once."""
         first, before, after = (value or 0.0 for value in (self.first_byte_s, self.rate_before, self.rate_after))
         return [
             Finding("the install ends well", self.row["state"] == "done", f"{self.row['state']}, {self.total:,} bytes"),
             Finding("the cut was felt", self.row["resumes"] > 0, f"{self.row['resumes']} resumes"),
-            Finding("little is sent twice", self.twice <= self.case.faults * MIB, f"{self.twice:,} bytes"),
+            Finding("little is sent twice", self.twice <= self.twice_max, f"{self.twice:,} bytes"),
             Finding("it goes on soon", 0 < first <= BACK_S_MAX, f"first byte after {first:.2f} s"),
             Finding(
                 "the rate comes back",

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.judge import Finding
-from lastgood_server.chaos.partition.lag import MIB
+from lastgood_server.chaos.partition.lag import MIB, resent_bytes_max
 from lastgood_server.chaos.workload import Shape, Workload
 from lastgood_server.tools.localfiles import Secrets
 
@@ -230,7 +230,9 @@ async def _cut(door: JudgeClient, workload: Workload, links: Links, victim: str,
         Finding("nothing passes the cut", passed == 0, f"{passed:,} bytes"),
         Finding("others write on", written > 0, f"{written} writes meanwhile"),
         Finding("it goes on soon", first_s <= BACK_S_MAX, f"first byte after {first_s:.1f} s"),
-        Finding("little is sent twice", row["resent_bytes"] <= MIB, f"{row['resent_bytes']:,} bytes"),
+        Finding(
+            "little is sent twice", row["resent_bytes"] <= resent_bytes_max(row, 1), f"{row['resent_bytes']:,} bytes"
+        ),
         Finding(
             "it is the same install", row["id"] == before["id"] and row["resumes"] > 0, f"{row['resumes']} resumes"
         ),

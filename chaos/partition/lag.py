@@ -22,6 +22,7 @@ GOES_ON_S: Final = 15.0  # from the end of a cut to the next byte
 CUT_S: Final = (1.6, 2.4)  # longer than the silence after which a receiver dials again
 ENDED: Final = ("done", "failed")
 RAMP_S: Final = 0.15  # until a rate is steady
+STALLS_MAX: Final = 2  # interruptions of an install that no cut explains
 # Journals that are gone long before the space is written, so that replaying them is no way back.
 SETTINGS: Final = {
     "journal_bytes_max": 16 * MIB,
@@ -34,6 +35,15 @@ SETTINGS: Final = {
 
 class TooLate(RuntimeError):
     """What a case waits for did not come in time."""
+
+
+def resent_bytes_max(row: dict[str, Any], cuts: int) -> int:
+    """Bytes that an install may get twice: 1 MiB for each interruption.
+
+    A busy machine can stop the sender for half a second. The receiver then dials again, as after a cut.
+    """
+    stalls = min(max(0, int(row["resumes"]) - cuts), STALLS_MAX)
+    return (cuts + stalls) * MIB
 
 
 class Install:

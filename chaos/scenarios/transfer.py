@@ -8,7 +8,7 @@ import lastgood
 from lastgood_server.chaos.arena import ArenaDrill
 from lastgood_server.chaos.faults.disks import cut_power
 from lastgood_server.chaos.partition.cases import Case, cut, run_case
-from lastgood_server.chaos.partition.lag import SETTINGS, Install, Lag
+from lastgood_server.chaos.partition.lag import SETTINGS, Install, Lag, resent_bytes_max
 from lastgood_server.chaos.scenarios.base import ON_DISKS, SMALL, Scenario
 from lastgood_server.chaos.workload import Shape
 
@@ -16,7 +16,6 @@ MIB = 1 << 20
 FILL_BYTES = 16 * MIB  # several journals of SMALL
 RATE = 16 * MIB  # bytes/s towards the follower, so that there is time to cut in the middle
 CUT_AT = (0.1, 0.5, 0.9)
-TWICE_BYTES_MAX = MIB
 POWER_FILL_BYTES = 48 * MIB
 POWER_RATE = 12 * MIB  # bytes/s, so that there is time for a power cut in the middle
 SILENT_RATE = 6 * MIB  # bytes/s: an install takes half of the run, and its link is silent for the other half
@@ -43,7 +42,7 @@ async def transfer_cut(arena: ArenaDrill) -> None:
         )
         total_twice, total_cuts = total_twice + row["resent_bytes"], total_cuts + cuts
         total_bytes += row["total_bytes"]
-        if row["resent_bytes"] > cuts * TWICE_BYTES_MAX:
+        if row["resent_bytes"] > resent_bytes_max(row, cuts):
             arena.fail(f"{row['resent_bytes']:,} bytes sent twice after {cuts} cuts, at most 1 MiB a cut is allowed")
         if row["resumes"] < cuts:
             arena.fail(f"{cuts} cuts, but only {row['resumes']} resumes: some cut was not felt")

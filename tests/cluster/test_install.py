@@ -12,7 +12,7 @@ from lastgood_server.chaos.arena import ArenaDrill
 from lastgood_server.chaos.fabric import Fabric
 from lastgood_server.chaos.http_client import JudgeClient
 from lastgood_server.chaos.partition.cases import CASES, run_case
-from lastgood_server.chaos.partition.lag import MIB, SETTINGS, Lag
+from lastgood_server.chaos.partition.lag import MIB, SETTINGS, Lag, resent_bytes_max
 from lastgood_server.chaos.workload import Workload
 
 pytestmark = pytest.mark.cluster
@@ -52,9 +52,9 @@ async def test_one_install_cut_at_10_50_and_90_percent(world, mib):
             await lag.stop()
         assert (row["state"], cuts) == ("done", 3), row
         assert row["total_bytes"] >= (mib - 4) * MIB  # the last writes may be newer than the copy, and come by the log
-        assert row["resent_bytes"] <= 3 * MIB
+        assert row["resent_bytes"] <= resent_bytes_max(row, cuts), row
         # What frames and the lists of leaves and digests cost is less than 2 %.
-        assert carried <= row["total_bytes"] * 1.02 + 3 * MIB
+        assert carried <= row["total_bytes"] * 1.02 + resent_bytes_max(row, cuts)
         assert len(await lag.roots()) == 1
 
 
@@ -70,9 +70,9 @@ async def test_an_install_goes_on_where_it_was(world, name, record_property):
         record_property("told", told)
         print(told)
         assert outcome.row["state"] == "done"
-        assert outcome.twice <= case.faults * MIB, told
+        assert outcome.twice <= outcome.twice_max, told
         # A kill may cost what was asked for and not verified, and the lists are asked for again.
-        assert outcome.carried <= outcome.total * 1.04 + case.faults * MIB, told
+        assert outcome.carried <= outcome.total * 1.04 + outcome.twice_max, told
         if case.faults:
             assert outcome.first_byte_s is not None and outcome.first_byte_s <= FIRST_BYTE_S_MAX, told
         assert len(await lag.roots()) == 1

@@ -19,6 +19,8 @@ def findings(*, state="done", resumes=1, twice=MIB, first=0.2, after=95.0):
         ({"state": "failed"}, {"the install ends well"}),
         ({"resumes": 0}, {"the cut was felt"}),
         ({"twice": MIB + 1}, {"little is sent twice"}),
+        ({"twice": 2 * MIB, "resumes": 2}, set()),
+        ({"twice": 9 * MIB, "resumes": 9}, {"little is sent twice"}),
         ({"first": None}, {"it goes on soon"}),
         ({"first": BACK_S_MAX + 1}, {"it goes on soon"}),
         ({"after": 80.0}, {"the rate comes back"}),
