@@ -132,7 +132,7 @@ class NodeRuntime:
             loop=loop,
             tls=self.security.tls,
             pause_apply=self.replica.pause_apply,
-            is_void=lambda: self.replica.state_void,
+            is_invalid=lambda: self.replica.state_invalid,
         )
         self.replica.fetcher, self.replica.on_installed = self.transfers.fetcher, self.feed.signal
         self.repairs = NodeRepairs(
@@ -286,7 +286,7 @@ class NodeRuntime:
             on_fatal=self._fatal,
             has_room=self.disks.can_accept,
             threads=self.system.threads,
-            void=self.storage.must_fetch,
+            state_invalid=self.storage.must_fetch,
         )
 
     def reload_security(self) -> None:

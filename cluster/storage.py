@@ -120,7 +120,7 @@ class NodeStorage:
 
     def _open_state(self) -> None:
         """Opens checkpoint, heaps and undo log. If they are damaged, sets them aside and begins with empty ones."""
-        self.damage = lost_state.void_reason(self._disk, self._folder)
+        self.damage = lost_state.invalid_reason(self._disk, self._folder)
         if self.damage is None:
             try:
                 self._open_files()
@@ -136,7 +136,7 @@ class NodeStorage:
         if not self._config.others and self._journal_is_cut:
             raise lost_state.only_copy(self._config.id, self._folder, self.damage)
         log.error("node.state_damaged", damage=self.damage, fetches=self._journal_is_cut)
-        lost_state.mark_void(self._disk, self._folder, self.damage)
+        lost_state.mark_invalid(self._disk, self._folder, self.damage)
         lost_state.set_aside(self._disk, self._folder)
         self._open_files()
 

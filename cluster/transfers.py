@@ -48,10 +48,10 @@ class NodeTransfers:
         addresses: AddressBook,
         loop: asyncio.AbstractEventLoop,
         pause_apply: Callable[[bool], None],
-        is_void: Callable[[], bool],
+        is_invalid: Callable[[], bool],
         tls: NodeTls | None = None,
     ) -> None:
-        """`pause_apply` and `is_void`: see `Fetcher`. An invalid state is not sent to others either."""
+        """`pause_apply` and `is_invalid`: see `Fetcher`. An invalid state is not sent to others either."""
         self._addresses = addresses
         self.registry = registry
         self._failures_told = 0
@@ -81,7 +81,7 @@ class NodeTransfers:
             link=self.link,
             new_id=lambda: system.rng.randbytes(8).hex(),
             pause_apply=pause_apply,
-            is_void=is_void,
+            is_invalid=is_invalid,
             build=system.build,
         )
         self._source = StateSource(
@@ -90,7 +90,7 @@ class NodeTransfers:
             term_at=storage.term_at,
             open_spool=system.spool_in(folder),
             threads=threads,
-            is_void=is_void,
+            is_invalid=is_invalid,
         )
 
         def tell_failed(error: ssl.SSLError) -> None:

@@ -77,9 +77,15 @@ class ConsensusCore:
     apply_bytes = 64 * 1024
 
     def __init__(
-        self, settings: CoreSettings, log: RaftJournal, machine: ReplicatedMachine, io: CoreIO, *, void: bool = False
+        self,
+        settings: CoreSettings,
+        log: RaftJournal,
+        machine: ReplicatedMachine,
+        io: CoreIO,
+        *,
+        state_invalid: bool = False,
     ) -> None:
-        """`void`: the journal is whole, but the state is lost. The node copies another one's before it applies
+        """`state_invalid`: the journal is whole, but the state is lost. The node copies another one's before it applies
         anything."""
         self.settings, self.machine, self.io = settings, machine, io
         # All nodes that this one has had to do with, members or not.
@@ -89,7 +95,7 @@ class ConsensusCore:
         self.on_members: Callable[[], None] | None = None  # called when members or contacts change
         self.stats: Counter[str] = Counter()
         self._base = machine.checkpoint_base()
-        if not void:
+        if not state_invalid:
             self._meet_checkpoint(log, self._base)
         self.journal = JournalAdapter(log, message_bytes=settings.message_bytes)
         self.rewind_detector = RewindDetector(self)
@@ -97,8 +103,8 @@ class ConsensusCore:
         self.wire, self.flow, self.prevote = Wire(self), ReplicationFlow(self), PreVote(self)
         self.proposals, self.applier = Proposals(self), ApplyQueue(self)
         self.reads, self.installer = ReadIndex(self), Installer(self)
-        self.installer.void = void
-        covered = log.base if void else self._base.index if self._base is not None else 1
+        self.installer.state_invalid = state_invalid
+        covered = log.base if state_invalid else self._base.index if self._base is not None else 1
         self.journal.setRaftCommitIndex(max(covered, log.committed))
         nodes = [peer.node for peer in self.peers.values()]
         self.engine = Engine(self, self.journal, PeerNode(settings.node_id), nodes)
@@ -318,7 +324,7 @@ class ConsensusCore:
         state."""
         if self.on_state_lost is None or not self.membership.followers:
             raise error
-        self.installer.refetch()
+        self.installer.copy_state_again()
         self.on_state_lost(error)
 
     def transfer(self, to: str | None = None) -> str | None:
@@ -382,7 +388,7 @@ class ConsensusCore:
         elif kind == "read_answer":
             self.reads.on_answer(peer, message)
         elif kind == "timeout_now":
-            if self.membership.lost_disk is None and not self.installer.void:
+            if self.membership.lost_disk is None and not self.installer.state_invalid:
                 self.engine.receive(peer.node, message)
         elif kind == "witness":
             self.rewind_detector.on_told(peer, message)
@@ -420,7 +426,7 @@ class ConsensusCore:
             or message["prevLogIdx"] != log.last_index
             or message["prevLogTerm"] != log.last_term
             or term != journal.term
-            or self.installer.void
+            or self.installer.state_invalid
             or self.membership.heard is not None
             or self.membership.lost_disk is not None
             or not self.engine.hears(peer.node, self.io.now())
@@ -619,7 +625,7 @@ class PreVote:
         fired."""
         core = self._core
         self._give_up_leader()
-        if not core.membership.may_stand or core.installer.void:
+        if not core.membership.may_stand or core.installer.state_invalid:
             return False
         if core.membership.is_majority(()) or core.engine.transfer_asked:
             return True
@@ -1077,7 +1083,7 @@ class ApplyQueue:
         if self._job is not None:
             return not self.job_waits
         core = self._core
-        may_go_on = core.engine.behind and not self.paused and not core.installer.void
+        may_go_on = core.engine.behind and not self.paused and not core.installer.state_invalid
         return may_go_on and core.engine.applied < core.visible_commit()
 
     @property
@@ -1092,7 +1098,7 @@ class ApplyQueue:
         if self._job is not None and not self._step_job():
             return
         following, limit = engine.applied + 1, core.visible_commit()
-        if following > limit or self.paused or core.installer.void:
+        if following > limit or self.paused or core.installer.state_invalid:
             return
         settings, log = core.settings, core.journal.log
         ends_at, stop = core.io.now() + settings.apply_budget_s, min(limit + 1, following + settings.apply_entries_max)
@@ -1104,7 +1110,7 @@ class ApplyQueue:
                 following += 1
                 # Checked after every entry: one may have a thousand operations, and hundreds wait after a restart.
                 # tests/unit/consensus/test_core.py::test_a_turn_that_applies_ends_in_time
-                if self._job is not None or core.installer.void or core.io.now() > ends_at:
+                if self._job is not None or core.installer.state_invalid or core.io.now() > ends_at:
                     return
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
@@ -1328,7 +1334,7 @@ class ReadIndex:
     # ---------------------------------------------------------------- applied here
     def _when_applied(self, index: int, done: ReadDone) -> None:
         core = self._core
-        if core.engine.applied >= index and not core.applier.job_running and not core.installer.void:
+        if core.engine.applied >= index and not core.applier.job_running and not core.installer.state_invalid:
             done(index)
         else:
             self._order += 1
@@ -1353,7 +1359,7 @@ class ReadIndex:
             entry[3](None)
 
     def _release(self) -> None:
-        if self._core.applier.job_running or self._core.installer.void:
+        if self._core.applier.job_running or self._core.installer.state_invalid:
             return  # the machine is between two states: tests/sim/test_consensus_slice.py
         applied = self._core.engine.applied
         while self._unapplied and self._unapplied[0][0] <= applied:
@@ -1383,27 +1389,27 @@ class Installer:
         self._leave_at: float | None = None
         self._asked_at = -1e9
         # The machine's state is invalid: this node applies nothing to it, does not answer from it, and does not lead.
-        self.void = False
+        self.state_invalid = False
 
     @property
     def fetching(self) -> Base | None:
         return self._fetching
 
     # ---------------------------------------------------------------- an invalid state
-    def refetch(self) -> None:
+    def copy_state_again(self) -> None:
         """Discards the machine's state, so that another one is copied and the journal applied to it.
 
         The journal is whole, so this node goes on voting and acknowledging. It does not stand for election, apply or
         answer.
         """
-        self.void = True
+        self.state_invalid = True
         self._ready = None  # it belonged to the discarded state
         self._core.reads.close()
         self.advance()
 
     def advance(self) -> None:
         """Replaces an invalid state: copies one, and then connects the log to it. Called in every tick."""
-        if not self.void:
+        if not self.state_invalid:
             return
         core = self._core
         if core.engine.is_leader:
@@ -1477,7 +1483,7 @@ class Installer:
         if self._fetching is None:
             self._fetching, self._offered_in = base, message["term"]
             core.io.fetch(base, peer.id, self._fetched)
-        elif not self.void and base.index < self._fetching.index and message["term"] > self._offered_in:
+        elif not self.state_invalid and base.index < self._fetching.index and message["term"] > self._offered_in:
             # The node that offered the newer one does not lead any more, and may be lost with its disk: perhaps no
             # other has it.
             self._fetching, self._offered_in = base, message["term"]
@@ -1489,7 +1495,7 @@ class Installer:
         message."""
         core = self._core
         self._fetching = None
-        if base.index <= core.engine.applied and not self.void:
+        if base.index <= core.engine.applied and not self.state_invalid:
             return
         self._ready = base
         core.applier.jumped()
@@ -1498,7 +1504,7 @@ class Installer:
             # other entries there, or none:
             # tests/unit/consensus/test_core.py::test_a_state_from_a_newer_term_is_not_the_old_leaders
             core.engine.learn_term(base.term)
-        if self.void:
+        if self.state_invalid:
             self.advance()
             return
         leader = core.peers.get(core.engine.leader or "")
@@ -1511,7 +1517,7 @@ class Installer:
         the base."""
         core = self._core
         base, self._ready = self._ready, None
-        if base is None or (base.index <= core.engine.applied and not self.void):
+        if base is None or (base.index <= core.engine.applied and not self.state_invalid):
             return
         core.engine.dump.base = base
         message = {"type": "append_entries", "term": core.journal.term, "commit_index": base.index, "serialized": True}
@@ -1530,8 +1536,8 @@ class Installer:
         # The engine ignores every error while loading, and acknowledges anyway: S3.
         if core.engine.applied != base.index or core.journal.last_index < base.index:
             raise FailStop("a snapshot did not load", index=base.index, applied=core.engine.applied)
-        if self.void:
-            self.void, self._leave_at = False, None
+        if self.state_invalid:
+            self.state_invalid, self._leave_at = False, None
             core.membership.restore()
 
 
@@ -1904,9 +1910,9 @@ class Membership:
     def is_known_by_another_disk(self, peer: Progress, incarnation: str) -> bool:
         """True for a candidate that has another data folder than the one recorded: it has forgotten its promises. False
         for an unknown one, which may know more than this node."""
-        found, void = self.configuration, self._core.installer.void
+        found, state_invalid = self.configuration, self._core.installer.state_invalid
         if (
-            found is None and void
+            found is None and state_invalid
         ):  # state and first entry are lost: what others told must do; if they told nothing, the candidate gets no vote
             found = self.heard
             if found is None:
@@ -1937,7 +1943,7 @@ class Membership:
             named = _init_of(command)
             if named is not None:
                 self._row.append((index, Configuration.initial(named)))
-            elif self._core.installer.void and (later := configuration_of(command)) is not None:
+            elif self._core.installer.state_invalid and (later := configuration_of(command)) is not None:
                 self._row.append((index, later.configuration))  # the journal no longer has the first one
             return bool(self._row)
         if self.opened_at is None:
@@ -2115,7 +2121,9 @@ class Membership:
         """True if clients may propose commands here: this node leads, and every initial member has the first command on
         disk."""
         core = self._core
-        return self._applied_open and core.engine.is_leader and self.lost_disk is None and not core.installer.void
+        return (
+            self._applied_open and core.engine.is_leader and self.lost_disk is None and not core.installer.state_invalid
+        )
 
     @property
     def may_checkpoint(self) -> bool:

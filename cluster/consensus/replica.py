@@ -150,10 +150,10 @@ class Replica:
         on_fatal: Callable[[BaseException], None],
         has_room: Callable[[bytes], bool] | None = None,
         threads: Threads = REAL_THREADS,
-        void: bool = False,
+        state_invalid: bool = False,
     ) -> None:
-        """`void`: the machine has no valid state, though the journal is whole; the node first copies a state from a
-        peer.
+        """`state_invalid`: the machine has no valid state, though the journal is whole; the node first copies a state
+        from a peer.
 
         Raises guard.WrongEngine unless the installed PySyncObj is the version that is known to be safe here.
         """
@@ -168,7 +168,7 @@ class Replica:
         self.fetcher: Fetcher  # set before `start`
         self.on_installed: Callable[[], None] = lambda: None
         self.on_state_fetched: Callable[[], None] = lambda: None  # an invalid state was replaced
-        self.core = ConsensusCore(config.settings(), journal, machine, self, void=void)
+        self.core = ConsensusCore(config.settings(), journal, machine, self, state_invalid=state_invalid)
         self.core.on_role_change = self._role_changed
         if has_room is not None:
             self.core.has_room = has_room
@@ -193,7 +193,7 @@ class Replica:
         self._dead = False
         self._applied_told = 0
         self._installs: dict[asyncio.Task[None], None] = {}
-        self._void_told = void
+        self._invalid_logged = state_invalid
 
     # ---------------------------------------------------------------- life
     async def start(self) -> None:
@@ -328,19 +328,19 @@ class Replica:
     @property
     def installing(self) -> bool:
         """True while this node copies a checkpoint from another one; it lags until then."""
-        return self.core.installer.fetching is not None or self.state_void
+        return self.core.installer.fetching is not None or self.state_invalid
 
     @property
-    def state_void(self) -> bool:
+    def state_invalid(self) -> bool:
         """True while this node has no state to answer from: its own was lost or differed, and it copies another
         node's."""
-        return self.core.installer.void
+        return self.core.installer.state_invalid
 
-    def refetch(self) -> None:
+    def copy_state_again(self) -> None:
         """Discards the state: hands the leadership over, copies a peer's state, and applies the journal to it."""
-        if not self.state_void:
-            self._void_told = True
-            self._guard(self.core.installer.refetch)
+        if not self.state_invalid:
+            self._invalid_logged = True
+            self._guard(self.core.installer.copy_state_again)
             self._after()
 
     def pause_apply(self, paused: bool) -> None:
@@ -458,7 +458,7 @@ class Replica:
         task.add_done_callback(lambda ended: self._installs.pop(ended, None))
 
     async def _install(self, base: Base, source: str, done: Callable[[Base], None]) -> None:
-        log.info("raft.install_started", index=base.index, term=base.term, source=source, afresh=self.state_void)
+        log.info("raft.install_started", index=base.index, term=base.term, source=source, afresh=self.state_invalid)
         try:
             installed = await self.fetcher.fetch(base, source)
         except asyncio.CancelledError:
@@ -551,8 +551,8 @@ class Replica:
             self._applied_told = applied
             if self.on_applied is not None:
                 self._guard(self.on_applied, applied)
-        if self._void_told and not self.core.installer.void:
-            self._void_told = False
+        if self._invalid_logged and not self.core.installer.state_invalid:
+            self._invalid_logged = False
             self._guard(self.on_state_fetched)
         self._sync()
         return self.core.applier.has_more and not self._dead

@@ -107,7 +107,7 @@ class Auditing:
         self._rounds: OrderedDict[int, _Round] = OrderedDict()
         self._diverged_s: deque[float] = deque(maxlen=DIVERGENCES_MAX)
         self._last_s, self._bytes_at = now(), 0
-        self._void_to = 0  # audits up to this index belong to a discarded state
+        self._discarded_to = 0  # audits up to this index belong to a discarded state
         machine.audit_with(Auditor(submit, post, self._known))
         replica.core.on_audit = self._heard
 
@@ -137,7 +137,7 @@ class Auditing:
 
     def state_lost(self) -> None:
         """Forgets all audits so far, because they belong to a discarded state."""
-        self._void_to = self._machine.audited_index
+        self._discarded_to = self._machine.audited_index
         self._rounds.clear()
 
     def _known(self, index: int, digest: bytes | None) -> None:
@@ -146,7 +146,7 @@ class Auditing:
             log.warning("audit.left_out", index=index)
             self._machine.forget_audits()
             return
-        if self._replica.state_void or index <= self._void_to:
+        if self._replica.state_invalid or index <= self._discarded_to:
             return  # of a state that was discarded meanwhile
         self._metrics.add("audits")
         self._replica.core.tell_audit(index, digest)
@@ -171,7 +171,7 @@ class Auditing:
                 self._compare(index, known, settled=True)
 
     def _compare(self, index: int, known: _Round, *, settled: bool) -> None:
-        if self._me not in known.digests or self._replica.state_void:
+        if self._me not in known.digests or self._replica.state_invalid:
             return
         voters = self._replica.core.membership.voters
         verdict, right = judge(known.digests, self._me, self._replica.leader, voters, settled=settled)

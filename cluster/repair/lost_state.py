@@ -2,7 +2,7 @@
 
 The node logs it and stops answering at once. It marks the folder, so that a restart does not use the old state. It lets
 others lead, copies a peer's state, and applies its own journal to that. Only consensus knows whether the state is
-invalid: see `Replica.state_void`.
+invalid: see `Replica.state_invalid`.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ class LostState:
         replica.on_state_fetched = self._fetched
         replica.core.on_state_lost = lambda error: self.lose(DAMAGED, str(error))
         # The journal has every entry and is applied from the first one.
-        if at_start is not None and not replica.state_void:
+        if at_start is not None and not replica.state_invalid:
             self._clean_up()
 
     def lose(self, kind: str, reason: str) -> None:
         """Discards the state. Does nothing if it is already invalid."""
-        if self._replica.state_void:
+        if self._replica.state_invalid:
             return
         self.kind, self.reason = kind, reason
         log.error("state.void", kind=kind, reason=reason)
@@ -64,11 +64,11 @@ class LostState:
         try:
             with self._marking:
                 self._losses += 1
-                mark_void(self._disk, self._folder, reason)
+                mark_invalid(self._disk, self._folder, reason)
         except OSError as error:  # a full disk; without the mark, only a restart right now would use the old state
             log.error("state.not_marked", error=error)
         self.on_lost()
-        self._replica.refetch()
+        self._replica.copy_state_again()
 
     def _fetched(self) -> None:
         log.info("state.fetched", kind=self.kind, applied=self._replica.applied_index)
@@ -150,12 +150,12 @@ def only_copy(node: str, folder: str, damage: str) -> FolderDamaged:
 # ---------------------------------------------------------------- an invalid state
 
 
-def mark_void(disk: Disk, folder: str, reason: str) -> None:
+def mark_invalid(disk: Disk, folder: str, reason: str) -> None:
     """Records durably that the next start must not use the state in this folder. The journal stays valid."""
     install_file(disk, f"{folder}/{VOID_FILE}", msgspec.json.encode({"reason": reason}) + b"\n")
 
 
-def void_reason(disk: Disk, folder: str) -> str | None:
+def invalid_reason(disk: Disk, folder: str) -> str | None:
     """Reason why the state in this folder is invalid; None if it is valid. The file counts whatever its content."""
     path = f"{folder}/{VOID_FILE}"
     if not disk.exists(path):

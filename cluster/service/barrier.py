@@ -39,7 +39,7 @@ class Barrier:
     def run(self, consistency: str, work: Work, reply: Reply) -> None:
         """Calls `work` when the state may be read, and turns its exceptions into problems. Replies with the reason if
         it may not be read."""
-        if self._host.replica.state_void:
+        if self._host.replica.state_invalid:
             reply(self.unreadable())
             return
         if consistency == "stale":
@@ -90,7 +90,7 @@ class Barrier:
 
     def unreadable(self) -> Answer:
         """Reason why this node can't answer reads now."""
-        if self._host.replica.state_void:
+        if self._host.replica.state_invalid:
             return problem("installing", f"this node has no state ({self._host.lost_state.reason}); ask another one")
         damage = self._host.machine.waits_for
         if damage is not None:
@@ -122,7 +122,7 @@ class Barrier:
                 loop.call_soon(self._run_ready)
                 return
             work, reply = self._ready.popleft()
-            if self._host.replica.state_void:  # may have been lost meanwhile
+            if self._host.replica.state_invalid:  # may have been lost meanwhile
                 reply(self.unreadable())
             else:
                 self.guard(work, reply)

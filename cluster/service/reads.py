@@ -710,7 +710,7 @@ class Slicer:
                 failure.append(error)
                 self._barrier.guard(attempt, end)
             else:
-                if self._host.replica.state_void:  # the state was lost meanwhile, so an empty result may be wrong
+                if self._host.replica.state_invalid:  # the state was lost meanwhile, so an empty result may be wrong
                     end(self._barrier.unreadable())
                 else:
                     self._barrier.guard(lambda: finish(found, end), end)

@@ -151,7 +151,7 @@ class NodeService:
             if waiting is not None and isinstance(waiting, Coroutine):
                 self._start(op, waiting, reply)
         elif replica.role == "leader":
-            if replica.state_void:
+            if replica.state_invalid:
                 reply(problem("installing", f"{self._host.config.id} has no state and hands its leadership over"))
             elif self._host.draining:
                 reply(problem("no_leader", "this node stops, and its leadership moves to another one"))

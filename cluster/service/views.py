@@ -99,7 +99,7 @@ class Views:
             checks.append(("repair", False, f"nothing is applied before a repair: {damage}"))
         if replica.outside is not None:
             checks.append(("member", False, replica.outside))
-        if replica.state_void:
+        if replica.state_invalid:
             lost = host.lost_state
             checks.append((lost.kind, False, f"{lost.reason}; another state is being fetched"))
         return [{"name": name, "ok": ok, "detail": detail} for name, ok, detail in checks]

@@ -79,11 +79,11 @@ class Fetcher:
         link: TransferContext,
         new_id: Callable[[], str],
         pause_apply: Callable[[bool], None] = lambda paused: None,
-        is_void: Callable[[], bool] = lambda: False,
+        is_invalid: Callable[[], bool] = lambda: False,
         build: Build = THIS,
     ) -> None:
-        """`pause_apply(True)` stops applying until `pause_apply(False)`. `is_void()`: this node's state is invalid, so
-        any copy replaces it, even an older one. Both run on the loop thread."""
+        """`pause_apply(True)` stops applying until `pause_apply(False)`. `is_invalid()`: this node's state is invalid,
+        so any copy replaces it, even an older one. Both run on the loop thread."""
         self._machine = machine
         self._checkpointer = checkpointer
         self._heaps = heaps
@@ -94,7 +94,7 @@ class Fetcher:
         self._link = link
         self._new_id = new_id
         self._pause_apply = pause_apply
-        self._is_void = is_void
+        self._is_invalid = is_invalid
         self._own = build
         self._threads = link.threads
         self._stopping = link.threads.event()
@@ -167,7 +167,7 @@ class Fetcher:
         """Freezes the state in a tick of the loop. Returns None if more preparation is needed, or an entry is half
         applied."""
         machine = self._machine
-        if machine.busy and self._is_void():
+        if machine.busy and self._is_invalid():
             machine.abandon()  # a half applied entry leaves no useful state
         if machine.busy or machine.prepare_freeze(whole=True):
             return None
@@ -245,7 +245,7 @@ class Fetcher:
             link=self._link,
         )
         self._tracked = client.tracked
-        if not self._is_void():
+        if not self._is_invalid():
             client.tracked.applied = self._on_loop(lambda: self._machine.applied_index)
         if self._stopping.is_set():
             client.close()
@@ -333,9 +333,9 @@ class Fetcher:
 
         Apply stops from here to `_finish`: the checkpoint file will have this state, so memory must have it too.
         """
-        if self._machine.applied_index >= manifest.index and not self._is_void():
+        if self._machine.applied_index >= manifest.index and not self._is_invalid():
             return False
-        if (self._machine.busy and not self._is_void()) or self._checkpointer.running:
+        if (self._machine.busy and not self._is_invalid()) or self._checkpointer.running:
             return None
         self._pause_apply(True)
         return self._checkpointer.begin_install(
@@ -353,7 +353,7 @@ class Fetcher:
         Consensus learns of it later. Until then the machine skips entries that the state includes.
         """
         applied, index = self._machine.applied_index, run.frozen.meta.applied_index
-        invariant(applied <= index or self._is_void(), "nothing is applied beside an install", applied=applied)
+        invariant(applied <= index or self._is_invalid(), "nothing is applied beside an install", applied=applied)
         self._checkpointer.finish_install(run)
         self._pause_apply(False)
 

@@ -175,9 +175,9 @@ class StateSource:
         term_at: Callable[[int], int | None],
         open_spool: Callable[[], SpoolFile],
         threads: Threads = REAL_THREADS,
-        is_void: Callable[[], bool] = lambda: False,
+        is_invalid: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`open_spool` makes a file without a name, for data that is too large for memory. `is_void`: the state is
+        """`open_spool` makes a file without a name, for data that is too large for memory. `is_invalid`: the state is
         known to be wrong."""
         self._machine = machine
         self._on_loop = on_loop
@@ -185,7 +185,7 @@ class StateSource:
         self._open_spool = open_spool
         self._threads = threads
         self._lock = threads.lock()
-        self._is_void = is_void
+        self._is_invalid = is_invalid
         self._served = _Served()
         self.steps = 0  # grows while a checkpoint is being made, which tells who waits that it goes on
 
@@ -195,7 +195,7 @@ class StateSource:
     def choose(self, index_min: int) -> PinnedCheckpoint | None:
         """Returns a checkpoint of at least `index_min` or None. Blocks: not for the loop."""
         with self._lock:
-            if self._is_void():
+            if self._is_invalid():
                 return None
             served = self._served
             pinned = served.checkpoint()
@@ -210,7 +210,7 @@ class StateSource:
                     log.warning("transfer.source_failed", attempt=attempt, reason=str(error))
             else:
                 return None
-            if self._is_void() or served is not self._served:  # may have changed meanwhile
+            if self._is_invalid() or served is not self._served:  # may have changed meanwhile
                 return None
             if pinned is not None:
                 served.checkpoint = weakref.ref(pinned)

@@ -15,7 +15,7 @@ WAIT_S = 20
 class Replica:
     """Confirms nothing until `confirm` is called."""
 
-    state_void = job_running = installing = False
+    state_invalid = job_running = installing = False
 
     def __init__(self):
         self.now = time.monotonic

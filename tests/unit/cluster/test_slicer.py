@@ -19,7 +19,7 @@ async def test_a_read_whose_state_goes_meanwhile_is_sent_elsewhere() -> None:
 
     def slices() -> Iterator[str | None]:
         yield None
-        replica.state_void = True
+        replica.state_invalid = True
         yield "no such space"
 
     answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()

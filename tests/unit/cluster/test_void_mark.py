@@ -7,14 +7,18 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from lastgood_server.cluster.repair.lost_state import DIVERGED, LostState, void_reason
+from lastgood_server.cluster.repair.lost_state import DIVERGED, LostState, invalid_reason
 from lastgood_server.wal.disk import RealDisk
 
 
 def test_the_clean_up_after_one_loss_leaves_the_mark_of_the_next(tmp_path: Path) -> None:
     jobs: list[Callable[[], object]] = []
     replica: Any = SimpleNamespace(
-        core=SimpleNamespace(), state_void=False, applied_index=5, on_state_fetched=None, refetch=lambda: None
+        core=SimpleNamespace(),
+        state_invalid=False,
+        applied_index=5,
+        on_state_fetched=None,
+        copy_state_again=lambda: None,
     )
     lost = LostState(
         replica=replica,
@@ -29,7 +33,7 @@ def test_the_clean_up_after_one_loss_leaves_the_mark_of_the_next(tmp_path: Path)
     lost.lose(DIVERGED, "second")
     for job in jobs:
         job()
-    assert void_reason(RealDisk(), str(tmp_path)) == "second"
+    assert invalid_reason(RealDisk(), str(tmp_path)) == "second"
     replica.on_state_fetched()
     jobs[-1]()
-    assert void_reason(RealDisk(), str(tmp_path)) is None
+    assert invalid_reason(RealDisk(), str(tmp_path)) is None

@@ -153,9 +153,9 @@ def test_a_state_that_was_ready_and_is_given_up_is_not_taken_back() -> None:
     solo.machine.base, solo.machine.applied_index = base, 50
     solo.machine.named = Configuration.initial(members)
     solo.fetches[0][2](base)
-    solo.core.installer.refetch()
+    solo.core.installer.copy_state_again()
     solo.tick()
     solo.install("c", 2, Base(60, 2, 59, 2, b"e"))
     solo.sync()
     solo.tick()
-    assert solo.core.installer.void and len(solo.fetches) == 2
+    assert solo.core.installer.state_invalid and len(solo.fetches) == 2

@@ -34,12 +34,12 @@ def take_over(solo: Solo, base: Base) -> None:
     solo.machine.named = Configuration.initial(MEMBERS)
 
 
-def restart_void(solo: Solo) -> None:
+def restart_with_invalid_state(solo: Solo) -> None:
     """The state is gone, the journal is not."""
     solo.log.sync_now()
     solo.machine = ListMachine()
     solo.log = RaftJournal.open(solo.disk, "/journal", solo.log.config)
-    solo.core = ConsensusCore(solo.settings, solo.log, solo.machine, solo, void=True)
+    solo.core = ConsensusCore(solo.settings, solo.log, solo.machine, solo, state_invalid=True)
     for number, peer in enumerate(solo.settings.peers):
         solo.core.on_connect(peer, number + 1, f"{peer}-1", None)
 
@@ -47,7 +47,7 @@ def restart_void(solo: Solo) -> None:
 def test_it_acknowledges_and_votes_but_does_not_apply_or_stand():
     solo = follower()
     assert solo.core.applied_index == 20
-    restart_void(solo)
+    restart_with_invalid_state(solo)
     solo.tick()
     assert len(solo.fetches) == 1
     solo.append("b", 2, (20, 2), [(solo.open_command(), 21, 2)], 21)
@@ -65,7 +65,7 @@ def test_it_acknowledges_and_votes_but_does_not_apply_or_stand():
 
 def test_the_journal_goes_on_from_the_fetched_state():
     solo = follower()
-    restart_void(solo)
+    restart_with_invalid_state(solo)
     solo.append("b", 2, (20, 2), [(solo.open_command(), 21, 2)], 21)
     solo.sync()
     solo.tick()
@@ -75,33 +75,33 @@ def test_the_journal_goes_on_from_the_fetched_state():
     take_over(solo, fetched)
     done(fetched)
     solo.tick()
-    assert not solo.core.installer.void
+    assert not solo.core.installer.state_invalid
     assert (solo.core.applied_index, solo.machine.applied_index, solo.log.first_index) == (21, 21, 1)
     assert set(solo.core.membership.recorded) == {"a", "b", "c"}
 
 
 def test_a_state_ahead_of_the_journal_waits_for_it():
     solo = follower()
-    restart_void(solo)
+    restart_with_invalid_state(solo)
     solo.tick()
     _, _, done = solo.fetches[0]
     fetched = Base(25, 2, 24, 2, b"digest")
     take_over(solo, fetched)
     done(fetched)
     solo.tick()
-    assert solo.core.installer.void  # the log does not reach it yet
+    assert solo.core.installer.state_invalid  # the log does not reach it yet
     solo.append("b", 2, (20, 2), [(solo.open_command(), index, 2) for index in range(21, 27)], 26)
     solo.sync()
     solo.tick()
     solo.tick()
-    assert not solo.core.installer.void
+    assert not solo.core.installer.state_invalid
     assert (solo.core.applied_index, solo.log.first_index) == (26, 1)
 
 
-def test_reads_wait_and_applied_goes_back_while_a_running_node_refetches():
+def test_reads_wait_and_applied_goes_back_while_a_running_node_copies_its_state_again():
     solo = follower()
     answers: list[int | None] = []
-    solo.core.installer.refetch()
+    solo.core.installer.copy_state_again()
     solo.core.read_index(answers.append)
     solo.receive("b", type="read_answer", id=1, index=20)
     solo.tick()
