@@ -21,7 +21,7 @@ from lastgood_server.cluster.api.ranges import (
     select,
 )
 from lastgood_server.cluster.api.requests import BINDERS, Router, host_name, parse_query
-from lastgood_server.cluster.api.stream import DOORS
+from lastgood_server.cluster.api.stream import ENTRANCES
 from lastgood_server.cluster.config import ConfigError, load_config
 from lastgood_server.tools.localfiles import CLUSTER_FILE, BadClusterFile, read_cluster
 from lastgood_server.wal.checks import invariant
@@ -81,20 +81,20 @@ def http_headers(raw: bytes) -> None:
 
 
 def stream_message(raw: bytes) -> None:
-    """Each door is tried with the same arguments."""
+    """Each entrance is tried with the same arguments."""
     try:
         msgspec.msgpack.decode(raw, type=list[tuple[int, str, msgspec.Raw]])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         pass
-    for door in DOORS.values():
+    for entrance in ENTRANCES.values():
         try:
-            asked = door.decode(raw)
+            asked = entrance.decode(raw)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             continue
-        if door.check is not None:
-            door.check(asked)
-        if door.charge is not None:
-            invariant(door.charge(asked) >= 0, "a read costs something or nothing")
+        if entrance.check is not None:
+            entrance.check(asked)
+        if entrance.charge is not None:
+            invariant(entrance.charge(asked) >= 0, "a read costs something or nothing")
 
 
 def config(raw: bytes) -> None:

@@ -118,22 +118,22 @@ _CHARGES: Final[dict[str, Callable[[Any], int]]] = {
 }
 
 
-def _door(op: str, args: type[Request], role: Role, *, authored: bool = False) -> Entrance:
+def _entrance(op: str, args: type[Request], role: Role, *, authored: bool = False) -> Entrance:
     check = check_events_on_stream if op == "getEvents" else CHECKS.get(op)
     return Entrance(
         msgspec.msgpack.Decoder(args).decode, check, _CHARGES.get(op), role, args, authored, args in (PostTx, PutData)
     )
 
 
-DOORS: Final[dict[str, Entrance]] = {
-    row.id: _door(row.id, row.args, row.role, authored=row.authored) for row in OPERATIONS if row.stream
+ENTRANCES: Final[dict[str, Entrance]] = {
+    row.id: _entrance(row.id, row.args, row.role, authored=row.authored) for row in OPERATIONS if row.stream
 }
-INNER_DOORS: Final[dict[str, Entrance]] = {
-    "stagePart": _door("stagePart", PassedPart, Role.WRITE),
-    "commitStaged": _door("commitStaged", CommitStaged, Role.WRITE),
-    "reportHolders": _door("reportHolders", ReportHolders, Role.WRITE),
-    "reportWriters": _door("reportWriters", ReportWriters, Role.WRITE),
-    "logState": _door("logState", LogState, Role.READ),
+INNER_ENTRANCES: Final[dict[str, Entrance]] = {
+    "stagePart": _entrance("stagePart", PassedPart, Role.WRITE),
+    "commitStaged": _entrance("commitStaged", CommitStaged, Role.WRITE),
+    "reportHolders": _entrance("reportHolders", ReportHolders, Role.WRITE),
+    "reportWriters": _entrance("reportWriters", ReportWriters, Role.WRITE),
+    "logState": _entrance("logState", LogState, Role.READ),
 }
 
 
@@ -267,16 +267,16 @@ class StreamSession:
         forwarded, caller, tracer = self._forwarded, self._caller, self._metrics.tracer
         parents: dict[int, str] = {}
         for request, op, args in requests:
-            door = DOORS.get(op)
-            if door is None and forwarded:
-                door = INNER_DOORS.get(op)
-            if door is None and op == TRACEPARENT:
+            entrance = ENTRANCES.get(op)
+            if entrance is None and forwarded:
+                entrance = INNER_ENTRANCES.get(op)
+            if entrance is None and op == TRACEPARENT:
                 parents = parents_in(args)
                 continue
-            if door is None:
+            if entrance is None:
                 self._refuse(request, "unknown", problem("not_found", f"there is no stream operation {op[:80]!r}"))
                 continue
-            if caller.role < door.role and (refusal := self._access.refuse(caller, op, door.role)) is not None:
+            if caller.role < entrance.role and (refusal := self._access.refuse(caller, op, entrance.role)) is not None:
                 self._refuse(request, op, refusal)
                 continue
             if self._draining:
@@ -287,29 +287,29 @@ class StreamSession:
                 self._put(request, FULL, ANSWER_BYTES_GUESS, 0)
                 continue
             try:
-                asked: Any = args if type(args) is door.expected else door.decode(args)
+                asked: Any = args if type(args) is entrance.expected else entrance.decode(args)
             except UNREADABLE as error:
-                why = explain(error, door.expected, args, msgspec.msgpack.decode)
+                why = explain(error, entrance.expected, args, msgspec.msgpack.decode)
                 self._refuse(request, op, problem("bad_request", f"arguments of {op}: {why}"))
                 continue
-            if door.check is not None and (refusal := door.check(asked)) is not None:
+            if entrance.check is not None and (refusal := entrance.check(asked)) is not None:
                 self._refuse(request, op, refusal)
                 continue
             charge = 0
-            if door.charge is not None:
-                charge = door.charge(asked)
+            if entrance.charge is not None:
+                charge = entrance.charge(asked)
                 if self._read_bytes_open + charge > READ_BYTES_OPEN_MAX or not self._answers.take(charge):
                     self._refuse(request, op, self._too_many_bytes())
                     continue
                 self._read_bytes_open += charge
             self._open += 1
             reply: Reply = partial(self._reply, request, op, charge, began_s)
-            if door.writes and not forwarded:
+            if entrance.writes and not forwarded:
                 asked.author = caller.author
                 if asked.space != self._wrote_to or began_s > self._wrote_s + WROTE_S:
                     self._wrote_to, self._wrote_s = asked.space, began_s
                     self._service.wrote(asked.space, self._client)
-            elif door.authored:
+            elif entrance.authored:
                 reply = with_author(caller, asked, reply)
             if tracer is not None:
                 reply = tracer.follow(op, parents.get(request), reply)

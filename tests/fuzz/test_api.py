@@ -17,7 +17,7 @@ from lastgood.codes import CODES
 from lastgood_server.cluster.api.answer import ProblemError
 from lastgood_server.cluster.api.checks import CHECKS
 from lastgood_server.cluster.api.requests import BINDERS
-from lastgood_server.cluster.api.stream import DOORS
+from lastgood_server.cluster.api.stream import ENTRANCES
 from tests.contract.api.scripted import running
 
 QUICK = settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
@@ -128,7 +128,8 @@ def test_queries_of_any_text_get_an_answer():
 
 def test_messages_of_any_bytes_close_the_stream_or_are_answered():
     requests = st.lists(
-        st.tuples(st.integers(-(2**40), 2**40), st.sampled_from(sorted(DOORS)) | st.text(max_size=5), tree), max_size=5
+        st.tuples(st.integers(-(2**40), 2**40), st.sampled_from(sorted(ENTRANCES)) | st.text(max_size=5), tree),
+        max_size=5,
     )
 
     @QUICK

@@ -13,7 +13,7 @@ from lastgood.codes import CODES
 from lastgood.requests import Request
 from lastgood_server.cluster.api.openapi import openapi_json
 from lastgood_server.cluster.api.requests import BINDERS
-from lastgood_server.cluster.api.stream import DOORS
+from lastgood_server.cluster.api.stream import ENTRANCES
 
 DOCUMENT = json.loads(openapi_json())
 OPERATION = {
@@ -148,7 +148,7 @@ def test_the_documented_status_of_a_code_is_the_tables():
 
 
 def test_which_operations_the_stream_takes_is_told():
-    assert {name for name, (_, _, described) in OPERATION.items() if described["x-stream"]} == set(DOORS)
+    assert {name for name, (_, _, described) in OPERATION.items() if described["x-stream"]} == set(ENTRANCES)
 
 
 def test_request_schemas_judge_as_the_decoder_does():

@@ -13,7 +13,7 @@ from lastgood.api import OPERATIONS
 from lastgood.api.operation import STREAM_MESSAGE_BYTES_MAX, STREAM_OPEN_MAX
 from lastgood_server.cluster.api.answer import About, Answer
 from lastgood_server.cluster.api.http import ApiOptions
-from lastgood_server.cluster.api.stream import DOORS, READ_BYTES_OPEN_MAX, REQUESTS_A_MESSAGE_MAX, pack_frames
+from lastgood_server.cluster.api.stream import ENTRANCES, READ_BYTES_OPEN_MAX, REQUESTS_A_MESSAGE_MAX, pack_frames
 from tests.contract.api.scripted import Bytes, from_node, running
 
 encode = msgspec.msgpack.encode
@@ -376,8 +376,8 @@ async def test_stopping_says_so():
 
 
 def test_operations_of_the_stream_are_those_of_the_table():
-    assert set(DOORS) == {row.id for row in OPERATIONS if row.stream}
-    assert {row.id for row in OPERATIONS} - set(DOORS) == {
+    assert set(ENTRANCES) == {row.id for row in OPERATIONS if row.stream}
+    assert {row.id for row in OPERATIONS} - set(ENTRANCES) == {
         "getLivez",
         "getReadyz",
         "getMetrics",
