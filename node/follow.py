@@ -11,7 +11,14 @@ from lastgood_server.node.events import EventBook
 from lastgood_server.node.packed import Brief
 from lastgood_server.node.registry import Registry
 from lastgood_server.node.rollback import Reverter
-from lastgood_server.node.snapshots import Moment, end_again, resolve_kind, settle_snapshot, take_older, take_snapshot
+from lastgood_server.node.snapshots import (
+    Moment,
+    end_recreation,
+    resolve_kind,
+    settle_snapshot,
+    snapshot_older_state,
+    take_snapshot,
+)
 from lastgood_server.node.space import SnapshotState, SpaceState
 from lastgood_server.node.window import NoBook
 
@@ -75,7 +82,7 @@ class Follower:
         made = registry.bulk.replacements.get(space.uid, {}).get(operation.seq)
         if made is not None:
             then = self._reverter.made_of(space, made, made.lvc - 1)  # no page of that version is another one
-            snapshot = take_older(space, then, moment, self._reverter.events, registry.limits)
+            snapshot = snapshot_older_state(space, then, moment, self._reverter.events, registry.limits)
         else:
             snapshot = take_snapshot(
                 space,
@@ -97,7 +104,7 @@ class Follower:
         changed since."""
         target = _target(space, operation)
         if operation.update:
-            end_again(space, moment, self._reverter.events, back=operation.back, but=target)
+            end_recreation(space, moment, self._reverter.events, back=operation.back, but=target)
         if target is None:
             return
         if operation.back and space.lvc != target.facts.lvc:

@@ -29,9 +29,9 @@ from lastgood_server.node.snapshots import (
     PREPARING_MS,
     UPDATE,
     before_update,
-    by_time,
     expire_snapshot,
-    take_older,
+    hint_at_time,
+    snapshot_older_state,
     unknown_snapshot,
 )
 from lastgood_server.node.space import MOMENT, SnapshotState, SpaceState
@@ -137,7 +137,7 @@ class ManySpaces:
             registry.bulk.note(take, space.uid)
         elif not space.snapshots[before].pins:
             expire_snapshot(space, before, moment, registry.events, "ttl")
-        snapshot = take_older(space, then, moment, registry.events, registry.limits)
+        snapshot = snapshot_older_state(space, then, moment, registry.events, registry.limits)
         space.remember(take, snapshot.id, registry.bulk.operations)
         registry.watch_ttl(space, snapshot)
         registry.changed.add(space.uid)
@@ -393,7 +393,7 @@ def _by_bulk_snapshot(
             continue
         if not found:
             gone = f"the snapshot of {now.name!r} at {asked.to!r} is gone: it has had newer ones"
-            yield Refusal("not_found", gone if asked.then is not None else f"{gone}. {by_time(then[0].wall_ms)}")
+            yield Refusal("not_found", gone if asked.then is not None else f"{gone}. {hint_at_time(then[0].wall_ms)}")
             return
         lvc = now.snapshots[found[0]].facts.lvc
         if now.lvc != lvc:
@@ -456,7 +456,7 @@ def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None
             return
         if not asked.keep_new:
             detail = f"space {space.name!r} was made after the snapshots {asked.to!r}: keep_new (--keep-new) leaves it"
-            then = f". {by_time(*taken.values())}" if len(taken) == 1 else ""
+            then = f". {hint_at_time(*taken.values())}" if len(taken) == 1 else ""
             yield Refusal("not_found", f"{detail}{then}")
             return
     yield Plan([], listed, goes, changed, writes, [], [])

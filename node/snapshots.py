@@ -107,7 +107,7 @@ def take_snapshot(
         expires_ms=None if ttl_ms is None else moment.wall_ms + ttl_ms,
         pins=[pin] if pin is not None else [],
     )
-    after = _after(space, identity, kind)
+    after = _dirtiness_after(space, identity, kind)
     space.set_context(after)
     due_ms = None if ttl_ms is None else moment.now_ms + ttl_ms
     snapshot = SnapshotState(info, space.table.freeze(), after, due_ms, covered=covered)
@@ -117,7 +117,7 @@ def take_snapshot(
     return snapshot
 
 
-def take_older(
+def snapshot_older_state(
     space: SpaceState, then: SpaceState, moment: Moment, events: EventBook, limits: StateLimits
 ) -> SnapshotState:
     """Adds a snapshot of `then`, an older state of the space, to which it will go back."""
@@ -138,7 +138,7 @@ def _base_of(space: SpaceState, kind: str) -> tuple[int | None, int]:
     return space.last_snapshot, space.dirty_pages
 
 
-def _after(space: SpaceState, identity: int, kind: str) -> Context:
+def _dirtiness_after(space: SpaceState, identity: int, kind: str) -> Context:
     """Returns the dirtiness right after the snapshot `identity`."""
     interval = min(space.interval + 1, INTERVAL_MAX)
     if kind == "incremental":
@@ -185,7 +185,7 @@ def trim_in_slices(space: SpaceState, moment: Moment, events: EventBook) -> Iter
         yield
     while len(labelled := space.ring("labelled")) > (policy.labelled or 0):
         facts = space.snapshots[labelled[0]].facts
-        reason = why(space)
+        reason = why_dropped(space)
         expire_snapshot(space, facts.id, moment, events, "labelled", detail=reason)
         moment.removed.append((facts, reason))
         yield
@@ -207,7 +207,7 @@ def expire_snapshot(
     space.drop_snapshot(snapshot)
     facts = snapshot.facts
     if cause == "labelled" or moment.level >= WIDE:
-        remember(space, facts, moment.wall_ms)
+        remember_label(space, facts, moment.wall_ms)
     body = {"id": identity, "label": facts.label, "uid": space.uid, "lvc": facts.lvc, "cause": cause, **more}
     events.add(moment.index, "snapshot.expired", space.name, moment.wall_ms, body)
 
@@ -217,7 +217,7 @@ def expire_snapshot(
 # update may restore them.
 
 
-def begin_again(space: SpaceState) -> None:
+def begin_recreation(space: SpaceState) -> None:
     """Keeps the settings and snapshots of a space that begins again, until the update that covers it ends. Changes
     nothing if it has begun again before."""
     if space.before is None:
@@ -226,7 +226,7 @@ def begin_again(space: SpaceState) -> None:
         space.cover_before()
 
 
-def end_again(
+def end_recreation(
     space: SpaceState, moment: Moment, events: EventBook, *, back: bool, but: SnapshotState | None = None
 ) -> None:
     """Ends the update for a space that has begun again: restores its old settings with `back`, else keeps the new ones.
@@ -260,21 +260,21 @@ KEEP: Final = "pin what must stay longer (--pin), or raise the policy's `labelle
 R = TypeVar("R", bound=msgspec.Struct)
 
 
-def why(space: SpaceState) -> str:
+def why_dropped(space: SpaceState) -> str:
     """Returns the explanation for users why a labelled snapshot was dropped."""
     return (
         f"space {space.name!r} keeps its newest {space.policy.labelled or space.policy.ring} labelled snapshots; {KEEP}"
     )
 
 
-def by_time(wall_ms: int) -> str:
+def hint_at_time(wall_ms: int) -> str:
     """Tells users the way back to a moment whose snapshot is gone: by its time, because the archive keeps times for
     longer."""
     at = datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(timespec="milliseconds")
     return f"To go back all the same, name its time: {at.replace('+00:00', 'Z')}"
 
 
-def remember(space: SpaceState, facts: SnapshotInfo, at_ms: int) -> None:
+def remember_label(space: SpaceState, facts: SnapshotInfo, at_ms: int) -> None:
     """Remembers the label of a snapshot that was just dropped. Keeps the newest `REMOVED_MAX` labels without a
     snapshot."""
     if facts.label is not None and facts.label not in space.labels:
@@ -287,7 +287,7 @@ def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
     for removed in space.removed:
         if ref == f"@{removed.label}":
             at = f"{datetime.fromtimestamp(removed.at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-            detail += f": snapshot {removed.snapshot} of that label was removed at {at}; {why(space)}"
+            detail += f": snapshot {removed.snapshot} of that label was removed at {at}; {why_dropped(space)}"
     return Refusal("not_found", detail)
 
 
@@ -319,18 +319,18 @@ def before_update(registry: Registry, space: SpaceState, update: str) -> Snapsho
         known = f"update {identity} ({info.label!r})"
         if not taken and space.created_ms >= info.opened_ms:  # an update over a prefix goes by names
             return Refusal("not_found", f"space {space.name!r} was made after {known} began")
-        gone = f"snapshot {taken[0] if taken else None} of {known} is gone; {why(space)}"
-        return Refusal("not_found", f"{gone}. {by_time(info.opened_ms)}")
+        gone = f"snapshot {taken[0] if taken else None} of {known} is gone; {why_dropped(space)}"
+        return Refusal("not_found", f"{gone}. {hint_at_time(info.opened_ms)}")
     return Refusal("not_found", f"there is no update {update!r} over space {space.name!r}, or it ended long ago")
 
 
-def keep_apart(registry: Registry) -> Iterator[None]:
+def bound_labelled(registry: Registry) -> Iterator[None]:
     """Gives labelled snapshots of each space a bound of their own, when the cluster reaches level HOLDERS. In slices.
 
     The bound is not below their present number, so that an upgrade removes nothing.
     """
     for number, space in enumerate(registry.by_uid.values()):
-        space.keep_apart(LABELLED_DEFAULT)
+        space.bound_labelled(LABELLED_DEFAULT)
         registry.changed.add(space.uid)
         if number % SPACES_A_SLICE == SPACES_A_SLICE - 1:
             yield

@@ -346,7 +346,7 @@ class SpaceState(Watchable):
             if snapshot.id <= newest:
                 self.set_covered(snapshot, covered=True)
 
-    def keep_apart(self, least: int) -> None:
+    def bound_labelled(self, least: int) -> None:
         """Gives labelled snapshots and those of updates a bound of their own: at least `least`, and the present
         number."""
         counted = sorted(chain.from_iterable(map(self.ring, RINGS)))

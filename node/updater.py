@@ -43,7 +43,7 @@ from lastgood_server.node.many import ManySpaces, made_under
 from lastgood_server.node.registry import Registry
 from lastgood_server.node.results import KeptKeys, Refusal, Result, UpdateInfo, UpdatePartRecord
 from lastgood_server.node.rollback import Reverter
-from lastgood_server.node.snapshots import Moment, end_again, resolve_kind, settle_snapshot
+from lastgood_server.node.snapshots import Moment, end_recreation, resolve_kind, settle_snapshot
 from lastgood_server.node.space import SnapshotState, SpaceState
 from lastgood_server.node.transact import stale_epoch
 from lastgood_server.node.updates import OPEN
@@ -313,7 +313,7 @@ class Updater:
             for take, identity in space.taken:
                 if take in takes and identity in space.snapshots:
                     self._free(space, space.snapshots[identity])
-            end_again(space, self._moment, registry.events, back=False)
+            end_recreation(space, self._moment, registry.events, back=False)
             if space.gone is not None:
                 registry.uncover(space, space.gone)
             yield None
@@ -395,7 +395,7 @@ class Updater:
                 continue
             registry.changed.add(space.uid)
             target = space.snapshots[part.snapshot]
-            end_again(space, self._moment, registry.events, back=True, but=target)
+            end_recreation(space, self._moment, registry.events, back=True, but=target)
             done = self.reverter.to_snapshot(space, target, self._moment, key, reason, update=info.id)
             self.rolled_back(space)
             self._release(space, part)
@@ -426,7 +426,7 @@ class Updater:
         """Ends the update for one space, and treats its snapshot like any other."""
         snapshot = space.snapshots[part.snapshot]
         self._leave(space)
-        end_again(space, self._moment, self.registry.events, back=False, but=snapshot)
+        end_recreation(space, self._moment, self.registry.events, back=False, but=snapshot)
         self._free(space, snapshot)
 
     def _free(self, space: SpaceState, snapshot: SnapshotState) -> None:

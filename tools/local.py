@@ -135,7 +135,7 @@ class LocalCluster:
             scheme = "https" if secure else "http"
             rows = [node_row(root, number, own, scheme, host_of) for number, own in enumerate(ports, 1)]
             if secure:
-                localfiles.make(root, [row.id for row in rows], secure_like)
+                localfiles.make_secrets(root, [row.id for row in rows], secure_like)
             cluster_id = f"local-{random.SystemRandom().getrandbits(48):012x}"
             for row in rows:
                 own = localfiles.settings_of(root, row.id) if secure else {}
@@ -167,7 +167,7 @@ class LocalCluster:
             own = {"id", "data", "cluster_id", "http_listen", "raft_listen", "bulk_listen", "peers"}
             settings = {item.name: getattr(known, item.name) for item in field_values(known) if item.name not in own}
             if localfiles.is_secured(self.folder):
-                localfiles.add(self.folder, row.id)
+                localfiles.add_certificate(self.folder, row.id)
                 settings |= localfiles.settings_of(self.folder, row.id)
             write_node(self.folder, row, rows, self._file.cluster_id, settings, None)
             self._file = ClusterFile(self._file.cluster_id, rows)

@@ -152,7 +152,7 @@ def last_cluster() -> ClusterFile | None:
         return None
 
 
-def found_folder() -> Path:
+def default_folder() -> Path:
     """Returns the folder for commands that name none: that of the cluster started last, else the default `DIR`."""
     folder = last_folder()
     return folder if folder is not None and last_cluster() is not None else state_folder()
@@ -193,7 +193,7 @@ class Secrets:
     token_file: str | None = None
 
 
-def make(root: Path, node_ids: Sequence[str], like: Path | None = None) -> None:
+def make_secrets(root: Path, node_ids: Sequence[str], like: Path | None = None) -> None:
     """Makes certificates and tokens for a new cluster. Raises certs.CertsError if there are some already.
 
     `like`: folder of another cluster, whose authority and tokens this one gets too.
@@ -215,7 +215,7 @@ def make(root: Path, node_ids: Sequence[str], like: Path | None = None) -> None:
     write_atomically(root / TOKENS, "\n".join(lines) + "\n", mode=0o600)
 
 
-def add(root: Path, node_id: str) -> None:
+def add_certificate(root: Path, node_id: str) -> None:
     """Makes a certificate for another node, signed by the authority of the cluster."""
     from lastgood_server.tools import certs
 

@@ -41,7 +41,7 @@ from lastgood_server.tools.streams.format import DamagedStream
 from lastgood_server.tools.streams.repository import Backup, BackupList, Keep, NoBackup, Origin, Repository, Run
 from lastgood_server.tools.streams.runs import Scope, consistent, deleted_spaces, expire, last_run, note_run, unchanged
 from lastgood_server.tools.streams.sinks import Progress
-from lastgood_server.tools.streams.telling import Together, tell_backed_up
+from lastgood_server.tools.streams.telling import CombinedProgress, tell_backed_up
 
 
 def _backup_ref(text: str) -> tuple[str, str | None] | None:
@@ -355,13 +355,13 @@ class Restoring:
                     self._out.say(f"{space} is what its backup {found.id} holds")
                     return
                 async with large if found.size > LARGE_BYTES else nullcontext():
-                    await self._bring(store, repository, found, together.part(space))
+                    await self._bring(store, repository, found, combined.part(space))
             except TOLD as error:
                 self.failed.append(stopped(error))
                 click.echo(f"{space}: {self.failed[-1].message}", err=True)
 
         with paced(self._out, f"restore {len(chosen)} spaces") as progress:
-            together = Together(progress)
+            combined = CombinedProgress(progress)
             await in_parallel(chosen, AT_ONCE, bring_one)
         if prefix is None:
             await self.keys(store, repository, "", expected=False)
@@ -502,7 +502,7 @@ class Saving:
                 click.echo(f"{name}: {self.failed[-1].message}", err=True)
 
         with paced(self._out, f"backup {self._place}") as report:
-            progress = Together(report)
+            progress = CombinedProgress(report)
             await in_parallel(begun, AT_ONCE, end)
         return done
 

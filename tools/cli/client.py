@@ -30,7 +30,7 @@ from lastgood_server.tools.localfiles import (
     BadClusterFile,
     Secrets,
     clusters_in,
-    found_folder,
+    default_folder,
     last_endpoints,
     last_folder,
     state_folder,
@@ -210,7 +210,7 @@ def failure(error: BaseException, *, local: bool = False) -> Failure:
         document["code"] = "os_error"
     text = f"the outcome is not known: {error}" if code == UNKNOWN else plain(error)
     if local and isinstance(error, lastgood.Unavailable):
-        folder = found_folder()
+        folder = default_folder()
         folder = folder.parent if folder in clusters_in(folder.parent) else folder
         data = "" if folder == state_folder() else f" --data {shlex.quote(str(folder))}"
         text += f"\nthese are the nodes that `lastgood up` started last; `lastgood up --detach{data}` starts them again"

@@ -26,7 +26,7 @@ from lastgood_server.node.levels import RELEASE
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.node import UNIT_CONFIG
 from lastgood_server.tools.cli.output import announced
-from lastgood_server.tools.localfiles import Secrets, found_folder, last_cluster
+from lastgood_server.tools.localfiles import Secrets, default_folder, last_cluster
 from lastgood_server.tools.probe import fetch
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ def diagnose(
     with announced(client.waiting), ThreadPoolExecutor(len(client.endpoints)) as threads:
         nodes = dict(zip(client.endpoints, threads.map(lambda url: _node(client, url), client.endpoints), strict=True))
     if client.local and (cluster := last_cluster()) is not None:
-        folders = [found_folder() / node.id for node in cluster.nodes]
+        folders = [default_folder() / node.id for node in cluster.nodes]
         configs += tuple(folder / "node.toml" for folder in folders)
         logs += tuple(path.open("rb") for folder in folders if (path := folder / "node.log").exists())
     elif not configs and os.access(UNIT_CONFIG, os.R_OK):

@@ -30,7 +30,7 @@ from lastgood_server.tools.localfiles import (
     CLUSTER_FILE,
     BadClusterFile,
     clusters_in,
-    found_folder,
+    default_folder,
     is_secured,
     note_last,
     read_cluster,
@@ -188,7 +188,7 @@ def down(folder: Path | None, as_json: bool) -> None:
     Without --data it refuses if LASTGOOD_ENDPOINTS names another cluster than the one started last.
     """
     try:
-        root = (folder or found_folder()).absolute()
+        root = (folder or default_folder()).absolute()
         if folder is None and root in clusters_in(root.parent):
             root = root.parent
         clusters = [LocalCluster(each) for each in clusters_in(root) or [root]]

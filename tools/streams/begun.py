@@ -25,11 +25,11 @@ from lastgood_server.tools.streams.outgoing import beside, root_of
 from lastgood_server.tools.streams.repository import (
     VERSION,
     Backup,
-    Held,
     Intent,
     NoBackup,
     Origin,
     Repository,
+    SpaceInRun,
     backup_id,
     moment_of,
     rfc3339,
@@ -39,7 +39,7 @@ LABEL: Final = "backup"
 NAMED_MAX: Final = 10_000  # spaces in one request
 AT_ONCE: Final = 16
 """Spaces processed at a time."""
-NONE_KNOWN: Final[Mapping[str, Held]] = {}
+NONE_KNOWN: Final[Mapping[str, SpaceInRun]] = {}
 SNAPSHOT_TTL_S: Final = 7 * 24 * 3600.0
 BEGINNING: Final = timedelta(hours=1)
 WORKING_S: Final = 3600.0
@@ -89,7 +89,7 @@ async def begin(
     spaces: Sequence[str],
     *,
     full_every: int,
-    latest: Mapping[str, Held] = NONE_KNOWN,
+    latest: Mapping[str, SpaceInRun] = NONE_KNOWN,
     same: Mapping[str, Same] = NONE_SAME,
     now: Now = now_utc,
 ) -> dict[str, Begun | Made | Exception]:
@@ -153,7 +153,7 @@ async def begin(
     return {name: outcomes[name] for name in dict.fromkeys(spaces)}
 
 
-def _holds(same: Same | None, snapshot: lastgood.Snapshot, latest: Mapping[str, Held], full_every: int) -> bool:
+def _holds(same: Same | None, snapshot: lastgood.Snapshot, latest: Mapping[str, SpaceInRun], full_every: int) -> bool:
     """Tells whether the last backup has the state of the snapshot, and no full backup is due."""
     if same is None or latest[snapshot.space].depth > full_every:
         return False
@@ -349,7 +349,9 @@ def _intent(snapshot: lastgood.Snapshot, base: str | None, now: datetime) -> Int
     )
 
 
-async def _base(repository: Repository, handle: lastgood.Space, full_every: int, latest: Held | None) -> Backup | None:
+async def _base(
+    repository: Repository, handle: lastgood.Space, full_every: int, latest: SpaceInRun | None
+) -> Backup | None:
     """Returns the backup to build on, None if a full one is due."""
     if latest is not None:
         with suppress(NoBackup, DamagedStream):  # then search for another one

@@ -522,7 +522,7 @@ class Intent(msgspec.Struct, frozen=True, kw_only=True):
         return self.id == backup_id(snapshot, self.base)
 
 
-class Held(NamedTuple):
+class SpaceInRun(NamedTuple):
     """Backup that has the state of a space. `depth`: its number of backups, with all that it builds on. `facts`: see
     `facts_of`."""
 
@@ -553,7 +553,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     cluster_key: str = ""
     prefix: str | None
     keep: tuple[int, ...]
-    spaces: dict[str, Held]
+    spaces: dict[str, SpaceInRun]
     gone: list[Gone] = []
 
     @property

@@ -18,12 +18,12 @@ from lastgood_server.tools.streams.repository import (
     Backup,
     Dated,
     Gone,
-    Held,
     Keep,
     NoBackup,
     Owner,
     Repository,
     Run,
+    SpaceInRun,
     ended_by,
     facts_of,
     is_id,
@@ -140,13 +140,13 @@ async def note_run(
     Of several consecutive runs with the same result only the first and the last stay, which show since when it was so.
     """
     before = last.spaces if last is not None else {}
-    spaces: dict[str, Held] = {}
+    spaces: dict[str, SpaceInRun] = {}
     for name, backup in sorted(backups.items()):
         if name in before and before[name].backup == backup.id:
             spaces[name] = before[name]
         else:
             depth = len(await repository.lineage(name, backup.id))
-            spaces[name] = Held(backup.id, depth, facts_of(msgspec.structs.replace(infos[name], lvc=backup.lvc)))
+            spaces[name] = SpaceInRun(backup.id, depth, facts_of(msgspec.structs.replace(infos[name], lvc=backup.lvc)))
     identity = new_id(now)
     if last is not None and identity <= last.id:  # the clock was set back
         identity = new_id(moment_of(last.id[:16]) + timedelta(seconds=1))

@@ -122,7 +122,7 @@ async def told(
         await teller.tell(store)
 
 
-class Together:
+class CombinedProgress:
     """Adds up the progress of several streams that move at the same time."""
 
     def __init__(self, shown: Progress) -> None:

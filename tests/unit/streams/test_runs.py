@@ -9,12 +9,12 @@ import pytest
 
 from lastgood_server.tools.streams.repository import (
     VERSION,
-    Held,
     NoBackup,
     Owner,
     Repository,
     Run,
     SeveralSpaces,
+    SpaceInRun,
     new_id,
     runs_name,
     seal_document,
@@ -31,7 +31,7 @@ async def note(
     run = Run(
         version=VERSION, id=new_id(at(hour)), space=runs_name(key or cluster, prefix, []), cluster=cluster,
         cluster_key=key, prefix=prefix, keep=(0,) * 5,
-        spaces={name: Held(backup, 1, "") for name, backup in spaces.items()},
+        spaces={name: SpaceInRun(backup, 1, "") for name, backup in spaces.items()},
     )  # fmt: skip
     await repository.objects.put(f"runs/{run.space}/{run.id}.json", seal_document(msgspec.json.encode(run)))
 
