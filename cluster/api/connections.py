@@ -68,8 +68,8 @@ PRIVATE: Final = (  # of RequestHandler
     "_reading_paused",
     "_buffer_paused",
 )
-# Set on a request that changes nothing and may wait for long: it is cancelled when its client disconnects. Others go
-# on, because they keep their resources until they are decided.
+# Set on a request that changes nothing and may wait or search for long: it is cancelled when its client disconnects.
+# Others go on, because they keep their resources until they are decided.
 ONLY_WAITS: Final = web.RequestKey("only_waits", bool)
 
 _log = get_log("cluster.api.connections")

@@ -19,7 +19,18 @@ from lastgood.answers import Read, TokenInfo
 from lastgood.api import OPERATIONS
 from lastgood.api.consul import ConsulRequest
 from lastgood.api.operation import CLUSTER, FLEET, HOLDER, HOLDER_PATTERN, STREAM_MESSAGE_BYTES_MAX, Operation, Role
-from lastgood.requests import GetEvents, ListKeys, PostKeys, PostTx, PutData, PutState, Request, WatchSpaces
+from lastgood.requests import (
+    GetChanges,
+    GetEvents,
+    ListKeys,
+    PostKeys,
+    PostRollbacks,
+    PostTx,
+    PutData,
+    PutState,
+    Request,
+    WatchSpaces,
+)
 from lastgood_server.cluster.api import render
 from lastgood_server.cluster.api.access import Access, Caller, agent_of, program_of, with_author
 from lastgood_server.cluster.api.answer import Answer, Client, DataStream, ProblemError, parse_wait_ms, problem
@@ -256,10 +267,10 @@ class Api:
             check = CHECKS[asked.operation.id]
             if (refusal := check(asked)) is not None:
                 raise ProblemError.of(refusal)
-        if isinstance(asked, GetEvents) or (isinstance(asked, ListKeys | WatchSpaces) and asked.index is not None):
-            request[ONLY_WAITS] = True
-            if request.transport is None:  # the client has already disconnected
-                raise asyncio.CancelledError
+        if isinstance(asked, GetChanges) or (isinstance(asked, PostRollbacks) and asked.dry_run):
+            _end_with_client(request)
+        elif isinstance(asked, GetEvents) or (isinstance(asked, ListKeys | WatchSpaces) and asked.index is not None):
+            _end_with_client(request)
             if isinstance(asked, GetEvents) and asked.sse:
                 return await self._events(request, caller, asked)
             if asked.wait is not None and parse_wait_ms(asked.wait) > POLL_MS_MAX:
@@ -462,6 +473,13 @@ def reached_address(request: web.BaseRequest) -> str | None:
 
 # ------------------------------------------------------------------
 # Listener of the API: `serve` binds it, `ApiRunner` drains and stops it.
+
+
+def _end_with_client(request: web.BaseRequest) -> None:
+    """Has a request cancelled when its client disconnects."""
+    request[ONLY_WAITS] = True
+    if request.transport is None:  # the client has already disconnected
+        raise asyncio.CancelledError
 
 
 class ApiRunner:

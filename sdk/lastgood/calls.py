@@ -219,6 +219,10 @@ class Calls:
         """Returns how many calls were sent over `link` and are not answered."""
         return self._open_on.get(link, 0)
 
+    def is_overdue(self, link: int, silent_s: float) -> bool:
+        """Tells whether a call on `link` has lost half of its time, if nothing was answered for `silent_s`."""
+        return any(call.link == link and silent_s > call.timeout_s / 2 for call in self._open.values())
+
     # ------------------------------------------------------------ out
 
     def take(self, link: int, now: float) -> Frame:

@@ -509,8 +509,9 @@ class Stream:
         for link in list(self._links.values()):
             # A link whose pings are not answered ends by itself (`heartbeat_s`). A node that answers pings may need
             # long for a call. The link is left if nothing was answered for half of a call's time, so that another node
-            # has the other half.
-            if now - link.heard > self._timing.timeout_s / 2 and self._calls.open_on(link.number):
+            # has the other half. A search through many spaces has more time: elsewhere it would begin anew.
+            silent_s = now - link.heard
+            if silent_s > self._timing.timeout_s / 2 and self._calls.is_overdue(link.number, silent_s):
                 self._lost(link)
         if self._link is not None and self._used:
             self._ask_leader()

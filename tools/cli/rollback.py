@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime
 from shlex import quote
@@ -14,7 +15,7 @@ import msgspec
 import lastgood
 from lastgood.answers import StateDiff
 from lastgood.names import is_space_name, time_of
-from lastgood_server.tools.cli.client import Client, client_options, past_guards
+from lastgood_server.tools.cli.client import Client, client_options, failure, past_guards
 from lastgood_server.tools.cli.output import moment, named, size_text
 from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOMENT, fixed, time_told
 from lastgood_server.tools.cli.state import change_text, difference, tell
@@ -170,6 +171,19 @@ def _names_in(file: IO[bytes]) -> list[str]:
     return names
 
 
+def _run(
+    client: Client, work: Callable[[lastgood.Store], Awaitable[lastgood.SpacesRolledBack]], doing: str, *, dry_run: bool
+) -> lastgood.SpacesRolledBack:
+    """Runs a rollback of many spaces. Ctrl-C ends only the wait for it, so the outcome is unknown then."""
+    try:
+        return client.run(work, doing=doing)
+    except KeyboardInterrupt:
+        if dry_run:
+            raise
+        told = "the cluster goes on with a rollback that it has got; `lastgood history` shows it when it is done"
+        raise failure(lastgood.UnknownOutcome(told)) from None
+
+
 def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bool, **how: Any) -> None:
     """Rolls back many spaces. `how`: arguments of `Store.rollback`."""
 
@@ -179,7 +193,8 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
         how["to"], _ = await fixed(store, how["to"])
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
 
-    done = client.run(work, doing="looking up what they were then: a second or two for each thousand that has changed")
+    doing = "looking up what they were then: a second or two for each thousand that has changed"
+    done = _run(client, work, doing, dry_run=dry_run)
 
     def human() -> None:
         names = ["went back", "changes undone", "deleted, made since", "restored, deleted since"]
@@ -221,7 +236,7 @@ def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run
             return await past_guards(store, lambda: store.rollback_dry_run(prefix, **how))
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
 
-    done = client.run(work, doing="looking for what is bad")
+    done = _run(client, work, "looking for what is bad", dry_run=dry_run)
 
     def human() -> None:
         out, only = client.out, how["only"]

@@ -55,7 +55,7 @@ class ScriptedService:
         self.held = False
         self.lines: dict[str, Any] = {}  # of processes that may hold updates
         self.writers: list[tuple[str | None, Client]] = []  # None: its stream is over
-        self.polls: list[asyncio.Task[Any]] = []  # waits for events, which come to nothing while `held`
+        self.polls: list[asyncio.Task[Any]] = []  # waits and searches, which come to nothing while `held`
         self.answer_poll: Callable[[], None] = lambda: None  # the newest one
         self._waiting: list[tuple[Reply, Answer]] = []
 
@@ -68,7 +68,7 @@ class ScriptedService:
         self.asked.append((op, args))
         self.forwarded.append(forwarded)
         answer = self.script(op, args)
-        if self.held and op == "getEvents":
+        if self.held and op in ("getEvents", "getChanges", "postRollbacks"):
             self.answer_poll = partial(reply, answer)
             self.polls.append(asyncio.create_task(asyncio.Event().wait()))
             return self.polls[-1]

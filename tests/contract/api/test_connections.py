@@ -105,6 +105,21 @@ async def test_a_client_that_leaves_ends_its_long_poll():
         assert all(poll.cancelled() for poll in door.service.polls)
 
 
+async def test_a_client_that_leaves_ends_its_search():
+    body = b'{"prefix": "a", "where": "gold < 0", "dry_run": true}'
+    async with running() as door:
+        door.service.held = True
+        for head, sent in [(b"GET /v1/changes?since=10m%20ago", b""), (b"POST /v1/rollbacks", body)]:
+            _, writer = await connect(door)
+            writer.write(head + b" HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n")
+            writer.write(b"Content-Length: %d\r\n\r\n%b" % (len(sent), sent))
+            async with asyncio.timeout(60):
+                while not door.service.polls:
+                    await asyncio.sleep(0.01)
+                writer.close()
+                await asyncio.wait([door.service.polls.pop()])
+
+
 async def test_a_client_that_dies_within_its_body_is_no_error_of_the_node(monkeypatch):
     written = io.StringIO()
     monkeypatch.setattr(log._sink, "stream", written)

@@ -16,6 +16,7 @@ import pytest
 from lastgood_server.tools.localfiles import ClusterFile, LocalNode, write_cluster
 from tests.unit.cli.conftest import ROOT, Run
 from tests.unit.sdk.fake_cluster import FakeCluster
+from tests.waiting import until
 
 
 def test_success_is_0_and_output_is_plain_in_a_pipe(run: Run, process: Run) -> None:
@@ -132,6 +133,15 @@ def test_watch_ends_well_with_ctrl_c(url: str, cluster: FakeCluster) -> None:
         process.send_signal(signal.SIGINT)
         assert process.wait(60) == 0
         assert process.stderr.read() == b""
+
+
+def test_ctrl_c_leaves_the_outcome_of_a_rollback_unknown(url: str, cluster: FakeCluster) -> None:
+    cluster.mute = {0}
+    with start(url, "rollback", "--prefix", "a", "--where", "gold < 0") as process:
+        until(lambda: cluster.messages)
+        process.send_signal(signal.SIGINT)
+        assert b"lastgood history" in process.communicate(timeout=60)[1]
+        assert process.returncode == 4
 
 
 def test_a_reader_that_goes_early_is_no_drama(url: str, run: Run, cluster: FakeCluster) -> None:

@@ -12,10 +12,12 @@ import pytest
 from aiohttp import web
 
 import lastgood
+from lastgood import requests
 from lastgood.forks import FORKED
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
+from tests.waiting import eventually
 
 
 async def test_calls_that_start_together_travel_together(room: lastgood.Space, cluster: FakeCluster) -> None:
@@ -112,6 +114,29 @@ async def test_a_node_that_needs_long_and_answers_pings_is_not_left(cluster: Fak
         room = await store.space("room", create=True)
         assert await room.read(0, 1) == b""
     assert len(asked) == 1
+    await node.stop()
+
+
+async def test_a_search_that_outlasts_the_time_of_other_calls_is_not_begun_anew(cluster: FakeCluster) -> None:
+    asked = []
+
+    class Searching(FakeNode):
+        async def _message(self, ws: web.WebSocketResponse, request: web.Request, raw: bytes) -> bool:
+            if b"postRollbacks" not in raw:
+                return await super()._message(ws, request, raw)
+            asked.append(raw)
+            return True
+
+    node = Searching(cluster, 0)
+    await node.start()
+    hasty = replace(QUICK, timeout_s=0.1, heartbeat_s=60, stall_s=60, connect_s=60)
+    async with lastgood.connect(node.url, timing=hasty) as store:
+        await store.ask(requests.GetCluster(), timeout_s=60)  # connects, however long that takes
+        search = asyncio.create_task(store.rollback_dry_run("a", where="gold < 0"))
+        await eventually(lambda: asked)
+        await asyncio.sleep(5 * hasty.timeout_s)
+        assert len(asked) == 1 and not search.done()
+        search.cancel()
     await node.stop()
 
 
