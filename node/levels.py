@@ -38,7 +38,7 @@ UNDONE: Final = 4  # rollbacks count the changes that they undo, and no earlier 
 THINNED: Final = 4  # few automatic snapshots of the last hour are kept, and none displaces one of a rollback
 INVERSE: Final = 4  # to undo a rollback of many spaces changes only those that it changed
 CUTS: Final = 4  # many spaces go back to a label of before WIDE, though others were made since
-FLEETS: Final = 4  # snapshots and rollbacks know when they are part of a step over a fleet
+FLEETS: Final = 4  # snapshots, rollbacks and deletions know when they are part of a step over a fleet
 
 
 def _release() -> str:
