@@ -16,6 +16,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import asdict
 
 from lastgood.answers import Happening, HappeningStep, TouchedSpace
+from lastgood.api.events import NAMED, rollback_text
 from lastgood.routes.state import ROUTES, service_prefix
 from lastgood_server.cluster.api.answer import rfc3339
 from lastgood_server.node.events import EventRecord
@@ -23,7 +24,6 @@ from lastgood_server.node.results import KeptKeys, UpdateInfo
 from lastgood_server.node.snapshots import UPDATE
 from lastgood_server.node.updates import OPEN, UpdateBook
 
-NAMED: Final = 5  # spaces that an entry names
 STEPS_MAX: Final = 100  # of a release
 EVENTS_A_TICK: Final = 1_000  # in one tick of the loop: about a millisecond
 ONE_CAUSE_MS: Final = 10_000  # longest gap within a series of rollbacks or deletions by the same author
@@ -184,11 +184,6 @@ class _Summary:
     def _spaces_rolled_back(self, event: EventRecord) -> None:
         body = event.body
         named = self._named[event.index]
-        what = f"{body['changed']:,} space{'' if body['changed'] == 1 else 's'}" + (
-            f" below {body['prefix']!r}" if body["prefix"] else ""
-        )
-        if body["changed"] == 1 and named:
-            what = named[0].space
         undo = f"@{body['undo']}"
         in_effect = undo not in self._went_to
         self._went_to.add(body["to"])
@@ -197,16 +192,10 @@ class _Summary:
             ended = [one for one in self._infos if one.ended_index is not None and one.ended_index < event.index]
             same = [self.updates[one.id] for one in ended if update in (one.label, str(one.id))]
             self.taken_back += [one for one in same[:1] if one not in self.taken_back]
-        did = f"{only} of {what} went back" if (only := body.get("only")) else f"{what} went back"
-        if deleted := body.get("deleted"):
-            more = f" and {body['made'] - NAMED:,} more" if body["made"] > NAMED else ""
-            did += f", and deleted were {', '.join(deleted[:NAMED])}{more}"
-        if restored := body.get("restored"):
-            did += f", and {restored:,} deleted came back"
-        row = self._add("rollback", did, event, "back")
+        row = self._add("rollback", rollback_text(body, named), event, "back")
         if row is not None:
             row.spaces, row.undone, row.named = body["changed"], body.get("writes", 0), named
-            row.undo, row.only = undo if in_effect else None, only or UNSET
+            row.undo, row.only = undo if in_effect else None, body.get("only") or UNSET
             self._rollbacks[event.index] = row
 
     def _add_to_series(self, event: EventRecord, kind: str, did: str, state: str) -> _Row | None:

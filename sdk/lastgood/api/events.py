@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -330,6 +330,25 @@ class Happening(Struct, frozen=True):
     only: str | UnsetType = UNSET
     program: str | None = None
     address: str | None = None
+
+
+NAMED: Final = 5  # spaces that a Happening names
+
+
+def rollback_text(facts: dict[str, Any], named: list[TouchedSpace]) -> str:
+    """Returns `what` of a Happening for the facts of an event `spaces.rolled_back`."""
+    what = f"{facts['changed']:,} space{'' if facts['changed'] == 1 else 's'}" + (
+        f" below {facts['prefix']!r}" if facts["prefix"] else ""
+    )
+    if facts["changed"] == 1 and named:
+        what = named[0].space
+    did = f"{only} of {what} went back" if (only := facts.get("only")) else f"{what} went back"
+    if deleted := facts.get("deleted"):
+        more = f" and {facts['made'] - NAMED:,} more" if facts["made"] > NAMED else ""
+        did += f", and deleted were {', '.join(deleted[:NAMED])}{more}"
+    if restored := facts.get("restored"):
+        did += f", and {restored:,} deleted came back"
+    return did
 
 
 @operation("GET", "/v1/history", Role.READ, list[Happening])
