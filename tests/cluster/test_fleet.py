@@ -52,15 +52,16 @@ def saved(tmp_path_factory):
     return tmp_path_factory.mktemp("saved")
 
 
-def test_a_cluster_with_spaces_is_refused(clusters, saved):
+def test_a_cluster_with_spaces_of_another_is_refused(clusters, saved):
     with lastgood.sync.connect(clusters["b"].endpoints) as store:
-        space = store.space("old", create=True)
+        space = store.space("old-9", create=True)  # of b among three clusters, of a among two
         space.write(0, b"kept")
         words = [f"{name}={cluster.endpoints[0]}" for name, cluster in clusters.items()]
-        told = run("fleet", "create", *words, code=1)
-        assert "cluster b has spaces, such as old" in told and "backup run" in told
+        told = run("fleet", "create", *words[:2], code=1)
+        assert "cluster b has the space 'old-9', which belongs in cluster a" in told and "--split" in told
         run("backup", "run", saved, "--prefix", "", "--endpoints", clusters["b"].endpoints[0])
         space.delete()
+        assert "has the deleted space" in run("fleet", "create", *words[:2], code=1)  # a rollback would restore it
         assert "named twice" in run("fleet", "create", *words[:2], f"c={clusters['a'].endpoints[1]}", code=1)
         assert "letters a to z" in run("fleet", "create", "x1=localhost", "b=localhost:1", code=2)
 
@@ -68,7 +69,7 @@ def test_a_cluster_with_spaces_is_refused(clusters, saved):
 def test_what_it_had_comes_back_in_the_fleet(fleet, saved):
     run("backup", "restore", saved, "--all", "--endpoints", fleet["c"].endpoints[0])
     with lastgood.sync.connect(fleet["a"].endpoints) as store:
-        assert store.space("old").read() == b"kept"
+        assert store.space("old-9").read() == b"kept"
 
 
 async def test_each_space_is_in_one_cluster_whichever_was_asked(fleet):
@@ -90,7 +91,7 @@ async def test_each_space_is_in_one_cluster_whichever_was_asked(fleet):
         assert await store.kv.put("motd", b"hello")
     async with lastgood.connect(fleet["a"].endpoints) as store:
         assert (await store.kv.get("motd")).value == b"hello"
-    words = "space", "list", "--cluster", "b", "--json", "--endpoints", fleet["a"].endpoints[0]
+    words = "space", "list", "--prefix", "room-", "--cluster", "b", "--json", "--endpoints", fleet["a"].endpoints[0]
     listed = json.loads(await asyncio.to_thread(run, *words))
     assert [one["name"] for one in listed] == sorted(name for name in ROOMS if homes[name] == "b")
 
@@ -118,8 +119,10 @@ async def test_snapshots_and_rollbacks_reach_all_clusters(fleet):
         assert await states(store) == {b"baad"}
         done = await store.rollback("room-", to="@good")
         assert done.changed == len(ROOMS) and await states(store) == {b"good"}
-        await store.rollback("room-", to=done.undo)
+        undone = await store.rollback("room-", to=done.undo)
         assert await states(store) == {b"baad"}
+        told = [(one.what, one.spaces, one.undo) for one in await store.history() if "below 'room-'" in one.what]
+        assert told == [("30 spaces below 'room-' went back", 30, undo) for undo in (undone.undo, None)]
         for room in await written(store, b"    "):
             await room.resync()
             await room.save({"gold": -1 if room.name in ROOMS[:9] else 5})
@@ -160,6 +163,8 @@ async def test_a_guard_covers_all_clusters(fleet):
         assert (await store.updates.abort(opened)).state == "aborted"
         assert await states(store) == {b"new!"}
         assert {one.label for one in await store.updates.list()} >= {"v2", "v3", "v4", "v5"}
+        told = [(one.what, one.update, one.spaces) for one in await store.history() if "update v5" in one.what]
+        assert told == [("update v5 went back", opened.id, 30)]
 
 
 async def names(store: lastgood.Store, prefix: str) -> list[str]:
@@ -282,6 +287,8 @@ async def test_a_release_moves_the_spaces_of_all_clusters_and_takes_them_back(fl
         assert await states(store) == {b"v2  "} and len(new) == 30
         back = await store.routes.take_back("game")
         assert (back.version, back.spaces) == ("v1", 30) and await states(store) == {b"v1  "}
+        assert (await store.history())[0].what == "game: back to v1, 30 spaces went back"
+        assert [one.spaces for one in await store.history() if "v2" in one.what and one.service] == [30, 17]
         for room in new:
             with pytest.raises(lastgood.StaleEpoch):
                 await room.write(0, b"late")

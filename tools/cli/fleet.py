@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Final, TypeVar
 
 import click
 import msgspec
 
 import lastgood
 from lastgood import requests
-from lastgood.api.operation import FLEET_MAP
+from lastgood.answers import DeletedSpace
+from lastgood.api.operation import FLEET_MAP, FLEET_STEP
+from lastgood.calls import if_there
 from lastgood.endpoints import Endpoints
 from lastgood.fleet import Map, new_map
 from lastgood.fleet.map import read_map
+from lastgood.fleet.steps import newest
+from lastgood.requests import KeyStep
 from lastgood_server.node.levels import LEVEL
 from lastgood_server.tools.cli.client import Client, failure, make_client, raw_client_options, wrong_usage
 from lastgood_server.tools.cli.output import announced
 
+SPLIT: Final = "fleet/split"  # key that says `b of a, b, c` once the copies were compared
+AT_ONCE: Final = 32  # spaces
+READ_BYTES: Final = 1 << 20
+T = TypeVar("T")
+Stray = lastgood.SpaceInfo | DeletedSpace
 _EXAMPLE = "lastgood fleet create a=http://10.0.0.1:7801 b=http://10.0.0.4:7801"
 
 
@@ -28,16 +39,18 @@ def fleet() -> None:
 
 @fleet.command("create", epilog=f"\b\nExample:\n  {_EXAMPLE}")
 @click.argument("clusters", metavar="NAME=URL,…", nargs=-1, required=True)
+@click.option("--split", is_flag=True, help="The clusters are copies of one: each keeps only its own spaces.")
 @raw_client_options
 def create(
     clusters: tuple[str, ...],
+    split: bool,
     endpoints: str | None,
     token_file: str | None,
     cacert: str | None,
     timeout_s: float,
     as_json: bool,
 ) -> None:
-    """Make one fleet of clusters without spaces. Start your programs after that.
+    """Make one fleet of new clusters, or of copies of one. Start your programs after that.
 
     NAME is a letter. One node of a cluster is enough: it tells of the others. Repeat the command to change addresses.
     """
@@ -48,17 +61,17 @@ def create(
         raise click.UsageError("two clusters have the same name")
     client = make_client(",".join(found.clusters.values()), token_file, cacert, timeout_s, as_json)
     try:
-        with announced(client.waiting):
-            made = asyncio.run(make_fleet(client, found.clusters))
+        with announced("comparing and splitting the copies" if split else client.waiting):
+            made = asyncio.run(make_fleet(client, found.clusters, split=split))
     except lastgood.LastgoodError as error:
         raise failure(error) from None
     rows = [{"cluster": name, "nodes": urls} for name, urls in made.clusters.items()]
     client.out.document(rows, lambda: client.out.show(rows, "cluster nodes"))
 
 
-async def make_fleet(client: Client, clusters: Mapping[str, str]) -> Map:
+async def make_fleet(client: Client, clusters: Mapping[str, str], *, split: bool = False) -> Map:
     """Writes the same map into all clusters. If it is interrupted, the same call finishes it. Raises LastgoodError."""
-    stores = {name: client.connect(urls.split(",")) for name, urls in clusters.items()}
+    stores = {name: client.connect(urls.split(",")) for name, urls in sorted(clusters.items())}
     try:
         await asyncio.gather(*(store.open() for store in stores.values()))
         looked = await asyncio.gather(*(_look(name, store) for name, store in stores.items()))
@@ -72,9 +85,18 @@ async def make_fleet(client: Client, clusters: Mapping[str, str]) -> Map:
                 names = ", ".join(known.clusters)
                 raise lastgood.Conflict(f"these clusters are a fleet of {names} already, and that can't change")
             made = msgspec.structs.replace(known, version=known.version + 1, clusters=made.clusters)
-        value = msgspec.json.encode(made)
+        elif split:
+            made = msgspec.structs.replace(made, copied=await _split(stores, made))
+        for (name, store), (_, _, old) in zip(stores.items(), looked, strict=True):
+            if old is None and (stray := await anext(_strays(name, store, made), None)) is not None:
+                what = "deleted space" if isinstance(stray, DeletedSpace) else "space"
+                raise lastgood.Conflict(
+                    f"cluster {name} has the {what} {stray.name!r}, which belongs in cluster {made.home(stray.name)}: "
+                    "take clusters without data, or make a new fleet of copies of one cluster with --split"
+                )
+        steps = [KeyStep("set", FLEET_MAP, msgspec.json.encode(made))]
         for store in stores.values():
-            await store.stream.ask(requests.PostKeys(steps=[requests.KeyStep("set", FLEET_MAP, value)]))
+            await store.stream.ask(requests.PostKeys(steps=steps))
         return made
     finally:
         await asyncio.gather(*(store.close() for store in stores.values()))
@@ -92,11 +114,121 @@ async def _look(name: str, store: lastgood.Store) -> tuple[str, str, Map | None]
     urls = Endpoints(list(store.endpoints.urls))
     urls.urls += [node.http for node in cluster.nodes if node.http and urls.find(node.http) is None]
     found = await store.stream.ask(requests.ListKeys(key=FLEET_MAP))
-    if found.entries:
-        return key, ",".join(urls.urls), read_map(found.entries[0].value)
-    if spaces := await store.stream.ask(requests.ListSpaces(limit=1)):
-        raise lastgood.Conflict(
-            f"cluster {name} has spaces, such as {spaces[0].name}, and a fleet begins without any: save them with "
-            "`lastgood backup run`, delete them, make the fleet, and `lastgood backup restore --all` brings them back"
-        )
-    return key, ",".join(urls.urls), None
+    return key, ",".join(urls.urls), read_map(found.entries[0].value) if found.entries else None
+
+
+async def _strays(name: str, store: lastgood.Store, made: Map) -> AsyncIterator[Stray]:
+    """Yields the spaces of a cluster that belong in another one, then the deleted ones, which a rollback restores."""
+    for spaces in (store.spaces(), store.deleted_spaces()):
+        async for one in spaces:
+            if made.home(one.name) != name:
+                yield one
+
+
+# ------------------------------------------------------------------
+# Splits one cluster, of which all are copies. Nothing is removed before all copies were compared, and no space is ever
+# removed from the cluster that it belongs in. The map comes last, so a split that was interrupted begins again.
+
+
+async def _split(stores: Mapping[str, lastgood.Store], made: Map) -> int:
+    """Leaves each space only in its own cluster, and the keys only in the first. Returns `copied` for the map.
+
+    Raises Conflict if the copies differ.
+    """
+    first, roles = stores[made.first], {name: f"{name} of {', '.join(stores)}" for name in stores}
+    begun = any([await _has_role(store, roles[name]) for name, store in stores.items()])
+    keys, copied = await _keys(first), await _newest_update(made.first, first)
+    strays, deleted = dict[str, list[Stray]](), set[tuple[str, int]]()
+    for name, store in stores.items():
+        if await _newest_update(name, store) != copied:
+            raise _differ(f"clusters {made.first} and {name} have had other updates")
+        if other := min(await _keys(store) - keys, default=None):
+            raise _differ(f"key {other[0]!r} of cluster {name} is not the same in cluster {made.first}")
+        strays[name] = [one async for one in _strays(name, store, made)]
+        deleted |= {(one.name, one.uid) async for one in store.deleted_spaces() if made.home(one.name) == name}
+
+    async def compare(name: str, stray: Stray) -> None:
+        is_deleted = isinstance(stray, DeletedSpace)
+        if (stray.name, stray.uid) in deleted and (is_deleted or begun):  # `_remove` restores it for a moment
+            return
+        home = made.home(stray.name)
+        own = await if_there(stores[home].space_info(stray.name))
+        if own is None or not isinstance(stray, lastgood.SpaceInfo):
+            had = "has deleted the" if is_deleted else "has the"
+            raise _differ(f"cluster {name} {had} space {stray.name!r}, but cluster {home}, where it belongs, has not")
+        if not await _same(lastgood.Space(stores[name], stray), stray, lastgood.Space(stores[home], own), own):
+            raise _differ(f"space {stray.name!r} of cluster {name} is not the same in cluster {home}, where it belongs")
+
+    for name, some in strays.items():
+        await _each(some, partial(compare, name))
+    for name, store in stores.items():  # or a split with other names could remove what this one keeps
+        if not await store.kv.put(SPLIT, roles[name], cas=0):
+            await _has_role(store, roles[name])
+    for name, store in stores.items():
+        await _each([one for one in strays[name] if isinstance(one, lastgood.SpaceInfo)], partial(_remove, store))
+        for one in strays[name]:
+            if isinstance(one, DeletedSpace):  # one by one: several may have had the same name
+                await _remove(store, await store.ask(requests.RestoreSpace(space=one.name, uid=one.uid)))
+        if store is not first:
+            await store.kv.txn([KeyStep("delete-tree", ""), KeyStep("set", SPLIT, roles[name].encode())])
+    return copied[0]
+
+
+async def _has_role(store: lastgood.Store, role: str) -> bool:
+    """Tells whether a split has begun in this cluster. Raises Conflict if that was with other names."""
+    found = await store.kv.get(SPLIT)
+    if found is not None and found.value.decode() != role:
+        told = f"{store.endpoints.urls[0]} has begun to become cluster {found.value.decode()}, not {role}"
+        raise lastgood.Conflict(f"{told}: repeat the split with the same names")
+    return found is not None
+
+
+def _differ(how: str) -> lastgood.Conflict:
+    return lastgood.Conflict(f"the clusters are not copies of one: {how}. Nothing was changed")
+
+
+async def _keys(store: lastgood.Store) -> set[tuple[str, bytes, int]]:
+    return {(one.key, one.value, one.flags) for one in (await store.kv.list("")).entries if one.key != SPLIT}
+
+
+async def _newest_update(name: str, store: lastgood.Store) -> tuple[int, str]:
+    """Returns its id and when it was opened. Raises Conflict if any update is open."""
+    if (one := await newest(store, lambda one: one.state == "open")) is not None:
+        raise lastgood.Conflict(f"update {one.id} ({one.label}) is open in cluster {name}: confirm or abort it in all")
+    return next(((one.id, one.opened) for one in await store.updates.list(limit=1)), (0, ""))
+
+
+async def _same(copy: lastgood.Space, a: lastgood.SpaceInfo, own: lastgood.Space, b: lastgood.SpaceInfo) -> bool:
+    """Compares the content too: both may have had the same number of other writes."""
+    if (a.uid, a.created, a.lvc, a.size) != (b.uid, b.created, b.lvc, b.size):
+        return False
+    for offset in range(0, a.size, READ_BYTES):
+        if await copy.read(offset, READ_BYTES) != await own.read(offset, READ_BYTES):
+            return False
+    return True
+
+
+async def _remove(store: lastgood.Store, compared: lastgood.SpaceInfo) -> None:
+    """Deletes the copy of a space for good: see FLEET_STEP. Raises Conflict if it was written to meanwhile."""
+    space = lastgood.Space(store, compared)
+    if (await space.take_over()).lvc != compared.lvc:  # from here on nobody else can write
+        raise lastgood.Conflict(f"space {space.name!r} was written to during the split, and stays: stop all programs")
+
+    def delete() -> Awaitable[None]:
+        key = f"{FLEET_STEP}0-{store.idempotency_key()}"
+        return store.ask(requests.DeleteSpace(space=space.name, epoch=space.epoch, idempotency_key=key))
+
+    try:
+        await delete()
+    except lastgood.Pinned:
+        for snapshot in [one async for one in space.snapshots()]:
+            for holder in snapshot.pins:
+                await space.unpin(snapshot, holder)
+        await delete()
+
+
+async def _each(strays: Sequence[T], do: Callable[[T], Awaitable[None]]) -> None:
+    for start in range(0, len(strays), AT_ONCE):
+        for error in await asyncio.gather(*map(do, strays[start : start + AT_ONCE]), return_exceptions=True):
+            if error is not None:
+                raise error

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from msgspec import UNSET
@@ -23,17 +23,17 @@ from lastgood.answers import (
     UpdateHolder,
 )
 from lastgood.api.operation import FLEET_KEYS, FLEET_MAP
-from lastgood.calls import if_there
+from lastgood.calls import PAGE, if_there
 from lastgood.endpoints import Endpoints, parse_endpoints
 from lastgood.errors import BadRequest, NoAnswer, NoLeader, NotFound, Unavailable, UpdateInProgress
+from lastgood.fleet import history
 from lastgood.fleet.map import Map, read_map
-from lastgood.fleet.steps import Steps, Taken, chooses, joined, newest, whole_of
+from lastgood.fleet.steps import UNDO, Steps, Taken, chooses, joined, newest, undo_in, whole_of
 from lastgood.store import Store
 
 DOWN: Final = (Unavailable, NoAnswer, NoLeader)
-IDS: Final = (
-    10**9
-)  # of updates: those of cluster `b` are 2,000,000,001 and so on, those of the first cluster as they are
+IDS: Final = 10**9  # updates of cluster `b` are 2,000,000,001 and so on; the first cluster keeps its own ids
+RECOVERED: Final = 1 << 40  # each `lastgood recover` adds this to the ids of a cluster
 PLACES_MAX: Final = 1_000
 _OF_FIRST: Final = (
     requests.ListKeys,
@@ -50,8 +50,6 @@ _OF_AN_UPDATE: Final = (
     requests.AbortUpdate,
     requests.ExtendUpdate,
 )
-_UNDO: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
-"""Label that a rollback in one cluster leaves. Each numbers its own, so clients add the cluster's name."""
 
 
 async def join(store: Store) -> Fleet | None:
@@ -169,10 +167,11 @@ class Fleet:
 
     async def _roll_back(self, args: requests.PostRollbacks, **how: Any) -> Any:
         """Rolls back in the clusters that the moment belongs to."""
-        if undo := _UNDO.fullmatch(args.to or ""):
-            if not undo[2]:
+        if undo := UNDO.fullmatch(args.to or ""):
+            if undo[2]:
+                return await self.ask_one(self.only(undo[2]), args, **how)
+            if all(one.undo != args.to for one in await self._history(requests.ListHistory(limit=PAGE))):
                 raise BadRequest(f"each cluster of the fleet may have its own {args.to}: name one with --cluster")
-            return await self.ask_one(self.only(undo[2]), args, **how)
         if (args.at or "").startswith("update:"):
             args = replace(args, at=UNSET, update=str(args.at).removeprefix("update:"))
         # With where, only and so on, each space goes back to its own update of that label.
@@ -180,7 +179,7 @@ class Fleet:
             member, update = await self._update_named(args.update)
             if member is not self.first and (whole := whole_of(update)) is not None:
                 args = replace(args, update=whole)
-            elif member is self.first and update.keys is not None:
+            elif update.id <= self.map.copied or (member is self.first and update.keys is not None):
                 args = replace(args, update=update.id)
             else:
                 return await self.ask_one(member, replace(args, update=update.id), **how)
@@ -248,7 +247,7 @@ class Fleet:
             args = replace(args, holder=member.holder)
         elif isinstance(holder, UpdateHolder):
             args = replace(args, holder=UpdateHolder(member.holder, holder.lost_s))
-        if isinstance(args, requests.PostRollbacks) and (undo := _UNDO.fullmatch(args.to or "")):
+        if isinstance(args, requests.PostRollbacks) and (undo := UNDO.fullmatch(args.to or "")):
             args = replace(args, to=undo[1] + undo[2].removeprefix(member.name) + undo[3])
         try:
             found = await member.stream.ask(args, **how)
@@ -259,7 +258,7 @@ class Fleet:
         except UpdateInProgress as error:
             raise await self.shown_error(member, error) from None
         if isinstance(found, SpacesRolledBack):
-            return replace(found, undo=_undo_in(member.name, found.undo))
+            return replace(found, undo=undo_in(member.name, found.undo))
         if isinstance(found, list) and found and isinstance(found[0], Update):
             return [self._shown(member, one) for one in found]
         return self._shown(member, found) if isinstance(found, Update) else found
@@ -274,13 +273,13 @@ class Fleet:
 
     def _shown(self, member: Member, update: Update) -> Update:
         """Returns an update of one cluster with the id that the fleet knows. A part has that of the whole."""
-        place = 0 if member is self.first else ord(member.name) - ord("a") + 1
+        place = 0 if member is self.first or update.id <= self.map.copied else ord(member.name) - ord("a") + 1
         return replace(joined(update, ()), id=whole_of(update) or place * IDS + update.id)
 
     def _known(self, update: int) -> tuple[Member, int]:
         """Returns the cluster of an update, and its id there."""
-        place, own = divmod(update, IDS)
-        return self.only(chr(ord("a") + place - 1)) if place else self.first, own
+        place = update % RECOVERED // IDS
+        return self.only(chr(ord("a") + place - 1)) if place else self.first, update - place * IDS
 
     # ------------------------------------------------------------ lists
 
@@ -353,13 +352,8 @@ class Fleet:
         return Changes(count, changed, seen, spaces[:1_000], authors, sum(part.deleted for part in some))
 
     async def _history(self, args: requests.ListHistory) -> list[Happening]:
-        found = await self.all(lambda one: one.stream.ask(replace(args)))
-        rows = [
-            replace(one, what=f"{name}: {one.what}", undo=_undo_in(name, one.undo))
-            for name, some in found.items()
-            for one in some
-        ]
-        return sorted(rows, key=lambda one: one.at, reverse=True)[: args.limit]
+        found = await self.all(lambda one: history.parts_of(one, args, partial(self._shown, one)))
+        return history.merged(found, self.map.copied)[: args.limit]
 
     async def _updates(self, args: requests.ListUpdates) -> list[Update]:
         found = await self.all(lambda one: self.ask_one(one, replace(args, before=None)))
@@ -367,7 +361,7 @@ class Fleet:
         for name in sorted(found):  # that of the first cluster stands for all
             for one in found[name]:
                 parts.setdefault(one.id, []).append(one)
-        rows = [joined(some[0], some) for some in parts.values()]
+        rows = [joined(some[0], some if some[0].id > self.map.copied else ()) for some in parts.values()]
         return sorted(rows, key=lambda one: one.opened, reverse=True)[: args.limit]
 
     async def _watch(self, args: requests.WatchSpaces) -> SpacesWatched:
@@ -440,12 +434,6 @@ async def _head(items: AsyncIterator[Any], many: int) -> list[Any]:
     while len(rows) < many and (one := await anext(items, None)) is not None:
         rows.append(one)
     return rows
-
-
-def _undo_in(cluster: str, label: str | None) -> str | None:
-    """Returns the label of an undo as the fleet knows it."""
-    undo = _UNDO.fullmatch(label or "")
-    return label if undo is None else undo[1] + cluster + undo[3]
 
 
 _LISTS: Final[dict[type[Any], Callable[[Fleet, Any], Any]]] = {

@@ -21,11 +21,13 @@ class Map(Struct, frozen=True, forbid_unknown_fields=True):
     """Clusters by their names, each one letter, with the addresses of their nodes.
 
     shares: For each of 1,024 shares of all names the letter of the cluster that has these spaces.
+    copied: Id of the newest update from before one cluster was split into these: each has it, and all older ones.
     """
 
     version: int
     clusters: dict[str, str]
     shares: str
+    copied: int = 0
 
     @property
     def first(self) -> str:

@@ -47,6 +47,7 @@ from lastgood.routes.rules import hash_of
 
 if TYPE_CHECKING:
     from lastgood.fleet.clusters import Fleet, Member
+    from lastgood.store import Store
 
 LOCK: Final = "fleet/lock"
 LATER: Final = "fleet/later/"
@@ -62,6 +63,8 @@ MARGIN_S: Final = 5.0  # by which the other clusters' deadlines are later than t
 LONG_S: Final = 1_800.0
 OPEN: Final = (Unavailable, NoAnswer, NoLeader, UnknownOutcome)
 """Errors after which a cluster may still have to do a step."""
+UNDO: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
+"""Label that a rollback in one cluster leaves. Each numbers its own, so clients add the cluster's name."""
 _NONE: Final = "no space begins with"
 _NONE_THEN: Final = "there was no space then"
 _NOTHING: Final = re.compile(f"{_NONE}|has what the condition names|were deleted since|of many spaces are known")
@@ -490,6 +493,8 @@ class Steps:
 
     async def part(self, member: Member, update: int) -> Update:
         """Returns the part that another cluster has of an update of the first one. Raises NotFound."""
+        if update <= self._fleet.map.copied:
+            return await member.updates.get(update)
         if (record := await self.record(update)) is not None:
             return await member.updates.get(record.ids[member.name])
         if (found := await newest(member, lambda one: whole_of(one) == update)) is None:
@@ -502,7 +507,8 @@ class Steps:
         async def part(member: Member) -> Update | None:
             return first if member is self._first else await if_there(self.part(member, first.id))
 
-        found = await self._fleet.all(part, [self._first] if first.keys is None else None)
+        alone = first.keys is None or first.id <= self._fleet.map.copied  # a copy names the spaces of all
+        found = await self._fleet.all(part, [self._first] if alone else None)
         return {name: one for name, one in found.items() if one is not None}
 
     async def get(self, first: Update) -> Update:
@@ -701,6 +707,12 @@ def _undo(step: Step) -> str:
     return f"@before-rollback-fleet-{step.number}"
 
 
+def undo_in(cluster: str, label: str | None) -> str | None:
+    """Returns the label of an undo as the fleet knows it."""
+    undo = UNDO.fullmatch(label or "")
+    return label if undo is None else undo[1] + cluster + undo[3]
+
+
 def _later_than(deadline_s: float) -> float:
     return min(deadline_s + MARGIN_S, PROMISED_S)
 
@@ -709,7 +721,7 @@ def _named(name: str, error: Refused, more: str = "") -> Refused:
     return type(error)(f"cluster {name}: {error.detail}{more}", code=error.code, status=error.status, extra=error.extra)
 
 
-async def newest(member: Member, matches: Callable[[Update], bool]) -> Update | None:
+async def newest(member: Store, matches: Callable[[Update], bool]) -> Update | None:
     """Returns the newest update of a cluster that matches."""
     one: Update
     async for one in listed(member.stream.ask, requests.ListUpdates(limit=PAGE), "before", lambda last: last.id):
