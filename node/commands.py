@@ -480,6 +480,11 @@ class RollbackKvOp(Struct, array_like=True, tag="kr"):
     reason: str | None = None
 
 
+class UndoKvOp(RollbackKvOp, array_like=True, tag="ku"):
+    """Rolls back only the keys below `prefix` that change `index` changed, to before it. Known from level KEYS_UNDONE
+    on."""
+
+
 class OpenSessionOp(Struct, array_like=True, tag="os"):
     """Opens an SDK session; its id is drawn from a replicated counter."""
 
@@ -569,6 +574,7 @@ LogOperation: TypeAlias = (
     | AbortUpdateOp
     | KvOp
     | RollbackKvOp
+    | UndoKvOp
     | OpenSessionOp
     | Tick
     | AbsenceOp

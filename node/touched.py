@@ -31,6 +31,7 @@ from lastgood_server.node.commands import (
     StagePart,
     TakeSnapshotsOp,
     Tick,
+    UndoKvOp,
 )
 from lastgood_server.node.registry import Registry
 
@@ -54,6 +55,7 @@ QUIET: Final = frozenset(
         StagePart,
         TakeSnapshotsOp,
         Tick,
+        UndoKvOp,
     }
 )
 """They change no space's version."""

@@ -87,6 +87,7 @@ RESULTS: Final[dict[type, type]] = {
     ops.AbortUpdateOp: UpdateInfo,
     ops.KvOp: KvDone,
     ops.RollbackKvOp: KvRolledBack,
+    ops.UndoKvOp: KvRolledBack,
     ops.OpenSessionOp: SessionDone,
 }
 

@@ -20,7 +20,7 @@ from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import check_no_release, check_no_release_below, check_route_has_rules
 from lastgood_server.node import commands as ops
 from lastgood_server.node import results
-from lastgood_server.node.levels import HOLDERS, KV, OWNED, RELEASES, WIDE
+from lastgood_server.node.levels import HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
 from lastgood_server.node.results import Outcome, Refusal, Replayed
 
 
@@ -292,10 +292,16 @@ class Writes:
     def roll_back_keys(self, args: requests.PostKeysRollback, index: int, reply: Reply) -> None:
         """Rolls keys back. `index`: the change after which the keys had the wanted state."""
         self.need(KV, "a rollback of keys")
+        if args.undo:
+            self.need(KEYS_UNDONE, "to undo one change of keys")
         if not self.replayed(args):
             check_no_release_below(self._host.machine.registry, args.prefix)
-        operation = operation_of(ops.RollbackKvOp, args, index=index)
-        self._submit(operation, lambda done: Answer(200, answer_of(answers.KeysRolledBack, done)), reply)
+
+        def told(done: results.KvRolledBack) -> Answer:
+            can_undo = done.keys and self._host.machine.registry.level >= KEYS_UNDONE
+            return Answer(200, answer_of(answers.KeysRolledBack, done, undo=done.index if can_undo else UNSET))
+
+        self._submit(operation_of(ops.UndoKvOp if args.undo else ops.RollbackKvOp, args, index=index), told, reply)
 
     def replayed(self, args: requests.Seated) -> bool:
         """True if the log knows the outcome of this request. That is the answer then, whatever has changed since."""

@@ -54,7 +54,7 @@ class Keys:
         """Restores all keys that begin with `prefix`, in one step, to right after the change with that `index`.
 
         Instead of an index you can name a time, as for a space: `"10m ago"`, a `datetime` or a `timedelta`. The
-        rollback is a change like any other, so it can be undone too. Raises OutsideWindow if an old value is no longer
+        rollback is a change like any other, so `undo` takes it back. Raises OutsideWindow if an old value is no longer
         kept, NotFound if no key existed at that time.
         """
         return await self._rollback(prefix, index, reason=reason)
@@ -62,6 +62,14 @@ class Keys:
     async def rollback_dry_run(self, prefix: str, index: int | str | datetime | timedelta) -> KeysRolledBack:
         """Returns what `rollback` would change, and changes nothing."""
         return await self._rollback(prefix, index, dry_run=True)
+
+    async def undo(self, prefix: str, index: int, *, reason: str | None = None) -> KeysRolledBack:
+        """Takes back the change with that `index`, such as a rollback: the keys below `prefix` that it changed become
+        what they were before it. All others stay as they are.
+
+        Raises OutsideWindow if the change is no longer kept, NotFound if it changed none of these keys.
+        """
+        return await self._rollback(prefix, index, reason=reason, undo=True)
 
     async def _rollback(self, prefix: str, index: int | str | datetime | timedelta, **how: Any) -> KeysRolledBack:
         args = PostKeysRollback(prefix=prefix, **how)
@@ -163,3 +171,4 @@ class SyncKeys(Blocking):
     txn = blocking(Keys.txn)
     history = blocking(Keys.history)
     rollback = blocking(Keys.rollback)
+    undo = blocking(Keys.undo)

@@ -102,6 +102,18 @@ async def test_keys_survive_a_restart_of_all(running: LocalCluster, tmp_path: Pa
         assert await store.kv.put("r/8", b"x", cas=before.entries[7].modify_index + 1) is False
 
 
+def test_the_undo_of_a_rollback_leaves_what_other_keys_became_since(running: LocalCluster, tmp_path: Path) -> None:
+    user = User(running, tmp_path)
+    with lastgood.sync.connect(running.endpoints) as store:
+        good = store.kv.txn([KeyStep("set", "u/a", b"1"), KeyStep("set", "u/b", b"1")]).index
+        store.kv.txn([KeyStep("set", "u/a", b"2"), KeyStep("set", "u/c", b"2")])
+        undo = user.run("kv", "rollback", "u/", "--to", good).partition("undo it: lastgood ")[2]
+        store.kv.txn([KeyStep("set", "u/b", b"3"), KeyStep("set", "u/d", b"3")])
+        user.run(*undo.split())
+        found = {one.key: one.value for one in store.kv.list("u/").entries}
+    assert found == {"u/a": b"2", "u/b": b"3", "u/c": b"2", "u/d": b"3"}
+
+
 def test_the_commands(running: LocalCluster, tmp_path: Path) -> None:
     run = partial(User(running, tmp_path).run, "kv")
     run("put", "cli/a", "v1")

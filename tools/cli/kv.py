@@ -113,17 +113,29 @@ def history(client: Client, prefix: str, limit: int) -> None:
 @click.argument("prefix")
 @click.argument("time", type=TIME, required=False)
 @click.option("--to", "index", type=click.IntRange(1), help="Not a time, but an index of `kv list` or `kv history`.")
+@click.option("--undo", type=click.IntRange(1), help="Only the keys that the change with this index changed.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--reason", default=None, help="Told with the event.")
 @client_options
 def rollback(
-    client: Client, prefix: str, time: str | None, index: int | None, reason: str | None, *, dry_run: bool
+    client: Client,
+    prefix: str,
+    time: str | None,
+    index: int | None,
+    undo: int | None,
+    reason: str | None,
+    *,
+    dry_run: bool,
 ) -> None:
     """Bring all keys that begin with PREFIX back to what they were at a time: 14:05, 'yesterday 18:00', '5m ago'."""
-    then = time or index
-    if then is None or (time and index):
-        raise click.UsageError("name a TIME, or an index with --to")
-    if dry_run:
+    then = time or index or undo
+    if then is None or [time, index, undo].count(None) != 2:
+        raise click.UsageError("name a TIME, or an index with --to or --undo")
+    if undo and dry_run:
+        raise click.UsageError("--undo has no dry run: `lastgood kv history` shows that change")
+    if undo:
+        done = client.run(lambda store: store.kv.undo(prefix, undo, reason=reason))
+    elif dry_run:
         done = client.run(lambda store: store.kv.rollback_dry_run(prefix, then))
     else:
         done = client.run(lambda store: store.kv.rollback(prefix, then, reason=reason))
@@ -139,7 +151,8 @@ def rollback(
                 out.say(f"… ({len(rows):,} of {done.keys:,})")
         else:
             out.show(done, "index to_index keys")
-            out.say(f"undo it: lastgood kv rollback {quote(prefix)} --to {done.index - 1}")
+            if done.undo:
+                out.say(f"undo it: lastgood kv rollback {quote(prefix)} --undo {done.undo}")
 
     client.out.document(done, human)
 

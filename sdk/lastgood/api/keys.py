@@ -150,6 +150,7 @@ class KeysRolledBack(Struct, frozen=True):
     keys: How many keys changed by it.
     dry_run: Whether it was only worked out.
     changes: For a dry run the first 1,000 keys that would change.
+    undo: The index to undo it with. Absent if no key changed.
 
     >>> before = await store.kv.list("motd")
     >>> await store.kv.put("motd", b"oops")
@@ -163,6 +164,7 @@ class KeysRolledBack(Struct, frozen=True):
     keys: int
     dry_run: bool | UnsetType = UNSET
     changes: list[KeyBack] | UnsetType = UNSET
+    undo: int | UnsetType = UNSET
 
 
 @operation("GET", "/v1/keys", Role.READ, Found, "too_large", "rate_limited")
@@ -217,6 +219,7 @@ class PostKeysRollback(Accountable, kw_only=True):
     index: The `index` of an answer or of a change; the state right after it comes back. Give either this or `at`.
     at: A time (RFC 3339), or how long ago: `10m ago`.
     dry_run: Only tell what would change.
+    undo: Take back only the keys that the change at `index` changed, to what they were before it.
     """
 
     prefix: str
@@ -224,3 +227,4 @@ class PostKeysRollback(Accountable, kw_only=True):
     reason: Reason | None = None
     at: Moment | UnsetType = UNSET
     dry_run: bool = False
+    undo: bool = False

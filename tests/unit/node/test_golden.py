@@ -55,6 +55,7 @@ from lastgood_server.node.commands import (
     TakeSnapshotsOp,
     Tick,
     Tx,
+    UndoKvOp,
     WithCaller,
     configuration_of,
     decode_command,
@@ -208,6 +209,13 @@ def test_keys():
     operations = [KvOp(steps, Key("k", b"\x08" * 16)), KvOp(steps[:1]), turn]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-kv.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_undo_of_keys():
+    operations = [UndoKvOp("a/", 7, WithCaller("ci"), "why")]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-kv-undo.bin", raw)
     assert decode_command(raw).operations == operations
 
 

@@ -9,7 +9,16 @@ import pytest
 
 from lastgood_server.cluster.transfer.manifest import LeafBook, build_frozen, decode_state, encode_state
 from lastgood_server.node import kv, kv_changes
-from lastgood_server.node.commands import Key, KvOp, KvStep, RaiseLevel, RefoundOp, RollbackKvOp, encode_command
+from lastgood_server.node.commands import (
+    Key,
+    KvOp,
+    KvStep,
+    RaiseLevel,
+    RefoundOp,
+    RollbackKvOp,
+    UndoKvOp,
+    encode_command,
+)
 from lastgood_server.node.kv import KvBook
 from lastgood_server.node.kv_changes import changes
 from lastgood_server.node.levels import KV, Build
@@ -226,6 +235,19 @@ def test_a_prefix_goes_back_to_every_state_that_is_kept(monkeypatch: pytest.Monk
                 went += 1
     assert went > 30 and refused > 10
     assert rig.one(RollbackKvOp("", book.meta.newest + 1)).code == "bad_request"
+
+
+def test_a_change_is_undone_whole_or_not_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kv, "LOG_MAX", 6)
+    rig = Rig()
+    first = rig.one(KvOp([put("a/1", b"1"), put("a/2", b"1")]))
+    second = rig.one(KvOp([KvStep("delete", "a/1"), put("a/3", b"2"), put("b", b"2")]))
+    rig.one(KvOp([put("a/2", b"3")]))
+    assert rig.one(UndoKvOp("c", second.index)).code == "not_found"
+    assert rig.one(UndoKvOp("a/3", second.index)).keys == 1
+    assert rig.one(UndoKvOp("", first.index)).code == "outside_window", "only one of its two keys is left in the log"
+    assert rig.one(UndoKvOp("a/", second.index)).keys == 1
+    assert values(rig) == {"a/1": b"1", "a/2": b"3", "b": b"2"}
 
 
 def test_a_rollback_is_told_of_and_can_be_undone() -> None:
