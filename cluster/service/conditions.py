@@ -30,6 +30,7 @@ from lastgood_server.node.image import Gone
 from lastgood_server.node.policy import LABELLED_DEFAULT
 from lastgood_server.node.reads import Glance
 from lastgood_server.node.registry import GONE_MS, Registry
+from lastgood_server.node.reserve import RESTORED
 from lastgood_server.node.results import Refusal, SnapshotInfo, SpaceRecord, UpdateInfo, UpdatePartRecord
 from lastgood_server.node.since import CLOCKS_MS
 from lastgood_server.node.snapshots import UPDATE
@@ -37,6 +38,8 @@ from lastgood_server.node.space import SpaceState
 
 Made = TypeVar("Made", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
+# Apply knows an older state only as the hidden space that the leader wrote it to, alone or with its snapshot.
+_OLDER_STATE: Final = re.compile(rf"\('{RESTORED}\w+', '\d+'\)|'{RESTORED}\w{{24}}'")
 
 
 def identity(args: requests.Seated) -> ops.Ident | None:
@@ -291,7 +294,7 @@ Found = TypeVar("Found")
 
 
 def refusal(refused: Refusal) -> Answer:
-    return problem(refused.code, refused.detail, **(refused.extra or {}))
+    return problem(refused.code, _OLDER_STATE.sub("an older state", refused.detail), **(refused.extra or {}))
 
 
 def unwrap(found: Found | Refusal) -> Found:
