@@ -11,6 +11,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from lastgood.api.operation import Author
+from lastgood_server.node.levels import WAYS_BACK
 from lastgood_server.node.results import Refusal
 from lastgood_server.node.rows import NUMBER, Names, Rows
 
@@ -18,6 +19,7 @@ from lastgood_server.node.rows import NUMBER, Names, Rows
 RINGS: Final = Names(
     lambda name: bytes([name & 1]) + NUMBER.encode(name >> 1), lambda key: NUMBER.decode(key[1:]) << 1 | key[0]
 )
+SPARED_MAX: Final = 16  # decides in apply: see `EventBook._pop`
 
 EventType = Literal[
     "kv.rollback",
@@ -64,6 +66,7 @@ class EventBook:
         self.listener: Callable[[EventRecord], None] | None = None
         self.by: int | str | None = None  # author of the next events: see `Registry.made_by`
         self.author_of: Callable[[int], Author | None] = lambda number: None
+        self.level: Callable[[], int] = lambda: 1  # the cluster's feature level
         self.table = Rows[int, EventRecord](self._find, self._names, lambda: self.seq << 1 | 1)
 
     def add(self, index: int, type_: EventType, space: str, at_ms: int, body: dict[str, Any]) -> None:
@@ -80,11 +83,21 @@ class EventBook:
         number = int(ring is self.other_ring)
         self.table.changed.add(self.seq << 1 | number)
         if len(ring) > self.events_max:
-            oldest = ring.popleft()
+            oldest = self._pop(ring)
             self.dropped[oldest.type] = oldest.seq
             self.table.changed.add(oldest.seq << 1 | number)
         if self.listener is not None:
             self.listener(event)
+
+    def _pop(self, ring: deque[EventRecord]) -> EventRecord:
+        """Removes the oldest event, but spares a few rollbacks of many spaces: each names its undo, and the events of
+        its own spaces may fill the ring."""
+        if ring[0].type == "spaces.rolled_back" and self.level() >= WAYS_BACK:
+            for place, event in enumerate(islice(ring, min(SPARED_MAX, self.events_max // 2) + 1)):
+                if event.type != "spaces.rolled_back":
+                    del ring[place]
+                    return event
+        return ring.popleft()
 
     def after(
         self, seq: int, *, types: frozenset[str] | None = None, space: str | None = None, limit: int = 1000

@@ -39,8 +39,8 @@ THINNED: Final = 4  # few automatic snapshots of the last hour are kept, and non
 INVERSE: Final = 4  # to undo a rollback of many spaces changes only those that it changed
 CUTS: Final = 4  # many spaces go back to a label of before WIDE, though others were made since
 FLEETS: Final = 4  # snapshots, rollbacks and deletions know when they are part of a step over a fleet
+WAYS_BACK: Final = 4  # the events of the newest rollbacks of many spaces outlast those of single spaces
 KEYS_UNDONE: Final = 4  # one change of keys can be undone, and other keys stay
-FLEETS: Final = 4  # snapshots and rollbacks know when they are part of a step over a fleet
 
 
 def _release() -> str:

@@ -186,7 +186,7 @@ class Registry:
         self.book.weigh, self.book.use = self.spaces.weigh, self.spaces.use
         self.authors = AuthorBook()
         self.events = EventBook(limits.events_max)
-        self.events.author_of = self.authors.get
+        self.events.author_of, self.events.level = self.authors.get, lambda: self.level
         self.idempotency = IdempotencyBook(limits)
         self.stages = StageBook(limits)
         self.updates = UpdateBook(limits)

@@ -46,6 +46,9 @@ class _Changed(NamedTuple):
     def changes(self) -> int:
         return self.after - self.before
 
+    def answer(self, count: int, diff: StateDiff) -> ChangedSpace:
+        return ChangedSpace(self.name, count, diff.changes, diff.more, self.deleted, self.restored)
+
 
 class _Author(msgspec.Struct):
     """Changes by one author."""
@@ -109,15 +112,12 @@ class ChangeReads:
         raw = await self._selective.do(mending.Differ(pairs))
         diffs = msgspec.json.decode(raw, type=list[StateDiff])
         by = [
-            ChangedBy(*author, one.count, one.spaces, ChangedSpace(one.space.name, one.most, diff.changes, diff.more))
+            ChangedBy(*author, one.count, one.spaces, one.space.answer(one.most, diff))
             for (author, one), diff in zip(authors.items(), diffs[len(shown) :], strict=True)
         ]
         by.sort(key=lambda one: -one.count)
         shown_diffs = diffs[: len(shown)] + [NOT_COMPARED] * (CHANGED_MAX - len(shown))
-        rows = [
-            ChangedSpace(one.name, one.changes, diff.changes, diff.more, one.deleted, one.restored)
-            for one, diff in zip(changed, shown_diffs, strict=False)
-        ]
+        rows = [one.answer(one.changes, diff) for one, diff in zip(changed, shown_diffs, strict=False)]
         count, deleted = sum(one.changes for one in changed), sum(one.deleted for one in changed)
         reply(Answer(200, Changes(count, len(changed), len(names), rows, by, deleted)))
 

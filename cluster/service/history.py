@@ -194,7 +194,8 @@ class _Summary:
             self.taken_back += [one for one in same[:1] if one not in self.taken_back]
         row = self._add("rollback", rollback_text(body, named), event, "back")
         if row is not None:
-            row.spaces, row.undone, row.named = body["changed"], body.get("writes", 0), named
+            row.spaces = body["changed"] or body.get("made", 0) + body.get("restored", 0)
+            row.undone, row.named = body.get("writes", 0), named
             row.undo, row.only = undo if in_effect else None, body.get("only") or UNSET
             self._rollbacks[event.index] = row
 

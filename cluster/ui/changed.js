@@ -11,15 +11,18 @@ import { Fields } from "./state.js";
 const SHOWN = 20;
 const ms = (at) => at ? Date.parse(at) : clock.now();
 
+/** A deleted space has no page to link to. */
+const Name = ({ one }) => one.deleted ? one.space : html`<${SpaceLinks} spaces=${[one]} />`;
+
 const Author = ({ one, onBack }) => html`<tr>
   <th scope="row">${one.program ?? "not known"} ${one.by && html`<span class="dim">${one.by}</span>`}</th>
   <td class="number">${many(one.count, "change")}</td>
-  <td><${SpaceLinks} spaces=${[one.example]} /> <${Fields} ...${one.example} /></td>
+  <td><${Name} one=${one.example} /> <${Fields} ...${one.example} /></td>
   <td>${(one.program ?? one.by) && html`<${Action} onClick=${() => onBack(one.program ?? one.by)}>Take back …<//>`}</td>
 </tr>`;
 
 const Space = ({ one }) => html`<tr>
-  <th scope="row">${one.deleted ? one.space : html`<${SpaceLinks} spaces=${[one]} />`}
+  <th scope="row"><${Name} one=${one} />
     ${(one.deleted || one.restored) && html` <span class="dim">${one.deleted ? "deleted" : "restored"}</span>`}</th>
   <td class="number">${many(one.count, "change")}</td>
   <td><${Fields} ...${one} /></td>

@@ -26,10 +26,12 @@ from lastgood_server.node.commands import (
     RollbackOp,
     RollbackSpacesOp,
     TakeSnapshotsOp,
+    Tick,
     Tx,
     WithCaller,
 )
 from lastgood_server.node.levels import LEVEL, WIDE, Build
+from lastgood_server.node.settings import StateLimits
 from tests.unit.node.rig import Rig
 
 ROOMS = [f"room-{number}" for number in range(8)]
@@ -207,6 +209,7 @@ async def test_each_program_answers_for_its_own_deletions_and_restored_spaces_ar
         rig.one(DeleteSpaceOp(name, ident=Authored(Author(None, program, "::1"))))
     rig.one(RestoreSpaceOp("room-1"))
     rig.one(RollbackSpacesOp("@good", "room-"))
+    assert (await told(rig))[0].spaces == 1, "else the console offers no undo"
     assert [(row.what, row.program) for row in await told(rig)] == [
         ("0 spaces below 'room-' went back, and 1 deleted came back", None),
         ("room-1 was restored", None),
@@ -222,3 +225,18 @@ async def test_an_update_that_goes_back_names_what_it_deletes(rig: Rig) -> None:
     rig.one(AbortUpdateOp(1))
     (row,) = await told(rig)
     assert "were deleted: 'room-new'" in row.what
+
+
+@pytest.mark.parametrize("level", [WIDE, LEVEL])
+async def test_a_rollback_of_more_spaces_than_events_are_kept_still_names_its_undo(level: int) -> None:
+    rig = Rig(limits=StateLimits(events_max=4))
+    rig.one(RaiseLevel(Build(level, "")))
+    rig.apply(*map(CreateSpaceOp, ROOMS))
+    for _ in range(4):  # more than are spared
+        rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
+        rig.apply(*(Tx(name, [(0, b"bad")]) for name in ROOMS))
+        done = rig.one(RollbackSpacesOp("@good", "room-"))
+        while rig.machine.registry.bulk.pending:
+            rig.one(Tick())
+    row = (await told(rig))[0]
+    assert (row.spaces, row.undo) == ((len(ROOMS), f"@{done.undo}") if level == LEVEL else (4, None))
