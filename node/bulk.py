@@ -268,6 +268,11 @@ class BulkBook:
             found = [take for take in found if take.whole and prefix.startswith(take.prefix)][-1:]
         return [take for take in found if take.index == found[-1].index]
 
+    def prefixes(self, label: str) -> list[str]:
+        """Returns the prefixes that have a bulk snapshot of that label, newest first."""
+        takes = (one for one in reversed(self.operations.values()) if isinstance(one, BulkSnapshot))
+        return list(dict.fromkeys(take.prefix for take in takes if take.label == label))
+
     def of_update(self, update: int) -> list[int]:
         """Returns the numbers of the bulk snapshots of an update. An update that has grown has several."""
         return [

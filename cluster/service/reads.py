@@ -574,9 +574,12 @@ class Reads:
             restored = set(plan.restored)
             undone = [times for uid, (times, deleted) in since.items() if not deleted or uid in restored]
             counts = plan.changed + len(undone), plan.writes + sum(undone), len(plan.made), len(restored)
-            by_uid = self._host.machine.registry.by_uid
+            by_uid, bulk = self._host.machine.registry.by_uid, self._host.machine.registry.bulk
             deleted = [by_uid[uid].name for uid in plan.made[:NAMED_MAX] if uid in by_uid] or UNSET
-            body = answers.SpacesRolledBack(asked.prefix, *counts, dry_run=True, to=asked.to, deleted=deleted)
+            prefixes = bulk.prefixes(asked.to[1:]) if asked.prefix is None and asked.to.startswith("@") else UNSET
+            body = answers.SpacesRolledBack(
+                asked.prefix, *counts, dry_run=True, to=asked.to, deleted=deleted, prefixes=prefixes
+            )
             reply(Answer(200, body))
 
         def look() -> None:

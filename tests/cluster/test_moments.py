@@ -181,3 +181,29 @@ def write_until_it_goes_back(room: lastgood.sync.Space) -> None:
         while True:
             room.write(1 << 20, b"late")
             time.sleep(0.01)
+
+
+def test_a_label_of_two_prefixes_needs_the_prefix(running, store, tmp_path):
+    user = User(running, tmp_path)
+    barn, shed = (store.space(name, create=True) for name in ("barn-1", "shed-1"))
+    barn.save({"pigs": 1})
+    store.snapshot_many(prefix="barn-", label="harvest")
+    barn.save({"pigs": 2})
+    assert user.json("rollback", "@harvest", "--dry-run")["changed"] == 1
+    store.snapshot_many(prefix="shed-", label="harvest")
+    shed.save({"pigs": 3})
+    for more in ((), ("--dry-run",), ("--only", "pigs")):
+        assert "--prefix shed- or --prefix barn-" in user.run("rollback", "@harvest", *more, code=1)
+    user.run("rollback", "--prefix", "barn-", "@harvest")
+    assert (barn.load(), shed.load()) == ({"pigs": 1}, {"pigs": 3})
+
+
+def test_refusals_of_a_fork_name_no_hidden_space(running, store, tmp_path):
+    user, room = User(running, tmp_path), store.space("origin", create=True)
+    room.save({"gold": 1})
+    room.save({"gold": 2})
+    room.snapshot("good")
+    user.run("space", "create", "fork", "--from", "origin@lvc:1")
+    for words in (("fork", "--from", "origin@good"), ("wide", "--from", "origin@lvc:1", "--page-size", 8192)):
+        said = user.run("space", "create", *words, code=1)
+        assert "an older state" in said and ".receive" not in said

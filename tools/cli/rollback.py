@@ -21,6 +21,7 @@ from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOME
 from lastgood_server.tools.cli.state import change_text, difference, tell
 
 SHOWN: Final = 20  # spaces
+UNDO: Final = "@before-rollback-"  # with a number that no other rollback has
 
 
 @click.command(
@@ -171,6 +172,16 @@ def _names_in(file: IO[bytes]) -> list[str]:
     return names
 
 
+async def _check_label(store: lastgood.Store, to: str | None) -> None:
+    """Raises Conflict if `to`, given without a prefix, is a label of several: the API would take the newest."""
+    if to is None or not to.startswith("@") or to.startswith(UNDO):
+        return
+    prefixes = (await past_guards(store, lambda: store.rollback_dry_run(to=to))).prefixes or []
+    if len(prefixes) > 1:
+        choices = " or ".join(f"--prefix {quote(prefix)}" for prefix in prefixes[:SHOWN])
+        raise lastgood.Conflict(f"snapshots {to} were taken of several prefixes: say which goes back, {choices}")
+
+
 def _run(
     client: Client, work: Callable[[lastgood.Store], Awaitable[lastgood.SpacesRolledBack]], doing: str, *, dry_run: bool
 ) -> lastgood.SpacesRolledBack:
@@ -188,6 +199,8 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
     """Rolls back many spaces. `how`: arguments of `Store.rollback`."""
 
     async def work(store: lastgood.Store) -> lastgood.SpacesRolledBack:
+        if prefix is None:
+            await _check_label(store, how["to"])
         if dry_run:
             return await store.rollback_dry_run(prefix, **how)
         how["to"], _ = await fixed(store, how["to"])
@@ -231,6 +244,8 @@ def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run
     """Rolls back only what is bad. `how`: arguments of `Store.rollback`."""
 
     async def work(store: lastgood.Store) -> lastgood.SpacesRolledBack:
+        if prefix is None and how["names"] is None:
+            await _check_label(store, how["to"])
         how["to"], _ = await fixed(store, how["to"])
         if dry_run:
             return await past_guards(store, lambda: store.rollback_dry_run(prefix, **how))

@@ -377,6 +377,7 @@ class SpacesRolledBack(Struct, frozen=True):
     seen: Number of spaces that were looked at. Only where a part of them was chosen, as `spaces` and `without`.
     spaces: The first 10,000 of those that went back.
     without: Spaces that were chosen, and stay because no good state of them is known, with the reason or the members.
+    prefixes: Of a dry run to a `@label` without a prefix: all that have this label, newest first. The first goes back.
 
     >>> cut = await store.snapshot_many(prefix=room.name, label="good")
     >>> written = await room.write(0, b"bad")
@@ -401,6 +402,7 @@ class SpacesRolledBack(Struct, frozen=True):
     seen: int | UnsetType = UNSET
     spaces: list[SpaceMended] | UnsetType = UNSET
     without: list[str] | UnsetType = UNSET
+    prefixes: list[str] | UnsetType = UNSET
 
 
 @operation(
