@@ -1,7 +1,7 @@
 """Durable parts of a node: journal, page heaps, undo log, checkpoint, and the state machine that uses them.
 
-`open_node` opens them at the start. If the state is damaged, it moves that away, and the node copies another one's.
-`CheckpointKeeper` decides when to take checkpoints.
+`open_node` opens them at the start. It moves a damaged state aside; the node then replays its journal, or copies
+another node's state. `CheckpointKeeper` decides when to take checkpoints.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from lastgood_server.wal.segments import SUFFIX
 from lastgood_server.wal.undo import UndoConfig
 
 log = get_log("cluster.storage")
-# Writes are refused when the disk has less space than this, besides the emergency reserve: segments of the journal and
-# of the undo log each, and for each batch that may be in flight a multiple of its size.
+# Writes are refused when the free disk space, not counting the emergency reserve, is less than this many segments each
+# of journal and undo log, plus this many times the size of all batches that may be in flight.
 SPARE_SEGMENTS: Final = 2
 SPARE_BATCHES: Final = 6
 
@@ -46,8 +46,8 @@ def open_node(config: NodeConfig, system: System, pool: Pool, post: Post) -> tup
     """Opens a node's folder. Returns its identity and its storage. Raises WrongFolder, FolderDamaged, FailStop or
     OSError.
 
-    At the first start the journal is made before the identity counts. So a folder with an identity but without a
-    journal has lost it.
+    At the first start the identity is staged, and renamed into place only after the journal exists. So a folder with an
+    identity but without a journal has lost it.
     """
     folder, disk = posixpath.normpath(config.data), system.disk
     names = {"cluster_id": config.cluster_id, "node_id": config.id}
@@ -110,7 +110,8 @@ class NodeStorage:
 
     @property
     def must_fetch(self) -> bool:
-        """True if another node's state must be copied: this one's is damaged, and can't be made again."""
+        """True if another node's state must be copied: this node's is damaged, and its journal is too short to rebuild
+        it."""
         return self.damage is not None and self._journal_is_cut
 
     @property
@@ -217,12 +218,13 @@ class NodeStorage:
             self.journal.close()
 
 
-# ------------------------------------------------------------------ Decides when to take a checkpoint: after so much
-# was applied that a restart would take long, after some time, or for lack of disk space.
+# ------------------------------------------------------------------
+# Decides when to take a checkpoint: when so much was applied that a restart would take long, after some time, or for
+# lack of disk space.
 
 CHECK_S: Final = 0.05
 NO_ROOM_RETRY_S: Final = 1.0
-# Spaces that changed since the last checkpoint. After a crash each takes a tenth of a millisecond.
+# Spaces that changed since the last checkpoint. Each adds 0.1 ms to the recovery from a crash.
 CHANGED_MAX: Final = 32_768
 
 

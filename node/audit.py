@@ -36,8 +36,9 @@ WAITING_MAX: Final = 2  # audits that are not hashed yet; further ones are left 
 
 @dataclass(frozen=True, slots=True)
 class AuditView:
-    """The state at an audit: spaces that may have changed since the previous one, or are not in `known`, with which the
-    auditor begins anew. `gone`: spaces that no longer exist."""
+    """Input of one audit: the spaces that may have changed since the previous one. If `known` is given, the auditor
+    starts over from these digests, and the view also has the spaces that `known` lacks. `gone`: spaces that no longer
+    exist."""
 
     index: int
     known: DigestTable | None

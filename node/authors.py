@@ -1,7 +1,7 @@
 """Authors of changes: the token, the program and the address that a change came with.
 
 Each different author is a row of a replicated table. A change stores the row's number, which costs 4 bytes. Numbers
-only rise, and the oldest rows go first: who writes again after that gets a new one.
+only rise, and the oldest rows are dropped first. An author whose row was dropped gets a new one at the next change.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 from lastgood.api.operation import Author
 from lastgood_server.node.rows import Rows
 
-# This decides in apply: whoever changes it needs a new level (node/levels.py).
+# Apply depends on this: a change needs a new feature level (node/levels.py).
 AUTHORS_MAX: Final = 100_000
 
 
@@ -22,7 +22,7 @@ class AuthorBook:
         self.seq = 0  # the newest number
         self.table = Rows[int, Author](newest=lambda: self.seq)
         self.numbers: dict[Author, int] = {}
-        self.of_entry: list[int] = []  # of each operation of the entry that is applied, 0 = nobody; empty: of all
+        self.of_entry: list[int] = []  # author of each operation of the present entry; 0 or empty: none
 
     def get(self, number: int) -> Author | None:
         """Returns the author with that number; None if the change had no author or its row has been dropped."""

@@ -24,7 +24,7 @@ from lastgood.routes.rules import hash_of
 from lastgood_server.node.commands import Replacement
 from lastgood_server.node.rows import Rows
 
-# These decide in apply: whoever changes one needs a new level (node/levels.py).
+# Apply depends on these: a change needs a new feature level (node/levels.py).
 OPERATIONS_MAX: Final = 256
 TAKEN_MAX: Final = 16_000_000  # snapshots of single spaces that belong to bulk snapshots, 8 bytes each
 PINNED_MAX: Final = 64  # bulk snapshots that a pin keeps
@@ -38,8 +38,8 @@ _REPLACEMENT_KEY: Final = Layout(">cQQ")
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-# When a space was deleted, and when it came back (`NEVER` while it has not): the counter and the wall time of both. Two
-# numbers are of a level below NAMES, and say after which bulk operations.
+# A period in which a space was deleted: counter and wall time of the deletion, and of the restore (`NEVER` until then).
+# Below level NAMES it has only two numbers: those of the last bulk operation before each.
 Absences: TypeAlias = tuple[tuple[int, ...], ...]
 NEVER: Final = 1 << 63
 
@@ -84,7 +84,7 @@ class _Bulk(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     now_ms: int
     wall_ms: int
     fence: int = 0
-    by: str | int | None = None  # number of the author; before level AUTHORS the name of his token
+    by: str | int | None = None  # number of the author; before level AUTHORS the name of the token
     uids: tuple[int, ...] = ()  # ascending
 
     def covers(self, space: Follows) -> bool:
@@ -128,16 +128,16 @@ class BulkSnapshot(_Bulk, tag="take", array_like=True, frozen=True, kw_only=True
 
 
 class BulkWayBack(BulkSnapshot, tag="left", array_like=True, frozen=True, kw_only=True):
-    """Takes the snapshots that a rollback leaves. Undoing it changes no other spaces than it did: `changed` lists
-    those that it changed or deleted, `returned` those that it brought back."""
+    """Snapshots the spaces before a rollback, so that the rollback can be undone. The undo touches only the spaces that
+    the rollback touched: `changed` lists those that it changed or deleted, `returned` those that it restored."""
 
     changed: tuple[int, ...]
     returned: tuple[int, ...]
 
 
 class BulkEnd(_Bulk, tag="end", array_like=True, frozen=True, kw_only=True):
-    """Ends bulk snapshots: each space that has changed since one of `to` goes back to it. If `back` is false, none
-    does, because the `update` was confirmed."""
+    """Rolls back each space that has changed since one of the bulk snapshots `to`. If `back` is false, the `update` was
+    confirmed, and its snapshots are only released."""
 
     to: tuple[int, ...]
     back: bool = True
@@ -156,7 +156,7 @@ BulkOperation: TypeAlias = BulkSnapshot | BulkWayBack | BulkEnd | BulkReplace
 
 def named(name: str, prefix: str, low: int, high: int) -> bool:
     """Tells whether the name is below the prefix and its hash lies from `low` to below `high`."""
-    shown = name.startswith(prefix) and (prefix != "" or name[:1] != ".")  # lists hide spaces in which a stream arrives
+    shown = name.startswith(prefix) and (prefix != "" or name[:1] != ".")  # lists hide spaces that receive a stream
     return shown and (high - low == EVERY or low <= hash_of(name) < high)
 
 
@@ -200,14 +200,14 @@ class BulkBook:
         # seq of a `BulkSnapshot` -> uids of spaces with its snapshot, in their order
         self.taken: dict[int, array[int]] = {}
         self.pending: list[PendingWork] = []
-        # uid -> number of a bulk operation -> content that the space gets when it follows that: a `BulkReplace` changes
-        # it to this, a `BulkSnapshot` takes its snapshot of this
+        # uid -> number of a bulk operation -> prepared content. When the space follows that operation, a `BulkReplace`
+        # gives it this content, and a `BulkSnapshot` takes a snapshot of this content.
         self.replacements: dict[int, dict[int, Replacement]] = {}
         self.pages_awaited = self.bytes_awaited = 0  # of these replacements
-        self.waiting: dict[int, Waiting] = {}  # bulk operation -> these replacements in numbers
+        self.waiting: dict[int, Waiting] = {}  # bulk operation -> counts of its replacements
         self.made: dict[int, int] = {}  # open update over a prefix -> how many spaces were made since
         self._fences: list[BulkOperation] = []  # operations that raised epochs, without those that newer ones supersede
-        self._ends: dict[int, int] = {}  # seq of a `BulkSnapshot` -> the newest `BulkEnd` that leads back there
+        self._ends: dict[int, int] = {}  # seq of a `BulkSnapshot` -> the newest `BulkEnd` that rolls back to it
         self.table = Rows[bytes, msgspec.Raw](self._find, self._names)
 
     def since(self, seen: int) -> list[BulkOperation]:
@@ -340,7 +340,7 @@ class BulkBook:
             self.table.changed.add(_REPLACEMENT_KEY.pack(b"r", seq, uid))
 
     def expire(self, take: int) -> None:
-        """Drops a bulk snapshot for which states were prepared, unless spaces go back there."""
+        """Drops a bulk snapshot for which states were prepared, unless a rollback uses it."""
         if take in self.waiting and take not in self._ends:
             self._drop(take)
 

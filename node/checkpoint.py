@@ -1,10 +1,10 @@
 """Checkpoints: durable images of the state machine at one index, taken while writes go on.
 
-Recovery relies on this order. First a freeze on the event loop, which only takes references. Then, in a thread: hash,
-sync heaps and undo log, commit one LMDB transaction. Back on the loop, the previous checkpoint is released: its slots
-may be reused, dead segments of the undo log are dropped, and the host hears that the journal may be cut. So whenever
-the power fails, the newest committed checkpoint refers only to slots that nobody has written since, and to undo records
-that still exist.
+Recovery relies on the following order. First a freeze on the event loop, which only takes references. Then, in a
+thread: hash, sync heaps and undo log, commit one LMDB transaction. Back on the loop, the previous checkpoint is
+released: its slots may be reused, dead segments of the undo log are dropped, and the host hears that the journal may be
+cut. So whenever the power fails, the newest committed checkpoint refers only to slots that nobody has written since,
+and to undo records that still exist.
 """
 
 from __future__ import annotations
@@ -226,7 +226,7 @@ class Checkpointer:
         self._compactor.compact_if_large(self.machine.registry.book)
 
     def drop_undo(self) -> None:
-        """Drops undo segments that no checkpoint needs, unless somebody reads a state that refers to them."""
+        """Drops undo segments that no checkpoint needs, unless a reader's state refers to them."""
         if self._dead and not self.storage.undo.readers:
             self.storage.undo.drop(self._dead)
             self._compactor.forget(self._dead)

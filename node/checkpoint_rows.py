@@ -133,7 +133,7 @@ def _sum_after(stored: int) -> int:
 
 
 _SUM_OF: Final = itemgetter(slice(-CRC.size, None))
-# But for a constant, which the first of them has, each byte adds a part of its own.
+# The CRC is linear: each byte contributes its own term. The first byte's term includes the constant.
 _AFTER: Final = [
     np.array([_sum_after(byte << shift) ^ (_sum_after(0) if shift < 24 else 0) for byte in range(256)], np.uint32)
     for shift in (24, 16, 8, 0)

@@ -28,7 +28,7 @@ TABLES_MAX: Final = 32
 TREE_PAGES: Final = 16  # new pages of a table's tree above its leaves, and of the list of free pages
 ROW_BYTES: Final = 256  # bytes of a row besides twice its value: node header and key, in pages that may be half empty
 
-Row = tuple[bytes, bytes | None]  # key, value; None = the key goes
+Row = tuple[bytes, bytes | None]  # key, value; None deletes the key
 
 
 class NoRoom(Exception):
@@ -82,7 +82,7 @@ class CheckpointStore:
     ) -> None:
         """Opens or makes the file in `folder`. Raises Corrupt if it is no LMDB file, or lacks a table.
 
-        `may_lack`: tables that older versions didn't write; when only reading, they count as empty where they are not.
+        `may_lack`: tables that older versions didn't write; when only reading, a missing one counts as empty.
         """
         self.path = str(Path(folder) / "data.mdb")
         self._fault = fault
@@ -353,9 +353,9 @@ class Ballast:
 
 
 # ------------------------------------------------------------ whether the file can be read at all
-# LMDB trusts its pages: a damaged one, or one beyond the end of a file that was cut, may kill whoever reads it by a
-# signal, at every start, without a word. So a child walks all pages first, the list of free ones too. Rows have
-# checksums of their own (node/checkpoint_rows.py); this is only about what is between them.
+# LMDB trusts its pages. A damaged page, or one beyond the end of a truncated file, can kill the reader by a signal, at
+# every start and without a message. So a child process first walks all pages, including the free list. This checks only
+# LMDB's structure: rows have their own checksums (node/checkpoint_rows.py).
 
 READ_BYTES_PER_S: Final = 20 << 20  # a slower child counts as caught in a cycle of damaged pages
 LEAST_S: Final = 20
@@ -371,7 +371,7 @@ def probe_checkpoint(folder: str) -> None:
         return
     read_fd, write_fd = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of forking beside threads: the child needs none of them
+        warnings.simplefilter("ignore", DeprecationWarning)  # about fork with threads: the child needs none of them
         pid = os.fork()
     if pid == 0:
         _read_all(folder, path.stat().st_size, write_fd)
@@ -404,6 +404,6 @@ def _read_all(folder: str, nbytes: int, write_fd: int) -> NoReturn:
 def open_probed(folder: str, tables: Iterable[str], **options: Any) -> CheckpointStore:
     """Opens a CheckpointStore after `probe_checkpoint`. Raises Corrupt. The caller must have the data folder's lock."""
     lock = Path(folder) / "lock.mdb"
-    lock.unlink(missing_ok=True)  # it is about processes that use the file; who was killed may have left anything in it
+    lock.unlink(missing_ok=True)  # a killed process may have left anything in LMDB's lock file
     probe_checkpoint(folder)
     return CheckpointStore(folder, tables, **options)

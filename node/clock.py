@@ -1,9 +1,8 @@
-"""Time line of the log: which entry was the newest when the leaders' clocks showed a given time. People name moments by
-such times.
+"""Maps wall times to places in the log: which entry was the newest when the leader's clock showed a given time.
 
-It has a row for the first entry of each second, and one for each entry that raised the counter, as all do that make,
-delete or restore a space. So a time is found by a search among numbers, and the spaces that existed then are known
-exactly.
+It has a row for the first entry of each second, and one for each entry that raised the counter, such as every entry
+that creates, deletes or restores a space. So a search of the rows finds a time, and tells exactly which spaces existed
+then.
 
 A leader's clock may jump: a machine that has just started may be an hour ahead until it has asked a time server. Then
 the same time occurs twice, and the last one counts.
@@ -28,9 +27,12 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[list[int], list[int], list[int]])
 
 
 class Then(NamedTuple):
-    """A wall time as a place in the log. All entries with keys below `first` had happened at `at_ms`, and none from
-    `stop` on; so had everything that raised the counter to `low` or less, and nothing that raised it above `high`. For
-    events in between, their own wall time decides."""
+    """A wall time `at_ms` as a place in the log.
+
+    Entries with keys below `first` had happened by then, entries from `stop` on had not. Events that raised the counter
+    to at most `low` had happened, events that raised it above `high` had not. In between, the event's own wall time
+    decides.
+    """
 
     at_ms: int
     first: int = EVER

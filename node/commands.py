@@ -20,7 +20,7 @@ from lastgood_server.node.members import Configuration
 COMMAND_VERSION: Final = 1
 HEADER: Final = Layout(">BBHQQ")  # version, flags, operations, stamp_ms, wall_ms
 CONFIGURES: Final = 1  # flag: the only operation is a Configure, which is in force as soon as it is in a log
-RAISES: Final = 2  # flag: the only operation is a RaiseLevel, which a build that can't do the level must not pass by
+RAISES: Final = 2  # flag: the only operation is a RaiseLevel, which a build without that level must not skip
 CONFIGURE_HEAD: Final = bytes([COMMAND_VERSION, CONFIGURES, 0, 1])  # and how such headers begin
 RAISE_HEAD: Final = bytes([COMMAND_VERSION, RAISES, 0, 1])
 COMMAND_BYTES_MAX: Final = 2 * 1024 * 1024 - 4096  # a quarter of the append batch, less room for the entry's own header
@@ -55,8 +55,8 @@ class WithCaller(Struct, array_like=True, tag="b", frozen=True, gc=False):
 
 
 class Authored(Struct, array_like=True, tag="a", frozen=True, gc=False):
-    """An ident with the author, or his number where the leader knows it (node/authors.py). Known from level AUTHORS
-    on."""
+    """An ident with the author, or the author's number if the leader knows it (node/authors.py). Known from level
+    AUTHORS on."""
 
     author: Author | int
     ident: Ident | None = None
@@ -93,7 +93,7 @@ class OwnedTx(Tx, array_like=True, tag="to"):
 
 
 class TakeOverOp(Struct, array_like=True, tag="ow"):
-    """Gives the space a new epoch, which is also the number of its new owner. With `leave` nobody owns it
+    """Gives the space a new epoch, which is also the number of its new owner. With `leave` the space has no owner
     afterwards."""
 
     space: str
@@ -215,8 +215,8 @@ class AdoptOp(Struct, array_like=True, tag="ad"):
     """Replaces a space's content by a snapshot of another space. Recorded as a rollback, so it can be rolled back
     itself.
 
-    Used for received content: it arrives in a space of its own, and appears under the final name all at once. `label`:
-    label of a snapshot of the new content, taken by the same entry; its id follows that of `left_snapshot`.
+    Used for received streams: the content is written to a hidden space, and appears under the final name all at once.
+    `label`: label of a snapshot of the new content, taken by the same entry; its id follows that of `left_snapshot`.
     """
 
     space: str
@@ -230,19 +230,20 @@ class AdoptOp(Struct, array_like=True, tag="ad"):
 
 
 class OwnedAdoptOp(AdoptOp, tag="ao"):
-    """An adoption by the space's owner. Known from level OWNED on."""
+    """An `AdoptOp` by the space's owner. Known from level OWNED on."""
 
     owner: int = 0
 
 
 class RecallOp(AdoptOp, tag="rc"):
-    """Adopts a space that was made to hold the content that this one had at `lvc`. Known from level WIDE on."""
+    """Rolls a space back to `lvc` by adopting a helper space that was filled with that version's content. Known from
+    level WIDE on."""
 
     lvc: int = 0
 
 
 class HolderRecord(Struct, array_like=True, frozen=True):
-    """The process that keeps an update open. The update is aborted if nothing is heard of it for `lost_ms`."""
+    """The process that keeps an update open. The update is aborted if that process is silent for `lost_ms`."""
 
     id: str
     lost_ms: int
@@ -265,7 +266,7 @@ class OpenUpdateOp(Struct, array_like=True, tag="uo"):
 class OpenHeldUpdateOp(OpenUpdateOp, tag="uh"):
     """Opens an update that a process may hold. Known from level HOLDERS on: before that no log has it.
 
-    `keys`: a prefix. Keys below it go back with the spaces, of which there may be none.
+    `keys`: a prefix. Keys below it are rolled back with the spaces. The update may cover only keys.
     """
 
     holder: HolderRecord | None = None
@@ -286,8 +287,8 @@ class KvStep(Struct, array_like=True):
 class ExtendUpdateOp(Struct, array_like=True, tag="ux"):
     """Adds these spaces to an open update, which ends no earlier than after `deadline_ms`.
 
-    `fence`: gives them new epochs, so that writes with the old ones are refused. `steps` on keys happen together with
-    it, or nothing does. Known from level RELEASES on.
+    `fence`: gives them new epochs, so that writes with the old ones are refused. `steps` on keys are applied atomically
+    with it. Known from level RELEASES on.
     """
 
     update: int
@@ -300,8 +301,9 @@ class ExtendUpdateOp(Struct, array_like=True, tag="ux"):
 
 
 class GrowUpdateOp(Struct, array_like=True, tag="ug"):
-    """Adds a share of the spaces below `prefix` to an open update, in parts of 10,000, never less than before, and also
-    `spaces`. Otherwise like `ExtendUpdateOp`, but they always get new epochs. Known from level WIDE on."""
+    """Extends an open update to `spaces`, and to a share of the spaces below `prefix`. The share is in parts of 10,000
+    and never shrinks. Otherwise like `ExtendUpdateOp`, but the spaces always get new epochs. Known from level WIDE
+    on."""
 
     update: int
     deadline_ms: int
@@ -314,8 +316,8 @@ class GrowUpdateOp(Struct, array_like=True, tag="ug"):
 
 
 class BulkSnapshotOp(Struct, array_like=True, tag="mk"):
-    """Takes a bulk snapshot of all spaces below `prefix`, to which they can go back while a rollback to an earlier time
-    is prepared. `counter`: only spaces with a uid up to it. Known from level WIDE on."""
+    """Takes a bulk snapshot of all spaces below `prefix`, as the first step of a rollback to a point in time: see
+    `RecallSpacesOp`. `counter`: only spaces with a uid up to it. Known from level WIDE on."""
 
     prefix: str
     counter: int
@@ -333,9 +335,9 @@ class Recalled(Struct, array_like=True, frozen=True):
 
 
 class RecallSpacesOp(Struct, array_like=True, tag="rl"):
-    """Replaces the snapshots that these spaces have of a bulk snapshot by older states, so that the rollback leads
-    there. `snapshot_index`: the log entry of the `BulkSnapshotOp`. `stage`: name of the staged parts that hold the
-    writes, if those of one space are too large for an entry. Known from level WIDE on."""
+    """Replaces the snapshots that these spaces have of a bulk snapshot by older states, so that a rollback to the bulk
+    snapshot restores those. `snapshot_index`: the log entry of the `BulkSnapshotOp`. `stage`: name of the staged parts
+    that hold the writes, if those of one space are too large for an entry. Known from level WIDE on."""
 
     snapshot_index: int
     spaces: list[Recalled]
@@ -360,8 +362,8 @@ class RollbackSpacesOp(Struct, array_like=True, tag="rp"):
 
     `to`: `@label` of snapshots, or `update:` with the label or id of an update: to before that, and without a `prefix`
     all spaces of it. `keep_new`: keeps spaces that were made since. `fence`: all spaces below that prefix get new
-    epochs too. `steps` on keys happen together with it, or nothing does. `then`: the moment as a time; `to` is only for
-    display then.
+    epochs too. `steps` on keys are applied atomically with it. `then`: the moment as a time; `to` is only for display
+    then.
     """
 
     to: str
@@ -395,8 +397,8 @@ PLAIN_BYTES_MAX: Final = 1_024
 
 
 def pack_pages(pages: Iterable[bytes | bytearray | memoryview]) -> bytes:
-    """Packs whole pages, one after the other: without the zeros at the end if so little is left, else with zlib, which
-    lets other threads run and so waits for them."""
+    """Packs consecutive whole pages. If little is left without the trailing zeros, only strips those. Otherwise uses
+    zlib, which releases the GIL and then has to wait for it."""
     content = b"".join(pages)
     if content.endswith(bytes(max(0, len(content) - PLAIN_BYTES_MAX))):  # to strip them all would take far longer
         return PLAIN + content[:PLAIN_BYTES_MAX].rstrip(b"\0")
@@ -415,7 +417,7 @@ def writes_of(made: Replacement, page_size: int) -> list[tuple[int, memoryview]]
 
 
 class PrepareSpacesOp(Struct, array_like=True, tag="pr"):
-    """Like `RecallSpacesOp`, for small states: they wait, and each space gets its own when it follows the bulk
+    """Like `RecallSpacesOp`, for small states. They are stored, and each space gets its state when it follows the bulk
     snapshot. `room`: for each page size, the total number of pages. Known from level PREPARED on."""
 
     snapshot_index: int
@@ -584,7 +586,8 @@ LogOperation: TypeAlias = (
     | RaiseLevel
     | RefoundOp
 )
-ALONE: Final[dict[type, int]] = {Configure: CONFIGURES, RaiseLevel: RAISES}  # in their commands, whose flags say so
+# Operations that are alone in a command, with its flag.
+ALONE: Final[dict[type, int]] = {Configure: CONFIGURES, RaiseLevel: RAISES}
 
 
 class Command(Struct, frozen=True):

@@ -113,9 +113,10 @@ def root_digest(page_size: int, size: int, leaves: Iterable[tuple[int, bytes]]) 
 
 
 # ------------------------------------------------------------------
-# Digests of all spaces, one after the other in the order of their uids: what a digest over a whole state is made of.
+# Digests of all spaces in the order of their uids: the input of the digest of a whole state.
 #
-# In one array, so that a million of them take 32 MB and a digest over all a few milliseconds, however few have changed.
+# They are in one array, so a million of them take 32 MB. Hashing them all takes a few milliseconds, however few have
+# changed.
 
 ROW_BYTES: Final = 8 + DIGEST_BYTES  # uid u64 (big-endian), digest
 U8 = npt.NDArray[np.uint8]

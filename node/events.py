@@ -1,4 +1,4 @@
-"""Replicated events about changes that watchers want to know. Numbers without gaps, two bounded rings."""
+"""Replicated events for watchers. They are numbered without gaps, and kept in two bounded rings."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ class Follower:
             return  # the update has covered the space before, and it goes back to that snapshot
         made = registry.bulk.replacements.get(space.uid, {}).get(operation.seq)
         if made is not None:
-            then = self._reverter.made_of(space, made, made.lvc - 1)  # no page of that version is another one
+            then = self._reverter.made_of(space, made, made.lvc - 1)  # no other page can have that version
             snapshot = snapshot_older_state(space, then, moment, self._reverter.events, registry.limits)
         else:
             snapshot = take_snapshot(

@@ -66,7 +66,7 @@ class Freezer:
     def __init__(self, registry: Registry) -> None:
         self.registry = registry
         self._unaudited: set[int] = set()  # changed since the last audit
-        self._unrecorded: set[int] | None = None  # changed since the archivist last asked; None: there is none
+        self._unrecorded: set[int] | None = None  # changed since the archivist last asked; None without one
         self._known: DigestTable | None = DigestTable()  # set: the next audit begins anew, from these digests
         self._next = self._changes()
         self._whole: Preparation | None = None  # images for a whole state, while one is being prepared
@@ -386,7 +386,7 @@ def _restore_spaces(registry: Registry, state: FrozenState) -> list[Due]:
         blobs.append(np.frombuffer(image.window.columns[Entry._fields.index("blob")], np.uint64))
     numbers, counts = np.unique(np.concatenate(blobs), return_counts=True)
     living = list(map(Blob.of, map(state.blobs.__getitem__, numbers.tolist()), counts.tolist()))
-    # In the order of positions, in which a book holds them: where it looks for what lies in the oldest segments.
+    # Keep the order of positions in the undo log: the book relies on it to find the records of the oldest segments.
     order = np.argsort(np.fromiter((blob.position for blob in living), np.uint64, len(living)), kind="stable")
     registry.book.restore(
         windows,

@@ -1,9 +1,9 @@
 """Computes roots of snapshots: digests of the unhashed slots, then of leaves, then the root. In threads, while writes
 go on.
 
-A snapshot with few dirty pages is hashed only when somebody asks for its root, or by the next audit or checkpoint,
-because most snapshots have been dropped by then. Slots are immutable as long as a snapshot's leaves are referenced, and
-a job references them, so no lock is needed.
+A snapshot with few dirty pages is hashed only when its root is requested, or by the next audit or checkpoint, because
+most snapshots have been dropped by then. Slots are immutable as long as a snapshot's leaves are referenced, and a job
+references them, so no lock is needed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Task = Callable[[], object]
 RootReady = Callable[[bytes], None]
 BATCH_SNAPSHOTS: Final = 256  # roots passed to the applying thread together
 INLINE_PAGES_MAX: Final = 32  # hashing up to so many pages is faster than starting a thread
-INLINE_ROOTS_MAX: Final = 64  # computed in one tick of the loop; who asks for more of them may ask for thousands
+INLINE_ROOTS_MAX: Final = 64  # per tick of the loop; a request for more may be one for thousands
 
 
 def hash_leaf(heap: Heap, leaf: Leaf) -> bytes:

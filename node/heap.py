@@ -125,7 +125,7 @@ class Heap:
         self.flag_of = memoryview(flags)
         self.digest_of = memoryview(digests)  # all of them in a row
         self.released: deque[Buffer] = deque()  # slots (u32) of dead leaves, until `collect`; any thread appends
-        # Parts of the file in which slots were begun since they were last written back; only to know where to look.
+        # Parts of the file with new slots since they were last written back. Only a hint for `write_back`.
         self._part_shift = (PART_BYTES // page_size).bit_length() - 1
         self._begun = bytearray((self.slots_max >> self._part_shift) + 1)
         self.free_disk = free_disk
@@ -415,7 +415,7 @@ class Heap:
         return [self.view[first * size : (first + count) * size] for first, count in runs_of(slots)]
 
     def _mark_rotten(self, slot: int) -> None:
-        """Marks a slot as rotten, so that nobody reads it before it is repaired. Any thread."""
+        """Marks a slot as rotten, so that reads fail until it is repaired. Any thread."""
         self.flag_of[slot] = HASHED
         if slot not in self.rotten:
             self.rotten.add(slot)
@@ -624,7 +624,7 @@ def readable(heap: Heap, found: U32) -> U32:
     Reads and verifies slots that were not read since the heap was opened.
     """
     unread = np.flatnonzero((found != 0) & (heap.flags[found] & VERIFIED == 0))
-    if not len(unread):  # as a rule, and asked for each frame of a transfer
+    if not len(unread):  # the usual case; this runs for each frame of a transfer
         return found
     good = sound(heap, found[unread])
     heap.flags[found[unread[good]]] |= VERIFIED

@@ -68,7 +68,8 @@ class Gone(NamedTuple):
 
 class Before(NamedTuple):
     """Settings of a space that was deleted and made again while an update was open. The update restores them if it is
-    aborted; snapshots up to that id are the space's own. `policy`: as rows of packed spaces have it."""
+    aborted; snapshots with ids up to `snapshots` belong to the deleted space. `policy`: as rows of packed spaces have
+    it."""
 
     policy: bytes
     max_pages: int
@@ -218,7 +219,7 @@ class StateMeta(msgspec.Struct, array_like=True, frozen=True):
     blob_no: int  # local: number of the next blob of undo records
     configuration: Configuration | None = None  # None in what was written before members could change: the initial one
     update_seq: int = 0
-    update_chain: bytes = b""  # over all that ever happened to updates, see node/updates.py
+    update_chain: bytes = b""  # digest of all changes of updates, see node/updates.py
 
     def __post_init__(self) -> None:
         """Decoders fill in members that the cluster's level does not store."""

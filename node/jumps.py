@@ -1,7 +1,8 @@
-"""Finds the wall time of "so long ago", although leaders have different clocks and operators set them.
+"""Converts a relative time such as "10m ago" to a wall time, although leaders have different clocks and operators set
+them.
 
-Replicated time passes evenly whoever leads, so it shows how far the wall clock in the log has jumped. It stands still
-while no node runs. Only reads use this, and it knows nothing from before the node's start.
+Replicated time passes evenly under any leader, so it shows how far the wall clock in the log has jumped. It stands
+still while no node runs. Only reads use this, and it knows nothing from before the node's start.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections import deque
 from typing import Final, NamedTuple
 
 JUMP_MS: Final = 1_000  # moments are meant to the second
-SET_MS: Final = 60_000  # by more than this nobody's clock is put forward: the machines were suspended
+SET_MS: Final = 60_000  # a larger jump forward means that the machines were suspended
 JUMPS_MAX: Final = 1_000
 EVER: Final = 1 << 62
 

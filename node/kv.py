@@ -22,16 +22,16 @@ from blake3 import blake3
 from lastgood_server.node.digest import DIGEST_BYTES
 from lastgood_server.node.rows import Rows
 
-# All of these decide in apply: whoever changes one needs a new level (node/levels.py).
-KEY_BYTES_MAX: Final = 511  # that a row of a checkpoint can be found by
+# Apply depends on all of these: a change needs a new feature level (node/levels.py).
+KEY_BYTES_MAX: Final = 511  # LMDB's longest key, for the rows of a checkpoint
 VALUE_BYTES_MAX: Final = 512 << 10
 KEYS_MAX: Final = 100_000
 BYTES_MAX: Final = 64 << 20  # of all keys and values
-LOG_MAX: Final = KEYS_MAX  # changes, so that the end of everything can be undone
+LOG_MAX: Final = KEYS_MAX  # changes; enough to undo the deletion of all keys
 LOG_BYTES_MAX: Final = 72 << 20
 CHANGE_BYTES: Final = 64  # of a change beside the row before it
 DELETED_MAX: Final = 2 * LOG_MAX
-PREFIXES_KEPT: Final = 1_000  # whose indexes are not looked for again; not replicated
+PREFIXES_KEPT: Final = 1_000  # prefixes whose index is cached; not replicated
 CHANGES_A_SLICE: Final = 1_000
 
 _CHAIN: Final = blake3(derive_key_context="lastgood v1 keys and values")
@@ -75,7 +75,7 @@ class KvBook:
         self.bytes = 0  # of all living keys and values
         self.log: deque[KvChange] = deque()  # the newest has the number `meta.log_seq`
         self.log_bytes = 0
-        self.listener: Callable[[Collection[str]], None] | None = None  # hears which keys changed, must not raise
+        self.listener: Callable[[Collection[str]], None] | None = None  # gets the changed keys; must not raise
         self._order: list[str] = []  # the keys of `rows`, ascending
         self._open: dict[str, KvRow | None] = {}  # rows before their change, of keys changed since the last commit
         self._indexes: dict[str, int] = {}  # of prefixes that were asked for
@@ -231,7 +231,7 @@ class KvBook:
         self.log_bytes = sum(_logged(change.key, change.before) for change in self.log)
 
     def jump(self, by: int) -> None:
-        """Raises the index, so that none from before comes again and every client that waits for a higher one is
+        """Raises the index, so that no earlier index is reused and every client that waits for a higher one is
         answered."""
         index = self.meta.newest + by
         self.meta = self.meta._replace(newest=index, forgotten=index)

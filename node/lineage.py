@@ -1,7 +1,7 @@
 """Tells which cluster a state belongs to. Names are not enough: many clusters are called `lastgood`.
 
-`lastgood recover` makes another cluster from the same data. That cluster remembers its ancestor, so that clients follow
-to it and never back, and members that were thought lost hear of it when they start again.
+`lastgood recover` makes another cluster from the same data. That cluster remembers its ancestor, so that clients switch
+to it and never back. Members that were thought lost learn of the recovery when they start again.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import msgspec
 from blake3 import blake3
 
 ANCESTORS_MAX: Final = 16
-# A recovered cluster adds this to each counter: a million numbers a second for twelve days. 2^53, where JSON ends, has
-# room for 8,191 of these.
+# A recovered cluster adds this to each counter: a million numbers a second for twelve days. JSON's largest exact
+# integer, 2^53, allows 8,191 such jumps.
 JUMP: Final = 1 << 40
 
 

@@ -41,10 +41,10 @@ from lastgood_server.node.window import NoBook
 
 LOOKED_AT_A_SLICE: Final = 256
 SORTED_A_SLICE: Final = 4_096
-AWAITED_BYTES_MAX: Final = 64 << 20  # of states that wait for their spaces, packed; others are made at once
+AWAITED_BYTES_MAX: Final = 64 << 20  # of packed states that wait for their spaces; the rest are applied at once
 CUT_SPACES_MAX: Final = 16_384  # before level WIDE, one entry took snapshots of at most so many spaces
 NAMED_MAX: Final = 100  # deleted spaces that an answer names
-LISTED_MAX: Final = 65_536  # of so many spaces at most a rollback remembers that it changed them
+LISTED_MAX: Final = 65_536  # most spaces that a rollback lists as changed, for its undo
 TOO_LATE: Final = Refusal("rate_limited", "too much has happened to these spaces since this began: try it again")
 
 
@@ -108,7 +108,7 @@ class ManySpaces:
                 writes = writes_of(recalled, space.page_size)
             else:
                 writes = staged + recalled.writes
-            then.lvc = recalled.lvc - 1  # no page of that version is another one
+            then.lvc = recalled.lvc - 1  # no other page can have that version
             tx = Tx(space.name, [], size=recalled.size)
             for _ in check_pages(then, tx, writes):  # checks all pages before any effect
                 yield None
@@ -152,8 +152,9 @@ class ManySpaces:
         reason: str | None = None,
         only: tuple[int, ...] | None = None,
     ) -> int:
-        """Ends these bulk snapshots for all spaces, or for those below a `prefix`, or for `only` these uids. With
-        `back`, spaces that have changed since go back to them. Returns the new epoch of all, 0 if they stay."""
+        """Ends these bulk snapshots: for all spaces, for those below `prefix`, or for the uids in `only`. With `back`,
+        spaces that have changed since are rolled back to them. Returns the new epoch of the spaces, or 0 if their
+        epochs stay."""
         registry, fence = self.registry, 0
         if back:
             registry.counter += 1
@@ -166,8 +167,8 @@ class ManySpaces:
         return fence
 
     def _within(self, take: BulkOperation, prefix: str | None) -> dict[str, Any] | None:
-        """Returns the fields of a bulk operation that covers the same spaces as `take`, of them only those below a
-        `prefix`; None if there are none."""
+        """Returns the fields of a bulk operation that covers the spaces of `take`, or only those below `prefix`; None
+        if there are none."""
         over = {"prefix": take.prefix if prefix is None else prefix, "low": take.low, "high": take.high}
         if not take.uids or prefix is None:
             return {**over, "uids": take.uids}
@@ -268,8 +269,8 @@ def at_bulk_snapshot(registry: Registry, space: SpaceState, take: int) -> SpaceS
 
 
 def changed_by(takes: list[BulkSnapshot]) -> set[int] | None:
-    """Returns uids of the spaces that a rollback changed or deleted, of which these are the snapshots that it left.
-    None for other snapshots, or if they are not known."""
+    """If these snapshots were left by a rollback, returns the uids of the spaces that it changed or deleted. Returns
+    None for other snapshots, or if the spaces are not known."""
     left = [take for take in takes if isinstance(take, BulkWayBack)]
     return {uid for take in left for uid in take.changed} if left else None
 
@@ -322,8 +323,8 @@ def _prepared(registry: Registry, asked: RollbackSpacesOp, then: PastMoment) -> 
 def _by_bulk_snapshot(
     registry: Registry, asked: RollbackSpacesOp, takes: list[BulkSnapshot], then: list[BulkSnapshot]
 ) -> Iterator[Plan | Refusal | None]:
-    """Plans a rollback to bulk snapshots. `takes`: those that spaces go back to. `then`: those that tell which spaces
-    there were."""
+    """Plans a rollback to bulk snapshots. `takes`: the targets. `then`: the bulk snapshots that decide which spaces
+    existed."""
     below = asked.prefix or ""
     for take in then:
         within = take.prefix if asked.prefix is None else asked.prefix
@@ -357,7 +358,7 @@ def _by_bulk_snapshot(
     for number, uid in enumerate([uid for _, uid, name in gone_since if name.startswith(below)], 1):
         space = registry.by_uid[uid]
         before = [take for take in then if space.gone and space.gone.followed >= take.seq]
-        # Of those that were deleted below level NAMES, more than one may seem to have had the name: the first had it.
+        # Below level NAMES, several deleted spaces may seem to have had the name. The first one had it.
         if only is not None and uid not in only:
             continue
         if any(take.covers(space) for take in before) and (registry.level < NAMES or space.name not in named_then):
@@ -418,7 +419,7 @@ def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None
     else:
         yield Refusal("not_found", f"no snapshots {asked.to!r} were taken of many spaces at once: name a prefix")
         return
-    if not names:  # a bulk snapshot of no space by its name would be one of all
+    if not names:  # a bulk snapshot without names would cover all spaces
         deleted = f"all spaces of {asked.to!r} were deleted since"
         yield Refusal("not_found", deleted if asked.prefix is None else f"no space begins with {asked.prefix!r}")
         return

@@ -12,9 +12,9 @@ MEMBERS_MAX = 31
 class MemberRecord(msgspec.Struct, array_like=True, frozen=True):
     """One member. `incarnation` is empty until its data folder has said hello; a learner neither votes nor counts.
 
-    `since` is the number of the configuration that added it, 0 for the initial members. Those are dialled where each
-    node's own file says, and the addresses here (`raft`, `bulk` as host:port, `http` as URL; empty: not known) only
-    help out; of later members they count before any file.
+    `since` is the number of the configuration that added it, 0 for the initial members. The addresses are `raft` and
+    `bulk` as host:port and `http` as a URL; empty means unknown. For initial members each node's own config file takes
+    precedence over them. For later members they take precedence over any file.
     """
 
     id: str

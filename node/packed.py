@@ -1,8 +1,8 @@
-"""Packed spaces: a small space that nobody uses, as one row of bytes, in memory and in the checkpoint.
+"""Packed spaces: a small, idle space as one row of bytes, in memory and in the checkpoint.
 
-A row has everything that an image has (node/image.py) and is unpacked when somebody needs the space. The fields that
-writes change are apart from the rest, so a write unpacks only those (node/partly_unpacked.py). Spaces with more than a
-few pages, snapshots or undo records are not packed: they are as large as their objects anyway.
+A row has everything that an image has (node/image.py) and is unpacked when the space is needed. The fields that writes
+change are apart from the rest, so a write unpacks only those (node/partly_unpacked.py). Spaces with more than a few
+pages, snapshots or undo records are not packed: they are as large as their objects anyway.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from lastgood_server.node.undo_record import Context
 from lastgood_server.node.window import ENTRY, WEIGHTS, UndoWindow, columns_of
 from lastgood_server.wal.checks import Corrupt, invariant
 
-PACKED_VERSION: Final = 1  # also what tells such a row from an array of msgpack
+PACKED_VERSION: Final = 1  # also distinguishes such a row from a msgpack array
 
 LEAVES_MAX: Final = 64  # of the live state, snapshots and undo records together
 RECORDS_FEW: Final = 64  # so many undo records are written again with each change of the space
-RECORDS_MAX: Final = 4_096  # written once, when nobody uses the space any more
+RECORDS_MAX: Final = 4_096  # written once, when the space has become idle
 
 Table: TypeAlias = tuple[tuple[int, bytes], ...]  # leaf number, versions and marks of its first entries
 
@@ -55,7 +55,7 @@ class Row(NamedTuple):
     byte."""
 
     version: int
-    is_special: int  # whether a start has to look closer
+    is_special: int  # whether recovery has to look into the row
     retains: int  # whether undo records retain pages
     snapshots: int
     live: int  # entries of the leaves of the live state
@@ -139,7 +139,7 @@ _decode: Final = msgspec.msgpack.Decoder().decode
 _lasting: Final = msgspec.msgpack.Decoder(_Lasting).decode
 _rest: Final = msgspec.msgpack.Decoder(_Rest).decode
 _look: Final = msgspec.msgpack.Decoder(_Look).decode
-ROWS_TOGETHER: Final = 16_384  # looked at step by step for all
+ROWS_TOGETHER: Final = 16_384  # rows processed by one NumPy step
 
 
 class Brief(NamedTuple):
@@ -174,7 +174,7 @@ class Packed(msgspec.Struct, eq=False, gc=False):
 
     heap: Heap
     raw: bytes
-    digest: bytes | None = None  # kept from the first who asks until a checkpoint has it
+    digest: bytes | None = None  # cached from the first request until a checkpoint has stored it
 
     @property
     def row(self) -> Row:
@@ -194,7 +194,7 @@ class Packed(msgspec.Struct, eq=False, gc=False):
 
     @property
     def is_special(self) -> bool:
-        """Whether a start has to look closer, because the space has a timer or was deleted once."""
+        """Whether recovery has to look into the row, because the space has a timer or was deleted once."""
         return self.raw[1] != 0
 
     @property
@@ -341,8 +341,8 @@ def _say(
     records: int,
     slots: list[bytes],
 ) -> tuple[bytes, bytes] | None:
-    """The facts of a small space: what writes change, and what they don't. None for a large one, for one with an owner,
-    and for one that an update may make again what it was before it was deleted. Each leaf's slots go to `slots`."""
+    """Packs the fields of a small space: the mutable ones and the immutable ones. Returns None if the space is large,
+    has an owner, or was created again within an open update. Each leaf's slots go to `slots`."""
     if len(leaves) + len(snapshots) > LEAVES_MAX or meta.policy.before or meta.policy.owner:
         return None
     live = _pack_table(leaves, slots)
@@ -639,7 +639,8 @@ def is_packed(value: bytes | memoryview) -> bool:
 
 
 class LoadedPacked(NamedTuple):
-    """Many rows. Of each the page size, how many entries it has, and `raw`; of all together what else is stored."""
+    """Many loaded rows: page size, number of entries and `raw` for each row, and the other stored fields joined for
+    all."""
 
     rows: Rows
     page_sizes: npt.NDArray[np.int64]

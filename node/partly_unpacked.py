@@ -69,7 +69,7 @@ def unpack_partly(packed: Packed) -> SpaceState:
 def repack(space: SpaceState, left: Left, *, for_good: bool = False) -> Packed:
     """Packs a partly unpacked space again after small writes. `left`: the parts that stayed packed.
 
-    `for_good`: nobody uses the object any more, so its references to slots go to the row.
+    `for_good`: the object is no longer used, so its references to slots go to the row.
     """
     _, row, lasting = left
     heap, window = space.heap, space.window

@@ -21,7 +21,7 @@ from lastgood_server.node.space import SpaceState
 from lastgood_server.node.undone import Counted, changes_since
 
 PACKED_BYTES_MAX: Final = 64 << 10  # if no more pages differ, these go into the log whole, packed
-BYTES_FEW: Final = 256 << 10  # of writes; then it is enough for one go
+BYTES_FEW: Final = 256 << 10  # of writes, after which one call stops
 
 
 class PastStates(NamedTuple):

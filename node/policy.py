@@ -39,7 +39,7 @@ def decide_snapshot(
 
 def lately_max(policy: PolicyRecord) -> int:
     """Returns how many automatic snapshots of the last LATELY_MS to keep. By default few: a busy space takes one every
-    few seconds, and the undo log and the archive have that time more finely."""
+    few seconds, and the undo log and the archive cover that time in more detail."""
     return LATELY_DEFAULT if policy.ring == POLICY_DEFAULT.ring else policy.ring
 
 

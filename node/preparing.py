@@ -1,7 +1,7 @@
 """Images made ahead of a freeze, some in each tick of the loop, while entries are applied in between.
 
-A freeze takes one tick, so what many entries changed is imaged before it. What changes after its image is imaged again,
-at the freeze at the latest.
+A freeze takes one tick, so the changes of many entries are imaged before it. An object that changes after its image was
+made is imaged again, at the freeze at the latest.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Images(Generic[Name, Image]):
     def __init__(
         self, image_of: Callable[[Name], Image | None], first: Iterable[Name] = (), newest: Name | None = None
     ) -> None:
-        """`first`: what there is now. A list, because to make a set of a million takes too long for one tick.
+        """`first`: the names that exist now. A list, because building a set of a million takes too long for one tick.
         `newest`: where names only rise, those above it have never been stored."""
         self.stale: set[Name] = set()  # to be imaged, for the first time or again
         self._first = list(first)

@@ -349,11 +349,11 @@ def wal_rows(record: UndoRecord) -> Iterator[WalRow]:
 
 
 # ------------------------------------------------------------------
-# Spaces in the order that somebody wants to see them in: by name, size or last change. For the loop of a node, in
-# slices: None where other work may come between.
+# Sorted lists of spaces: by name, size or last change. They run on the event loop in slices, and yield None where other
+# work may run.
 
 A_SLICE: Final = 128  # names that are looked at between two looks at the clock
-RANKED_MAX: Final = 1_000  # by size or change: to put millions in order would hold everybody up
+RANKED_MAX: Final = 1_000  # by size or change: sorting millions would block the loop
 
 
 class Order(NamedTuple):

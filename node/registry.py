@@ -142,7 +142,7 @@ PREPARED_TTL: Final = 4
 GONE_MS: Final = 7 * 86_400_000
 GONE_MAX: Final = 262_144  # many, because a bad release may delete all spaces of a service
 GONE_BYTES_MAX: Final = 1 << 30
-ABSENCES_MAX: Final = 64  # of one space: what it was in older ones is the state before them
+ABSENCES_MAX: Final = 64  # deletions remembered for one space; during older ones it counts as existing
 
 TIMERS_FEW: Final = 4_096  # stale timers that are kept, besides as many as there are current ones
 TIMERS_A_SLICE: Final = 256  # checked between two looks at the clock
@@ -171,7 +171,7 @@ class Registry:
         self.now_ms = 0  # replicated time
         self.clock = LogClock()
         self.jumps = ClockJumps()
-        self.counter = 0  # raised by every creation and every rollback: uids, and above every epoch
+        self.counter = 0  # raised by every creation and every rollback: uids, and an upper bound of all epochs
         self.spaces = Spaces()
         self.by_name = ByName(self.spaces)
         self.by_uid = ByUid(self.spaces)  # including deleted ones that can be restored; uids ascend
@@ -416,7 +416,7 @@ class Registry:
                 self.set_timer(space.interval_due_ms, SNAPSHOT_INTERVAL, space.uid)
 
     def look_up(self, uid: int | None) -> Brief | SpaceState | None:
-        """Returns a space for reading its facts, without what bulk operations have yet to change. A packed one stays
+        """Returns a space for reading its fields, without pending bulk operations applied. A packed one stays
         packed."""
         packed = self.spaces.packed(uid)
         if packed is not None:
@@ -438,8 +438,9 @@ class Registry:
         return info.id if any(take.covers(space) for take in takes) else 0
 
     def names_at(self, label: str) -> list[str]:
-        """Returns names of living spaces that belong to the newest bulk snapshots of that `@label`: those that were
-        named, or that have changed since, or that the rollback changed which left these snapshots."""
+        """Returns the names of living spaces that belong to the newest bulk snapshots of that `@label`. These are the
+        spaces that were named, that have changed since, or that were changed by the rollback that left the
+        snapshots."""
         bulk = self.bulk
         found = [
             uid

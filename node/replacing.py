@@ -1,8 +1,8 @@
 """Replaces the content of many spaces at once: the last step of a rollback of only what is bad.
 
-The leader makes the content outside of apply, from a version of each space that it names
-(cluster/service/selective.py). One entry decides for all: they get it if none has changed meanwhile, else nothing
-happens. Each space changes when the log next writes to it, or as pending work (node/bulk.py).
+The leader computes the new content outside of apply, and names the version of each space that it is based on
+(cluster/service/selective.py). One entry decides for all: if any space has changed since, nothing happens. Each space
+changes when the log next writes to it, or as pending work (node/bulk.py).
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ PAGE_SIZE_DEFAULT: Final = 4096
 UNDO_HEAD_BYTES: Final = 512  # of an undo record beside its before-images: head, id, one page, one range
 UNDO_RANGE_BYTES: Final = 96  # of each further range and its pages
 SMALL_BYTES: Final = 16 << 10  # a command up to that size finds room in the journal
-STAGED_BYTES: Final = 256 << 20  # with so much more room, what the commit of staged parts writes is not looked at
+STAGED_BYTES: Final = 256 << 20  # with this much extra room, commits of staged parts need no estimate
 RESTORED: Final = f"{PREFIX}{'0' * 8}"
 """Hidden spaces and stages whose names begin so bring older states in, for a rollback: it must work on a full disk."""
 
@@ -134,8 +134,8 @@ class Reserve:
     heap, a segment or a checkpoint may have grown since.
 
     A heap that grows must leave `spare_bytes` for journal, undo log, checkpoint and entries on their way. A command
-    that finds its slots free may use half of these: a checkpoint gives them back, and slots that a delete has freed are
-    useless unless commands get in.
+    that needs only free slots may use half of `spare_bytes`. A checkpoint frees that space again, and slots that a
+    delete has freed would be useless if no command were accepted.
     """
 
     def __init__(self, registry: Registry, disk: Disk, folder: str, *, spare_bytes: int) -> None:
@@ -193,8 +193,8 @@ class Reserve:
         return growth + passing + (self.spare_bytes if growth else self.spare_bytes // 2)
 
     def _growth(self, needed: dict[int, int], spare_bytes: int) -> float:
-        """Bytes by which the heaps have to grow for so many slots. Infinite where one has no addresses for them and
-        `spare_bytes` more: entries on their way were judged by the same free slots."""
+        """Bytes by which the heaps have to grow for so many slots. Infinite if a heap lacks address space for them plus
+        `spare_bytes`. The margin is for entries in flight, which were accepted against the same free slots."""
         growth = 0
         for page_size, slots in needed.items():
             heap = self.registry.heaps.heaps.get(page_size)

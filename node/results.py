@@ -15,7 +15,7 @@ from lastgood_server.node.bulk import named
 from lastgood_server.node.commands import HolderRecord
 from lastgood_server.node.kv import KvRow
 
-Notice: TypeAlias = str | UnsetType  # which labelled snapshots had to go for it, see node/snapshots.py
+Notice: TypeAlias = str | UnsetType  # names the labelled snapshots that the operation pushed out, see node/snapshots.py
 
 
 class Refusal(Struct, tag="refused"):
@@ -128,7 +128,7 @@ class RollbackDone(Struct, tag="rollback"):
 
     @property
     def changes(self) -> int:
-        """The changes that it has undone; of an older level, what the versions tell."""
+        """Number of changes undone. Below level UNDONE it is derived from the LVCs."""
         return self.from_lvc - self.to_lvc if isinstance(self.undone, UnsetType) else self.undone
 
 
@@ -164,7 +164,7 @@ class UpdateInfo(Struct, tag="update", frozen=True):
     ended_index: int | None = None
     ended_ms: int | None = None
     reason: str | None = None  # of an abort
-    holder: HolderRecord | UnsetType = UNSET  # unset, it leaves the bytes as they were before there were any
+    holder: HolderRecord | UnsetType = UNSET  # unset keeps the bytes of releases without holders
     keys: KeptKeys | UnsetType = UNSET
     notice: Notice = UNSET
 
@@ -294,7 +294,7 @@ Result: TypeAlias = (
 
 
 class Replayed(Struct):
-    """The earlier result of a request with the same key or seat."""
+    """The earlier result of a request with the same idempotency key or session sequence number."""
 
     result: Result
 

@@ -156,8 +156,8 @@ class Reverter:
     def _keep_left(
         self, space: SpaceState, led_to: int | None, moment: Moment, target: SnapshotState | None = None
     ) -> _Left:
-        """Takes a snapshot of the state before a rollback, unless that of many spaces has just taken one. A full ring
-        does not drop `target` for it, because somebody may want to return there. `led_to`: the version that comes back;
+        """Takes a snapshot of the state before a rollback, unless a bulk rollback has just taken one. If the ring is
+        full, `target` is not the one dropped, because it may be needed again. `led_to`: the version that comes back;
         None if the new content is not that of a version."""
         undone = 0 if led_to is None else changes_since(space, led_to) or 0
         context = space.context()

@@ -63,7 +63,7 @@ class ScrubReport:
         return self.page_bytes + self.journal_bytes + self.undo_bytes + self.row_bytes
 
 
-Steps = Iterator[ScrubStep | None]  # None: nothing to look at just now, let others have their tick
+Steps = Iterator[ScrubStep | None]  # None: nothing to check now; lets other work run
 
 
 # ---------------------------------------------------------------- heap
@@ -86,7 +86,7 @@ def heap_steps(heaps: HeapSet, report: ScrubReport) -> Steps:
 
 
 def _heap_step(heap: Heap, slots: U32, report: ScrubReport) -> ScrubStep:
-    # Some of them may have been let go or written since they were listed: those are of no interest.
+    # Skip slots that were freed or written since they were listed.
     slots = slots[(heap.refs[slots] > 0) & ((heap.flags[slots] & HASHED) != 0)]
     heap.retain(slots)  # neither freed nor written while they are read
 
@@ -129,7 +129,7 @@ def journal_steps(journal: RaftJournal, report: ScrubReport, damaged: Callable[[
                 report.journal_bytes += found[0]
                 report.journal_frames += pieces.frames - frames
             else:
-                # A segment that was dropped meanwhile is another one's file by now.
+                # If the segment was dropped meanwhile, its file may have been recycled.
                 if any(kept is segment for kept in journal.segments):
                     report.damages.append(found[0])
                     damaged(segment.segment_id, found[0])

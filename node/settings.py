@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 HOUR_MS = 3_600_000
-SPACES_MAX_FIRST = 100_000  # where nobody says anything else, below level PACKED
+SPACES_MAX_FIRST = 100_000  # the default below level PACKED
 SPACES_MAX = 10_000_000  # and from there on
 
 
@@ -28,7 +28,7 @@ class StateLimits(msgspec.Struct, frozen=True):
     tx_ranges_max: int = 1_024
     update_spaces_max: int = 1_024  # of one commit-confirmed update
     updates_open_max: int = 10_000  # spaces under open updates
-    updates_kept_max: int = 10_000  # spaces of ended updates that are still told of
+    updates_kept_max: int = 10_000  # spaces of ended updates that are still remembered
 
 
 def limits_from(given: dict[str, int] | None) -> StateLimits:

@@ -1,4 +1,4 @@
-"""Finds the changes of all spaces below a prefix since a time, for the leader, before they go back there.
+"""Finds the changes of all spaces below a prefix since a time, for the leader, which prepares a rollback to that time.
 
 In slices, as in node/slices.py. The result is outdated at once: a `BulkSnapshotOp` in the log before it covers spaces
 that change later (node/many.py).
@@ -18,7 +18,7 @@ from lastgood_server.node.results import Refusal
 from lastgood_server.node.space import SpaceState
 from lastgood_server.node.spaces import Deleted
 
-RECALLED_MAX: Final = 131_072  # spaces that changed since: the log has to tell what each was
+RECALLED_MAX: Final = 131_072  # most spaces changed since; the log must carry the old state of each
 CLOCKS_MS: Final = 60_000  # by which the clocks of two leaders may differ
 A_SLICE: Final = 128  # spaces of which only a number is looked at
 
@@ -99,14 +99,14 @@ def since(
             return
         if number % A_SLICE == 0:
             yield None
-    if not there:  # and all that came since would be deleted
+    if not there:  # the rollback would delete every space
         yield Refusal("not_found", f"there was no space then whose name begins with {prefix!r}")
         return
     for names in by_entry.values():  # the undo records of an entry are read together
         changed |= dict.fromkeys(names)
         yield None
     keys.sort(reverse=True)
-    for _, name in keys:  # when they were changed is written there only
+    for _, name in keys:  # only the undo record has the time of the change
         yield None  # each may have to be unpacked
         known = registry.by_name.get(name)
         if known is None or not then.covers(known):

@@ -1,8 +1,8 @@
 """Long reads in slices: states from the undo window, dry runs and differences, on frozen leaves; lists of versions.
 
-Each is a generator that yields None where other work may run, even other entries may be applied, and at last its
-answer. The state that it reads is pinned, so it stays as it was at the beginning. Only the undo window moves on: if a
-record is dropped before the read has reached it, the read ends as `outside_window`, as if it had come a moment later.
+Each is a generator. It yields None wherever other work may run, including apply, and at last its answer. The state that
+it reads is pinned, so it stays as it was at the beginning. Only the undo window moves on: if a record is dropped before
+the read has reached it, the read ends as `outside_window`, as if it had come a moment later.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def pin_many(registry: Registry, names: Iterable[str]) -> Iterator[list[PinnedVe
 def go_back(
     registry: Registry, space: SpaceState, lvc: int, *, room_to: int | None = None
 ) -> Iterator[PastState | Refusal | None]:
-    """`room_to`: there shall be room for going back so far afterwards."""
+    """`room_to`: also reserves slots for going back to that LVC afterwards."""
     slots = slots_to_undo(space, lvc if room_to is None else room_to)
     if not registry.heaps.may_take(space.heap, slots):
         detail = f"making the state of LVC {lvc} may take {slots} pages, for which the disk of this node has no room"
@@ -214,8 +214,8 @@ SLICE_PAGES = 1024  # compared between two looks at the clock: about a milliseco
 
 
 def diff_in_slices(heap: Heap, left: Leaves, right: Leaves) -> Iterator[Diff | None]:
-    """Compares two states, with None wherever something else may be done; both sides must be frozen then.
-    Equal content is no difference, whatever the versions. Raises RottenSlot.
+    """Compares two states, and yields None wherever other work may run; so both sides must be frozen. Equal content is
+    no difference, whatever the versions. Raises RottenSlot.
     """
     numbers = sorted(n for n in left.keys() | right.keys() if left.get(n) is not right.get(n))
     pages = np.zeros((len(numbers), LEAF_PAGES), np.bool_)
@@ -248,7 +248,7 @@ def _bytes_differing(heap: Heap, a: npt.NDArray[np.uint32], b: npt.NDArray[np.ui
 
 
 # ------------------------------------------------------------------
-# The states of the undo window in a row, newest first: a reader of all of them changes one step by step.
+# Consecutive states of the undo window, newest first. The reader undoes one state step by step.
 
 STEPS_MAX: Final = 1_024  # told at once
 STEPS_BYTES_MAX: Final = 8 << 20  # of pages, or one step

@@ -1,4 +1,4 @@
-"""Fast path for small transactions, which nearly all are: applies those that follow one another on one space together.
+"""Fast path for small transactions, the usual kind: applies consecutive ones on the same space together.
 
 The result is the same as that of node/transact.py, one after the other.
 """
@@ -119,7 +119,7 @@ def commit_small(
     try:
         for position, tx, writes, author in _small_ones(registry, space, operations, outcomes):
             checked = len(writes) > 1
-            if checked:  # one by itself is checked on its way
+            if checked:  # a single one is checked as it is applied
                 for _ in check_pages(space, tx, writes):
                     pass
             size = size_before = space.size

@@ -21,7 +21,7 @@ from lastgood_server.node.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.undo_record import INTERVAL_MAX, Context
 
 PREPARING_MS: Final = 1_800_000  # longest time to prepare a rollback of many spaces
-Removed = tuple[SnapshotInfo, str]  # and why it had to go
+Removed = tuple[SnapshotInfo, str]  # a dropped snapshot, and the reason for users
 
 
 class Moment:
@@ -120,7 +120,7 @@ def take_snapshot(
 def snapshot_older_state(
     space: SpaceState, then: SpaceState, moment: Moment, events: EventBook, limits: StateLimits
 ) -> SnapshotState:
-    """Adds a snapshot of `then`, an older state of the space, to which it will go back."""
+    """Adds a snapshot of `then`, an older state of the space, as the target of a rollback to a point in time."""
     then.snapshot_seq = space.snapshot_seq
     snapshot = take_snapshot(then, moment, events, limits, kind="full", reason=MOMENT, ttl_ms=PREPARING_MS)
     space.snapshot_seq = snapshot.id
@@ -139,7 +139,7 @@ def _base_of(space: SpaceState, kind: str) -> tuple[int | None, int]:
 
 
 def _dirtiness_after(space: SpaceState, identity: int, kind: str) -> Context:
-    """Returns the dirtiness right after the snapshot `identity`."""
+    """Returns the counters of changed pages and transactions as they are right after the snapshot `identity`."""
     interval = min(space.interval + 1, INTERVAL_MAX)
     if kind == "incremental":
         dirty, transactions, chain = space.baseline_dirty_pages, space.transactions, space.chain + 1
@@ -170,7 +170,7 @@ def trim_rings(space: SpaceState, moment: Moment, events: EventBook) -> None:
 
 
 def trim_in_slices(space: SpaceState, moment: Moment, events: EventBook) -> Iterator[None]:
-    """Does the same in slices. Of the last hour it keeps only `lately_max` automatic snapshots."""
+    """Like `trim_rings`, in slices. Also thins the automatic snapshots of the last hour to `lately_max`."""
     policy = space.policy
     for ring in space.rings(moment.level):
         for identity in ring[: -policy.ring]:
@@ -218,8 +218,8 @@ def expire_snapshot(
 
 
 def begin_recreation(space: SpaceState) -> None:
-    """Keeps the settings and snapshots of a space that begins again, until the update that covers it ends. Changes
-    nothing if it has begun again before."""
+    """Saves the settings and snapshots of a deleted space that is being created again, until the update that covers it
+    ends. Only the first call within an update has an effect."""
     if space.before is None:
         policy = say_policy(kept_policy(space.policy, (), 0, (), None, ()))
         space.before = Before(policy, space.max_pages, space.forked_from, space.snapshot_seq)
@@ -229,8 +229,8 @@ def begin_recreation(space: SpaceState) -> None:
 def end_recreation(
     space: SpaceState, moment: Moment, events: EventBook, *, back: bool, but: SnapshotState | None = None
 ) -> None:
-    """Ends the update for a space that has begun again: restores its old settings with `back`, else keeps the new ones.
-    Its snapshots become like any other, except `but`, which is still needed."""
+    """Ends the update for a space that was created again: restores its old settings with `back`, else keeps the new
+    ones. Its snapshots become like any other, except `but`, which is still needed."""
     before, space.before = space.before, None
     if before is None:
         return
@@ -248,8 +248,8 @@ def end_recreation(
 
 
 # ------------------------------------------------------------ labelled snapshots that had to go
-# Labelled snapshots, and those of updates, have a bound of their own, the policy's `labelled`. Nobody expects a label
-# to vanish, so users hear of it: in the answer that pushed it out, in an event, and when they ask for the label.
+# Labelled snapshots, and those of updates, have a bound of their own, the policy's `labelled`. Users don't expect a
+# label to vanish, so they are told: in the answer that pushed it out, in an event, and when they ask for the label.
 
 REMOVED_MAX: Final = 16  # labels that a space remembers
 NAMED_MAX: Final = 3  # snapshots that one answer names
@@ -268,8 +268,7 @@ def why_dropped(space: SpaceState) -> str:
 
 
 def hint_at_time(wall_ms: int) -> str:
-    """Tells users the way back to a moment whose snapshot is gone: by its time, because the archive keeps times for
-    longer."""
+    """Returns the hint for users whose snapshot is gone: roll back by its time, which the archive keeps for longer."""
     at = datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(timespec="milliseconds")
     return f"To go back all the same, name its time: {at.replace('+00:00', 'Z')}"
 

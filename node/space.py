@@ -23,10 +23,10 @@ from lastgood_server.node.window import UndoWindow
 if TYPE_CHECKING:
     from lastgood_server.node.packed import Packed
 
-Left: TypeAlias = "tuple[Packed, tuple[int, ...], bytes]"  # a row, its fixed part, and what no write changes of it
+Left: TypeAlias = "tuple[Packed, tuple[int, ...], bytes]"  # a packed row, its fixed part, and its immutable fields
 
 TIMED_REASONS = frozenset({"interval", "first"})
-MOMENT: Final = "moment"  # the reason of what many spaces will go back to, which the log prepares
+MOMENT: Final = "moment"  # `reason` of snapshots that a bulk rollback to a time prepares as its targets
 NO_PINS: Final = frozenset[str]()
 RINGS: Final = ("requested", "automatic", "rollback", "timed")
 AUTOMATIC_REASONS = TIMED_REASONS | {"dirty_ratio", "lvc_delta", "chain", "rollback", "update"}
@@ -92,7 +92,7 @@ class SnapshotState(Struct, gc=False, eq=False):
 
 
 class Watchable:
-    """Allows weak references, which tell whether somebody still uses an object."""
+    """Allows weak references, which tell whether an object is still in use."""
 
     __slots__ = ("__weakref__",)
 
@@ -175,7 +175,7 @@ class SpaceState(Watchable):
         self.log_seq = 0  # of the last record; counts from 1
         self.state = "active"
         self.update = 0  # id of the open update, 0 = none
-        self.owner = 0  # the only writer, 0 = anybody may write. Rollbacks don't change it
+        self.owner = 0  # the only writer, 0 = any client may write. Rollbacks don't change it
         self.forked_from: tuple[str, str] | None = None
         self.interval_due_ms: int | None = None
         self.snapshot_seq = 0  # id of the newest snapshot ever taken
@@ -183,8 +183,8 @@ class SpaceState(Watchable):
         self.snapshots: dict[int, SnapshotState] = {}  # living ones, ascending
         self.labels: dict[str, list[int]] = {}  # ids of living snapshots with that label, ascending
         self.removed: tuple[RemovedLabel, ...] = ()  # the newest ones, oldest first
-        # Ids of living ones, ascending: the unpinned ones by ring (in `labelled` those of updates too), and all that
-        # imports took, of which the newest is in no ring. Most spaces have none, and so no list.
+        # Ids of living snapshots, ascending: unpinned ones by ring (those of updates count as `labelled`), and all that
+        # imports took. The newest of an import is in no ring. Most spaces have no snapshots, and so no lists.
         self.filed: dict[str, list[int]] = {}
         self.pinned = 0  # living snapshots with a pin
         self.seen = 0  # number of the newest bulk operation that it has followed, see node/bulk.py
@@ -340,7 +340,7 @@ class SpaceState(Watchable):
         self._file(snapshot)
 
     def cover_before(self) -> None:
-        """Marks all snapshots from before the space began again as needed by the open update."""
+        """Marks all snapshots from before the space was created again as needed by the open update."""
         newest = 0 if self.before is None else self.before.snapshots
         for snapshot in self.snapshots.values() if newest else ():
             if snapshot.id <= newest:

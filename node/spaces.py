@@ -20,8 +20,8 @@ from lastgood_server.node.space import SpaceState
 from lastgood_server.node.window import Weight
 from lastgood_server.wal.checks import invariant
 
-# Spaces that stay objects: where 10,000 go back with an update, to open each of them again takes three times as long.
-# But each is up to sixteen objects of the collector's, which now and then stops everything to look at them all.
+# How many spaces stay objects. Rolling back an update of 10,000 takes three times as long if each must be unpacked
+# first. But each space adds up to sixteen objects to the pauses of the garbage collector.
 OBJECTS_MAX: Final = 12_288
 TRIED_AT_ONCE: Final = 2  # spaces that may be packed for each that is used again
 UNPACKED_MAX: Final = 128  # before the collector has to look at them
@@ -37,8 +37,8 @@ class Spaces:
         self.uids: dict[str, int] = {}
         self.objects: OrderedDict[int, SpaceState] = OrderedDict()  # the longest unused first
         self.images: dict[int, AnyImage] = {}
-        self.replaced: list[AnyImage] = []  # since the last freeze: what is durable may need their pages
-        self._newer = set[int]()  # uids of images that no freeze has seen: nobody needs these when they are replaced
+        self.replaced: list[AnyImage] = []  # since the last freeze; the durable checkpoint may need their pages
+        self._newer = set[int]()  # uids of images that no freeze has seen: these can be freed when they are replaced
         self.objects_max = OBJECTS_MAX
         self.packed_snapshots = 0  # of living spaces, as far as no object has them
         self.names = Names()
@@ -118,7 +118,7 @@ class Spaces:
         self.images = images
         self.order = array("Q", sorted(images))
         named = zip(found.names, found.uids, strict=True)
-        # The name of one that has gone may lead to another.
+        # The name of a deleted space may belong to another space by now.
         self.uids.update(((name, uid) for name, uid in named if uid not in filed) if filed else named)
         self.packed_snapshots = found.snapshots
         self.names = Names(self.uids)
@@ -204,7 +204,7 @@ class Spaces:
                 self.packed_snapshots += counted
                 self.let_go(uid)
                 return True
-            space = still  # somebody has it in hand, and would go on with what is no longer the space
+            space = still  # still referenced: its user would continue with a stale object
         self.objects[uid] = space
         return True
 

@@ -30,7 +30,7 @@ Bools = npt.NDArray[np.bool_]
 BLOCK_BYTES: Final = 16 * LEAF_PAGES
 SLOTS_AT: Final = 8 * LEAF_PAGES
 MARKS_AT: Final = 12 * LEAF_PAGES
-FROZEN: Final = 0  # owner of a leaf that nobody may write
+FROZEN: Final = 0  # owner of a read-only leaf
 _generations = count(1)
 NO_ENTRIES: Final = bytes(BLOCK_BYTES)
 _FEW_END: Final = SLOTS_AT + 4 * 32  # end of the first 32 slots; for so few, plain Python is faster than NumPy
@@ -53,7 +53,7 @@ class Leaf:
         """Takes over one reference to each slot in `block`. `Leaf.adopt` adds references of its own."""
         self.heap = heap
         self.owner = owner
-        self.digest: bytes | None = None  # cached once frozen, by whichever thread hashed it
+        self.digest: bytes | None = None  # cached once frozen, by the thread that hashed it
         self.facts_digest: bytes | None = None  # of versions and marks, for audits; as `digest`
         self.stored_id = 0  # for the checkpoint: 0 = not stored yet
         self._set_block(block)

@@ -42,7 +42,7 @@ from lastgood_server.node.window import UndoBook, UndoWindow
 from lastgood_server.wal.checks import invariant
 
 SLICE_BYTES = 64 << 10  # of records undone between two looks at the clock
-FEW_RECORDS: Final = 3  # so many are undone one by one before NumPy has begun
+FEW_RECORDS: Final = 3  # up to so many are faster without NumPy
 
 
 def slots_to_undo(space: SpaceState, to_lvc: int) -> int:
@@ -235,7 +235,8 @@ def rows_at(raw: memoryview, starts: npt.NDArray[np.int64], layout: np.dtype[Any
 class SnapshotPages:
     """Finds pages of earlier versions in a space's snapshots, so that undoing need not copy them.
 
-    Equal versions of a page in one space have equal bytes. Which slot is used is local, and nobody sees it.
+    Equal versions of a page in one space have equal bytes. The choice of slot is local to the node, and changes no
+    replicated state.
     """
 
     def __init__(self, space: SpaceState) -> None:

@@ -36,7 +36,7 @@ invariant(RANGE.size == 24, "docs/format.md, undo record range", size=RANGE.size
 invariant(SMALL.size == PAGE.size + RANGE.size, "a page and a range", size=SMALL.size)
 
 
-INTERVAL_MAX: Final = (1 << 32) - 1  # marks have 32 bits, and what does not fit would end every node at that entry
+INTERVAL_MAX: Final = (1 << 32) - 1  # marks have 32 bits, and an overflow would halt every node at that entry
 
 
 class Context(NamedTuple):
@@ -119,7 +119,7 @@ class UndoRecord(NamedTuple):
     pages: list[tuple[int, int, int, int]]
     ranges: list[UndoRange]
     rollback: tuple[int, int, int, int, int] | None
-    author: int  # number of the row, 0 = nobody
+    author: int  # number in node/authors.py, 0 = none
 
     @property
     def written(self) -> list[UndoRange]:

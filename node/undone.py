@@ -32,9 +32,9 @@ class Counted(Protocol):
 def changes_since(space: Counted, lvc: int) -> int | None:
     """How many changes the present state has that the version `lvc` lacks; None if it is that version.
 
-    The versions are a tree: each follows from the one before it, or after a rollback from the one that this brought
-    back. So both ways are followed down to where they meet. The snapshot that each rollback leaves says where it led;
-    where that has gone, the rollback counts as a change.
+    The versions form a tree: the parent of a version is the one before it, or for a rollback the one that it restored.
+    This follows both paths back to their common ancestor. A rollback's target is recorded in the snapshot that it left.
+    If that snapshot is gone, the rollback counts as a change.
     """
     led = {
         one.facts.lvc + 1: to for one in space.snapshots.values() if not isinstance(to := one.facts.led_to, UnsetType)

@@ -1,13 +1,13 @@
 """Commit-confirmed updates: opening, extending, confirming, aborting, and expiry at the deadline.
 
-An update takes a snapshot of each of its spaces. If nobody confirms it in time, all its spaces go back to these
-snapshots, and the keys that it covers to what they were. Up to 1,024 spaces get their snapshots, and go back, within
-the entry itself. For more, the entry adds a bulk operation that each space follows later (node/bulk.py).
+An update takes a snapshot of each of its spaces. Unless it is confirmed in time, all its spaces are rolled back to
+these snapshots, and its keys are restored. Up to 1,024 spaces get their snapshots, and go back, within the entry
+itself. For more, the entry adds a bulk operation that each space follows later (node/bulk.py).
 
 The log decides whether the confirmation or the deadline came first: time moves on when an entry begins, and updates
-that are due expire before any operation of that entry. The leader writes an entry if nobody else does. Going back swaps
-page tables and needs no disk space, so nothing on a node (a full disk, rotten pages, a short undo window) can prevent
-it.
+that are due expire before any operation of that entry. If no other entry comes, the leader appends a tick. Going back
+swaps page tables and needs no disk space, so nothing on a node (a full disk, rotten pages, a short undo window) can
+prevent it.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class Updater:
         yield _shown(info)
 
     def _beside(self, prefix: str, low: int = 0, high: int = EVERY, update: int = 0) -> Refusal | None:
-        """Refuses an update over all spaces below the prefix if another one than `update` covers some of them."""
+        """Refuses an update over all spaces below the prefix if an update other than `update` covers some of them."""
         other = self.registry.updates.beside(prefix, low, high, update)
         return None if other is None else in_progress(other.id, f"spaces that begin with {prefix!r}")
 
@@ -176,7 +176,7 @@ class Updater:
             yield refused
             return
         many = registry.count(asked.prefix)
-        names, spaces = asked.spaces, round(many * high / EVERY) or int(high > 0)  # 0 is for one that names them
+        names, spaces = asked.spaces, round(many * high / EVERY) or int(high > 0)  # 0 would mean listed spaces
         if info.spaces is UNSET and many <= registry.limits.update_spaces_max:
             share = [name for name in registry.shown_from("", asked.prefix) if named(name, asked.prefix, low, high)]
             names, spaces = [*names, *share], 0
@@ -200,7 +200,7 @@ class Updater:
             yield refused
             return
         before = len(info.parts)
-        known = {part.space for part in info.parts}  # a space that it is over already is no error: somebody asks again
+        known = {part.space for part in info.parts}  # covering a space twice is no error: it may be a retry
         names = [name for name in asked.spaces if name not in known and not self._has(info, name)]
         spaces = self._spaces(names, None, before=before, update=info.id)
         if isinstance(spaces, Refusal):

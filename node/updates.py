@@ -22,7 +22,7 @@ from lastgood_server.node.rows import Rows
 from lastgood_server.node.settings import StateLimits
 
 OPEN: Final = "open"
-STALE_DUE: Final = 64  # deadlines that hold no more may lie among those that do before they are thrown out
+STALE_DUE: Final = 64  # outdated deadlines that may stay in the heap before it is cleaned
 _CHAIN: Final = blake3(derive_key_context="lastgood v1 updates")
 _encode: Final = msgspec.msgpack.Encoder(order="sorted").encode
 
@@ -40,7 +40,7 @@ class UpdateBook:
         self.ended_spaces = 0
         self.ids_of: dict[int, list[int]] = {}  # uid of a space -> ids of the known updates over it, ascending
         self._prefixes: dict[str, int] = {}  # of open updates over all spaces below one -> id
-        self._due: list[tuple[int, int]] = []  # heap of (deadline, id); some may hold no more
+        self._due: list[tuple[int, int]] = []  # heap of (deadline, id); some may be outdated
         self._by_end: list[tuple[int, int]] = []  # heap of (index of the end, id)
         self.table = Rows[int, UpdateInfo](self.find, lambda: [*self.open, *self.ended])
 
@@ -177,7 +177,7 @@ class UpdateBook:
             yield self.open[self._due[0][1]]
 
     def _drop_stale_deadlines(self) -> None:
-        """Removes deadlines that no longer count, so that the first one always does, and few others don't."""
+        """Removes outdated deadlines, so that the first one is always valid, and few others are outdated."""
         due = self._due
         while due and ((info := self.open.get(due[0][1])) is None or info.due_ms != due[0][0]):
             heapq.heappop(due)

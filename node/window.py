@@ -240,7 +240,7 @@ class UndoBook:
         self._parts: list[bytes] = []
         self._part_bytes = 0
         self._part_live = 0
-        self.author = 0  # number of who makes the next records, 0 = nobody
+        self.author = 0  # author of the next records, 0 = none
         self._cached_blob = 0
         self._cache = memoryview(b"")
         self._cut_uids: set[int] = set()  # uids whose window the common bound has cut since the last freeze
@@ -306,7 +306,7 @@ class UndoBook:
         self._queue.outdated.add(window.uid)
         records_max = self.limits.undo_records_max
         if window.bytes > bytes_max or len(window) > records_max:
-            # As a rule one has to go for each that has come.
+            # Usually each new record evicts one old record.
             for _ in range(FEW_RECORDS if len(window) < records_max + FEW_RECORDS else 0):
                 if len(window) == 1 or (window.bytes <= bytes_max and len(window) <= records_max):
                     break
@@ -369,7 +369,7 @@ class UndoBook:
         """Rank of a space in the eviction queue; None if it has no records."""
         window = self.windows.get(uid)
         if window is None:
-            weight = self.weigh(uid)  # spaces are packed from the level on from which the log is shared fairly
+            weight = self.weigh(uid)  # packed spaces exist only from level FAIR on
             return None if weight is None or not weight.records else weight.retained_bytes - weight.bytes
         if not len(window):
             return None
@@ -730,7 +730,7 @@ class UndoCompactor:
                 left = -1
                 break
             left -= nbytes
-            with suppress(Corrupt):  # it stays where it is: the scrubber names the damage, and so does who needs it
+            with suppress(Corrupt):  # the blob stays in place; the scrub or a reader reports the damage
                 book.move_blob(number)
                 self._add_blob(staying.pop(), blob.position)
         numbers.extendleft(reversed(staying))
@@ -834,7 +834,7 @@ class EvictionQueue:
         self._current[uid] = self._number
         heapq.heappush(self._heap, (rank, uid, self._number))
         for _ in range(min(MOVED_AT_ONCE, len(self._older))):
-            entry = self._older.pop()  # the last of a heap: what is left is one still
+            entry = self._older.pop()  # without its last element a heap is still a heap
             if self._current.get(entry[1]) == entry[2]:
                 heapq.heappush(self._heap, entry)
         if not self._older and len(self._heap) > 2 * len(self._current) + FEW:

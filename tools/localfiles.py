@@ -5,7 +5,8 @@ DIR/<id>/node.toml    configuration for `lastgood node --config`
 DIR/<id>/node.log     stdout and stderr of the node
 DIR/<id>/data/        data folder of the node, with its lock
 
-The cluster belongs to the folder that it is in now. Paths in its files only tell where it was when they were written.
+A cluster's folder may be moved or copied: readers derive all paths from its present place. The stored paths only show
+where it was before.
 """
 
 from __future__ import annotations
@@ -196,7 +197,7 @@ class Secrets:
 def make_secrets(root: Path, node_ids: Sequence[str], like: Path | None = None) -> None:
     """Makes certificates and tokens for a new cluster. Raises certs.CertsError if there are some already.
 
-    `like`: folder of another cluster, whose authority and tokens this one gets too.
+    `like`: folder of another cluster, whose CA and tokens are copied instead of making new ones.
     """
     from lastgood_server.tools import certs
 

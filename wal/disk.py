@@ -231,7 +231,7 @@ class RealDisk:
             with suppress(FileExistsError):
                 os.mkdir(folder, mode=0o700)
             with _opened(folder) as fd:
-                overwrite_in_place(fd)  # no copy-on-write for what is made in it
+                overwrite_in_place(fd)  # no copy-on-write for new files in it
             self.fsync_dir(os.path.dirname(folder) or ".")
 
     def exists(self, path: str) -> bool:
@@ -251,7 +251,7 @@ class RealDisk:
             os.fsync(fd)
 
     def free_bytes(self, path: str) -> int:
-        found = _file_system(path)  # once for each entry of the log, so nothing slow
+        found = _file_system(path)  # called for each log entry, so it must be fast
         return found.f_bavail * found.f_frsize
 
     def total_bytes(self, path: str) -> int:

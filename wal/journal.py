@@ -42,7 +42,7 @@ INDEX_TERM: Final = Struct(">QQ")
 INDEX: Final = Struct(">Q")
 COUNT: Final = Struct(">I")
 ENTRY_FRAME_BYTES: Final = HEAD_BYTES + INDEX_TERM.size  # of an entry with an empty command
-TERMS_KEPT: Final = 64  # older than the first entry; a follower that was away for long is compared by them
+TERMS_KEPT: Final = 64  # terms before the first entry, to compare with the log of a long-absent follower
 READ_BYTES_MAX: Final = 1 << 20  # one read of old entries from a segment
 
 
@@ -265,7 +265,7 @@ class RaftJournal:
         return self.committed > self._committed_recorded
 
     def record_commit(self) -> None:
-        """Records the index up to which entries are committed. Gets no LSN, because nobody waits for it, and is left
+        """Records the index up to which entries are committed. Gets no LSN, because no caller waits for it, and is left
         out at the end of a segment."""
         if self.segments[-1].end + HEAD_BYTES + INDEX.size <= self.segments[-1].capacity:
             self._frame(RecordKind.MARK, INDEX.pack(self.committed))
@@ -863,10 +863,10 @@ def _replay_segment(state: _Replay, file: File, head: SegmentHead, following: Se
     torn = scan.check_end() if reset is None else scan.check_end(reset.offset, reset.head.seq)
     if reset is not None:
         journal.seq, segment.end = reset.head.seq - 1, reset.offset
-    unproved = max(0, synced + 1 - head.first_seq)  # position of the first frame that nothing says was synced
+    unproved = max(0, synced + 1 - head.first_seq)  # position of the first frame not known to be synced
     try:
-        # A killed process leaves bytes that only the page cache has, and after a failed fdatasync the cache calls them
-        # clean. So they are written again, and count only after this: tests/sim/test_consensus_slice.py, disk-error
+        # A killed process can leave bytes that are only in the page cache, and after a failed fdatasync the cache marks
+        # them clean. So they are rewritten and synced before they count: tests/sim/test_consensus_slice.py, disk-error
         if unproved < len(offsets) and offsets[unproved] < segment.end:
             file.pwrite(scan.bytes[offsets[unproved] : segment.end], offsets[unproved])
         if torn is not None:

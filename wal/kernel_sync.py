@@ -1,6 +1,6 @@
-"""Runs fdatasync in a worker of the kernel (Linux AIO), so that no thread of this process needs the interpreter for it.
+"""Runs fdatasync in a worker of the kernel (Linux AIO), so that no thread of this process needs the GIL for it.
 
-Next to a busy event loop, a thread waits longer for the interpreter than for the disk.
+Next to a busy event loop, a thread waits longer for the GIL than for the disk.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class KernelSync:
         if sys.platform != "linux" or calls is None:
             raise OSError("not known on this machine")
         self._calls = calls
-        # PyDLL keeps the interpreter: these calls take microseconds. Only `end` may wait.
+        # PyDLL keeps the GIL: these calls take microseconds. Only `end` may wait.
         self._short = ctypes.PyDLL(None, use_errno=True).syscall
         self._long = ctypes.CDLL(None, use_errno=True).syscall
         self._context = ctypes.c_ulong(0)

@@ -132,8 +132,9 @@ class SegmentFolder:
         path = self.path(segment_id)
         spare = f"{self.folder}/{SPARE}"
         if self._spare is None and not self.disk.exists(spare):
-            # In the journal the new name is durable before a new header goes in, or a cut brings the old name back with
-            # it: tests/unit/wal/test_journal_power.py. In the undo log a dropped segment may come back as anything.
+            # In the journal the rename must be durable before a new header is written. Otherwise a power cut could
+            # leave the new header under the old name: tests/unit/wal/test_journal_power.py. In the undo log a dropped
+            # segment may reappear with any content.
             self.disk.rename(path, spare)
             self._spare_found = False
         else:
@@ -167,7 +168,8 @@ class SegmentFolder:
         path = f"{self.folder}/{SPARE}"
         recycled = self.disk.exists(path)
         if recycled and self._spare_found:
-            # Its fdatasync may have failed, and ended that process: then the cache says more than the disk has.
+            # The earlier process may have died of a failed fdatasync. Then the page cache has bytes that the disk
+            # lacks.
             self.disk.unlink(path)
             recycled = False
         self._spare_found = False
