@@ -45,7 +45,7 @@ BUSY_S: Final = 0.002
 PAIRS_AT_ONCE: Final = 64  # given to the thread
 SPACES_A_TICK: Final = 16  # for each an undo record may have to be read from the disk
 LARGE_BYTES: Final = 1 << 20
-# After its work the thread pauses for this many times as long, because the event loop needs the interpreter.
+# After its work the thread pauses for this many times as long, because the event loop needs the GIL.
 REST: Final = 20
 MANY: Final = 128  # with more changed spaces than this since the last tick, the undo window soon overflows
 REST_MANY: Final = 3  # the shorter pause in that case: otherwise the history of all spaces would have gaps
@@ -56,7 +56,8 @@ PINNED_S: Final = 20.0
 DISK_SHARE: Final = 0.05  # share of the disk, if no size is configured
 BYTES_MAX: Final = 10 << 30  # and at most this
 DAY_S: Final = 86_400
-# What the archive leaves free: this share of the disk up to so many bytes, and at least twice what the node needs.
+# Disk space that the archive leaves free: this share of the disk, capped at these bytes, and at least twice what the
+# node needs.
 FREE_SHARE: Final = 0.05
 FREE_BYTES: Final = 1 << 30
 
@@ -112,7 +113,7 @@ class Archivist:
         return await in_thread(self._pool.submit, self._post, work)
 
     async def _do_gently(self, work: Callable[[], T]) -> T:
-        """Runs work in the thread, and then pauses. For work that nobody waits for."""
+        """Runs work in the thread, and then pauses. For background work."""
 
         def timed() -> tuple[T, float]:
             started = self._work_s()
@@ -137,7 +138,7 @@ class Archivist:
             await asyncio.sleep((LOOK_MS - (self._wall_ms() - self._tick_ms()) % LOOK_MS) / 1000)
             try:
                 await self.tick()
-            except Exception as error:  # any error: the node has more important things to do
+            except Exception as error:  # no error of the archive may stop the node
                 log.error("archive.failed", error=error)
                 self._forget_known()
                 self._recording = set()
@@ -164,7 +165,7 @@ class Archivist:
                 del self._pinned[key]
 
     def _room(self) -> int:
-        """Bytes that the archive may take now. On a disk that fills up it gives way first."""
+        """Bytes that the archive may take now. When the disk fills up, the archive shrinks first."""
         disk = self._disks.own
         share = min(int(disk.total_bytes * DISK_SHARE), BYTES_MAX)
         wanted = share if self._bytes_max is None else self._bytes_max
@@ -247,8 +248,8 @@ class Archivist:
         left = next(pasts.left_since(space, older.lvc + 1), None)
         if left is None:
             return [Pair(newer, older, until_ms)]
-        # The state that was left is recorded by itself: the difference to the present one may be too large, and it is
-        # the one to look at to find out what went wrong.
+        # Records the state before a rollback separately. Its difference to the present state may be too large, and
+        # users need it to find out what went wrong.
         between = self._signed(space, pasts.of_snapshot(registry.by_uid[uid], left))
         return [Pair(between, older, until_ms), Pair(newer, between, self._until_ms(space, between, left.created_ms))]
 
@@ -262,8 +263,8 @@ class Archivist:
         return state if left is None or left.led_to is UNSET else state._replace(at_ms=left.created_ms)
 
     def _until_ms(self, space: Brief | SpaceState, older: StateRef, unchanged_ms: int) -> int:
-        """Returns a time until which an older state lasted. `unchanged_ms`: apply had not changed it by then, but a
-        bulk rollback may have that the space followed later."""
+        """Returns a time until which an older state lasted. `unchanged_ms`: apply had not changed the space by then. A
+        bulk rollback before that time may still have ended the state, if the space followed it later."""
         until_ms, window = max(unchanged_ms, older.at_ms), self._registry.window_of(older.uid)
         left = pasts.left_at(space, older.lvc)
         if left or self._at_ms - until_ms > 2 * LOOK_MS:

@@ -64,7 +64,7 @@ class Batcher:
         self._added = self._taken = 0  # operations so far
         self._late = False  # the oldest operation has waited too long
         self._paced_at_ms: float | None = None  # when a batch was taken that left operations in the queue
-        self._batch_ms: float | None = None  # average time between such batches; None = not known during this rush
+        self._batch_ms: float | None = None  # average time between such batches; None = not yet known in this burst
         self._batches_room = inf  # batches that fit into `queue_age_ms_max` at that pace
 
     def begin_tick(self, now_ms: float) -> None:
@@ -157,7 +157,7 @@ class Batcher:
             self._batch_ms = before_ms + PACE_WEIGHT * (took_ms - before_ms)
         if self._queue:
             self._paced_at_ms = now_ms
-        else:  # the rush is over, and tells nothing about the next one
+        else:  # the burst is over, and says nothing about the next one
             self._paced_at_ms = self._batch_ms = None
         # At least one batch, so that the next one can be filled, however slow the disk is.
         self._batches_room = max(1.0, self.limits.queue_age_ms_max / self._batch_ms) if self._batch_ms else inf

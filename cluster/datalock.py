@@ -2,8 +2,8 @@
 
 The process that holds the lock runs the node; a pid in a file would prove nothing. A new process takes the lock after a
 second or so; until then it is found by its command line. It is a POSIX record lock: the kernel drops it with the
-process, and tells any process who holds it. The danger of such locks is that closing *any* descriptor of the file drops
-them. So the process that holds the lock must not open `LOCK_NAME` again, and `holder` does not open it for the
+process, and tells any process the holder's pid. The danger of such locks is that closing *any* descriptor of the file
+drops them. So the process that holds the lock must not open `LOCK_NAME` again, and `holder` does not open it for the
 process's own folder.
 """
 
@@ -139,7 +139,7 @@ def _write(disk: Disk, path: str, content: bytes) -> None:
 
 
 # ------------------------------------------------------------------
-# Keeps a node halted that has halted itself, until its operator has found the cause.
+# Keeps a halted node from starting again until its operator has found the cause.
 #
 # Docker, Kubernetes and a reboot would start it again. Then it might break its promises, or halt again and again. So it
 # leaves the file `halted` in its data folder, and refuses to start while the file is there.

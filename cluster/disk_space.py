@@ -214,8 +214,9 @@ class DiskWatch:
         if full and 2 * (count - len(away) - len(full)) <= count:
             told = [f"{node_id} has {_told(disk)}" for node_id, disk in full]
             self._without_room = "; ".join([*told, *(f"{node_id} can't be reached" for node_id in away)])
-        # A node with a full disk accepts deletes, but not after entries that it has no space for. If most nodes are in
-        # this state, one of them leads soon (`ConsensusCore.tick`). If others can't be reached, no other node can lead.
+        # A node with a full disk accepts deletes, unless they come after entries that it has no space for. If most
+        # nodes are in this state, one of them leads soon (`ConsensusCore.tick`). If others can't be reached, no other
+        # node can lead.
         behind = [peer for peer in voters if peer.reachable and peer.disk_full_refusals >= BEHIND_TRIES]
         one_of_them_leads_soon = 2 * len(behind) > count
         has_no_majority = 2 * (count - len(away) - len(behind)) <= count

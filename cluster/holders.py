@@ -1,9 +1,9 @@
 """Finds out whether the holders of open updates are alive: the programs that opened them. The leader aborts the update
 of a holder that was silent for too long.
 
-Reports that a holder is alive come from nodes that have a connection with it, and from holders themselves. The sender
-of a report sends the next one only after the leader has answered the last. So a new report proves that the holder was
-alive after every question that was asked before that answer.
+A holder is reported alive by the node that it is connected to, or by itself. A sender sends its next report only after
+the leader has answered the previous one. So a new report is fresh: it proves that the holder was alive after that
+answer, and after every question asked before it.
 
 This file also has the write leases of spaces, and the list of clients that write to each space.
 """
@@ -242,7 +242,7 @@ def _given_bytes(sock: Any) -> int | None:
 #
 # A lease only orders the clients that ask for one. The conditions of a transaction (epoch, LVC, versions of pages)
 # still decide whether it is committed, also for clients without a lease. A lease ends with the next version of the
-# space, whoever made it.
+# space, from any writer.
 
 # A waiting client gets an answer after this time at most, and asks again: so the leader knows that it still waits.
 ANSWER_S: Final = 0.3

@@ -127,7 +127,7 @@ async def give_back_free_memory(
         await asyncio.sleep(look_s)
         now = measure()
         if now - least >= GROWTH_BYTES_MAX:
-            await asyncio.to_thread(trim, 0)  # a foreign call, during which the interpreter runs on
+            await asyncio.to_thread(trim, 0)  # a C call that releases the GIL
             least = measure()
         least = min(least, now)
 

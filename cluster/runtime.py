@@ -86,7 +86,7 @@ class NodeRuntime:
         self.system = system
         self.levels = Levels(system.build, lambda: self.machine.registry.needs, self._fatal)
         self.security = security or NodeSecurity(config)
-        self._secret = system.rng.randbytes(32).hex()  # of this process, told only to members: whoever has it is one
+        self._secret = system.rng.randbytes(32).hex()  # sent only to members, so knowing it proves membership
         self._reported_leader: str | None = None
         self._on_fatal = on_fatal
         self._folder = posixpath.normpath(config.data)
@@ -407,8 +407,8 @@ class NodeRuntime:
         """Does the node's periodic work. On the leader, also proposes a tick when a deadline is due and no other
         command brings the time into the log."""
         while True:
-            # Pending work of bulk snapshots and rollbacks is done with entries of the log. While nobody writes, these
-            # are ticks.
+            # Pending work of bulk snapshots and rollbacks is done with entries of the log. While no client writes, the
+            # leader appends ticks for it.
             await asyncio.sleep(PENDING_S if self.machine.registry.bulk.pending else PERIODIC_S)
             self.service.sweep()
             self.levels.look(self.replica)

@@ -191,7 +191,7 @@ def main(memory_bytes_max: int, tasks: Any = None, work: Callable[[Any], bytes] 
             answered = Answered(refusal.code, str(refusal).encode())
         except (EOFError, MemoryError):
             return
-        except Exception as error:  # a fault of this program: the client must not look for it in its own state
+        except Exception as error:  # our bug: must not be reported as a fault of the client's state
             answered = Answered("internal", f"{type(error).__name__}: {error}".encode())
         _send(sys.stdout.buffer, msgspec.msgpack.encode(answered))
 

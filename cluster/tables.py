@@ -41,7 +41,7 @@ class Reader:
         return self._db
 
     def state(self, content: bytes, names: Collection[str]) -> State:
-        """Returns those of the named tables that there are. Raises apsw.Error."""
+        """Returns the named tables, as far as they exist. Raises apsw.Error."""
         db = self.open(content)
         return {name: table.rows(db) for name in names if (table := _table(db, name)) is not None}
 

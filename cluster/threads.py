@@ -54,7 +54,7 @@ class Threads:
         return threading.Lock()
 
     def condition(self) -> threading.Condition:
-        """Makes a condition whose holder may take its lock again."""
+        """Makes a condition with a reentrant lock."""
         return threading.Condition()
 
     def event(self) -> threading.Event:
@@ -115,7 +115,7 @@ async def in_thread(submit: Post, post: Post, work: Callable[[], T]) -> T:
     def run(end: Callable[[Future[T]], None]) -> None:
         done: Future[T] = Future()
         _settle(done, work)
-        with suppress(RuntimeError):  # the loop has ended, and so have those who waited
+        with suppress(RuntimeError):  # the loop has ended, and its waiting tasks with it
             post(partial(end, done))
 
     done: Future[T] = await called_back(lambda end: submit(partial(run, end)))

@@ -191,8 +191,8 @@ def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) 
 # ------------------------------------------------------------------
 # Listens for TLS, with a limit for connections in the handshake, which asyncio's own listeners lack.
 #
-# No other part knows of a connection before its handshake is over. Without a limit, any stranger could open as many as
-# he likes and send nothing, and a node without free descriptors for its files ends.
+# No other part knows of a connection before its handshake is over. Without a limit, any client could open many and send
+# nothing, until the node has no descriptors for its files and exits.
 
 GREETING_LEAST_S: Final = 1.0  # minimum that every connection has for its handshake, however many there are
 AGAIN_S: Final = 0.1  # pause after a connection that could not be accepted

@@ -1,7 +1,7 @@
 """Token file of the nodes: tokens, their roles and names.
 
 A line is `role sha256-of-token name`. Blank lines and those that begin with # are skipped. The file has no tokens, only
-digests of long random ones. Error messages never repeat a line, because somebody may have put a token there.
+digests of long random ones. Error messages never repeat a line, because it may contain a token by mistake.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ log = get_log("cluster.api.access")
 
 
 def agent_of(request: web.BaseRequest) -> str:
-    """Name that a client gives itself. It may say anything, but no more than one line, and no control characters."""
+    """Name that a client gives itself: any text of one line, without control characters."""
     return re.sub(r"[^ -~]", "?", request.headers.get("User-Agent", "")[:AGENT_CHARS_MAX])
 
 
@@ -170,8 +170,8 @@ class Access:
         return problem("forbidden", detail)
 
     def _tell_refusal(self, caller: Caller, operation: str) -> None:
-        """Logs a refusal, so that the use of a stolen token leaves a trail. Of many from one place, the first is logged
-        at once, and the next line counts the others."""
+        """Logs a refusal, so that the use of a stolen token leaves a trail. Of many with the same token and address,
+        the first is logged at once, and the next log line counts the others."""
         whose = caller.author.token, caller.author.address
         if len(self._refused) >= REFUSED_MAX and whose not in self._refused:
             whose = None, "others"
@@ -195,7 +195,7 @@ class Access:
         values = request.headers.getall("Authorization", [])
         if self._nodes is None or len(values) != 1 or not self._nodes.admits(sender, values[0]):
             self._metrics.add("unauthorized")
-            # Only now and then, because any stranger can cause any number of them.
+            # Rate-limited, because an unauthenticated client can cause any number of them.
             if self._now() - self._told_at >= TOLD_EVERY_S:
                 self._told_at = self._now()
                 log.warning("http.no_node", claimed=sender[:64], address=request.remote)
@@ -248,8 +248,8 @@ def with_author(caller: Caller, asked: Request, reply: Reply) -> Reply:
 # ------------------------------------------------------------------
 # Proves to another node that a passed-on request comes from a member, by a secret that only members know.
 #
-# Every process draws a secret and tells it in the hello of each raft connection, that is only to members (with TLS:
-# only to a node whose certificate names it). A node that passes a request on proves that it knows the secret of the
+# Every process draws a secret and sends it in the hello of each Raft connection, so only members get it (with TLS: only
+# to a node whose certificate names it). A node that passes a request on proves that it knows the secret of the
 # receiver. So a client that sends the header of passed-on requests gains nothing. Certificates alone are not enough:
 # tokens without TLS are supported on loopback, and TLS may end in front of the HTTP listener.
 

@@ -27,7 +27,7 @@ class About(msgspec.Struct, frozen=True):
 class Answer(msgspec.Struct):
     """One answer. `body` is a value that msgspec encodes, a `DataStream`, plain bytes, or None.
 
-    Of a `Read` the stream sends all members, HTTP only `data`; `status` 206 tells that it is a part.
+    For a `Read`, the stream sends all fields and HTTP only `data`. `status` 206 marks a partial read.
 
     A problem has a body made by `problem`. `next` is the query of the following page, such as `after=room-9`. HTTP
     turns it into a `Link`, and keeps the other members of the request's query.
@@ -142,7 +142,7 @@ def problem(code: str, detail: str, **extra: object) -> Answer:
 
 
 def is_problem(body: object) -> TypeGuard[Mapping[str, Any]]:
-    """True for a body made by `problem`. A list of failing checks with status 503 is none."""
+    """True for a body made by `problem`. A list of failing checks with status 503 is not a problem."""
     return isinstance(body, Mapping) and "code" in body and "retryable" in body
 
 
@@ -198,8 +198,8 @@ def parse_wait_ms(text: str) -> int:
 
 
 # ------------------------------------------------------------------
-# Requests that only nodes send each other, on the stream: large transactions in parts, so that heartbeats get between
-# (`cluster/service/staging.py`); which holders of updates are alive; and which clients write.
+# Requests that only nodes send each other, on the stream: large transactions in parts, so that heartbeats can pass
+# between them (`cluster/service/staging.py`); which holders of updates are alive; and which clients write.
 
 StageId = Annotated[str, Meta(min_length=1, max_length=128)]
 Count = Annotated[int, Meta(ge=0, le=1_000)]

@@ -1,8 +1,8 @@
 """Connections of the HTTP listener: limits for their number, for the time of each, and what happens at each limit.
 
-aiohttp limits a single request (head, body buffer, pipelined requests). This file adds a limit for all connections
-together, where those that were idle for longest are closed; a time limit for a complete request head (slow-loris); and
-the end of a connection whose client reads nothing (slow reader).
+aiohttp limits a single request (head, body buffer, pipelined requests). This file adds three limits. It bounds the
+number of connections, by closing the longest idle ones. It bounds the time for a request head (slow-loris). And it
+closes a connection whose client reads nothing (slow reader).
 
 For some of this aiohttp has no public interface. `check_aiohttp` checks at start that the parts in PRIVATE exist. No
 other file uses private parts of aiohttp.
@@ -41,7 +41,7 @@ from lastgood_server.cluster.tls import Listener
 
 SWEEP_S: Final = 0.5
 IDLE_LEAST_S: Final = 1.0  # a connection that was used within this time is not closed for another one
-ROOM_SHARE: Final = 16  # at the limit, one of so many connections is closed at once, if idle
+ROOM_SHARE: Final = 16  # at the limit, up to 1/16 of the connections are closed at once, if idle
 PROGRESS_BYTES: Final = 64 * 1024  # minimum that a client must read within `send_s`, while bytes wait for it
 GOODBYE_S: Final = 1.0  # time for a client to read the last answer
 LOOK_AGAIN_S: Final = 0.02

@@ -148,7 +148,7 @@ def _refused(status: int, why: str) -> ProblemError:
 
 
 class Speaker:
-    """Encodes answers for Consul's clients. Those that waited for the same change get the same `Found`, which is
+    """Encodes answers for Consul's clients. Clients that waited for the same change get the same `Found`, which is
     encoded once."""
 
     def __init__(self) -> None:
@@ -191,7 +191,7 @@ def plain(answer: Answer) -> Answer:
 
 
 def _told(answer: Answer, asked: ConsulRequest, said: tuple[int, Any]) -> Answer:
-    """Answer to a change: `said`, or a refusal unless that means that a condition failed."""
+    """Answers a change with `said`. A refusal is passed on, unless it only means that a condition failed."""
     if answer.status != 200 and not (is_problem(answer.body) and answer.body["code"] == "conflict"):
         return plain(answer)
     return Answer(said[0], _json(said[1], asked), dict(JSON))

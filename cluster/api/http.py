@@ -224,7 +224,7 @@ class Api:
         try:
             return self._router.route(request.method, path)
         except ProblemError as unknown:
-            # A client without a token is told that, and not which paths exist.
+            # A client without a token gets 401, and does not learn which paths exist.
             refusal = self._access.refuse(caller, "this", Role.READ)
             if refusal is not None:
                 raise ProblemError.of(refusal) from None

@@ -1,7 +1,7 @@
 """Limits the share of the event loop and of memory that many requests take at once.
 
 Without limits, one tick of the loop would decode all that thousands of connections have sent, and heartbeats would come
-too late. Then the others would replace an overloaded leader, which does not help.
+too late. Then the followers would replace an overloaded leader, which does not help.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class LoopBudget:
         processor_s: Callable[[], float] | None = None,
     ) -> None:
         """`processor_s` measures the second half of a tick in processor time; on a busy machine, the tick could
-        otherwise be over before it has begun. Reading it takes longer than many a request, so short ticks don't use
-        it."""
+        otherwise be over before it has begun. Reading that clock takes longer than a typical request, so short ticks
+        don't use it."""
         self._tick_s = tick_s if processor_s is None else tick_s / 2
         self._clock_s = clock_s
         self._processor_s = processor_s
@@ -70,7 +70,7 @@ class LoopBudget:
 
 
 class Outbox:
-    """Connections with answers to send. All send in the loop's next tick; or, after `hold`, as soon as `empty` is
+    """Connections with answers to send. All send in the loop's next tick; or, after `defer`, as soon as `empty` is
     called."""
 
     def __init__(self) -> None:

@@ -485,7 +485,8 @@ async def _answer_expect(request: web.BaseRequest) -> None:
         return
     if expect.lower() != "100-continue":
         raise ProblemError("bad_request", f"Expect is {expect[:80]!r}, known is 100-continue")
-    # Clients that ask wait for this before they send the body. The refusals above have saved them that.
+    # A client that sent `Expect: 100-continue` waits for this before it sends the body. So the refusals above cost no
+    # upload.
     transport = request.transport
     if transport is not None:
         transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")

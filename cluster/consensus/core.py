@@ -88,7 +88,7 @@ class ConsensusCore:
         """`state_invalid`: the journal is whole, but the state is lost. The node copies another one's before it applies
         anything."""
         self.settings, self.machine, self.io = settings, machine, io
-        # All nodes that this one has had to do with, members or not.
+        # All nodes that this one has been in contact with, members or not.
         self.peers = {peer: Progress(peer) for peer in settings.peers}
         self.addresses: Mapping[str, tuple[str, str, str]] = {}  # raft, bulk, http addresses from this node's own file
         self.wall_ms: Callable[[], int] = lambda: 0  # for display
@@ -195,8 +195,8 @@ class ConsensusCore:
         return self.engine.behind or bool(self.proposals.queue) or (self.flow.left and self.flow.may_go_on)
 
     def is_mute(self, peer: Progress) -> bool:
-        """True for a follower that acknowledges nothing to this leader: not yet on this connection, or not for so long
-        that the leader could not stay in office with it."""
+        """True for a follower that acknowledges nothing to this leader: not yet on this connection, or not for longer
+        than the leader's step-down timeout."""
         silent_s = self.io.now() - min(self.engine.answered_at(peer.node), peer.progress_at)
         return peer.probing or silent_s > self.settings.fallback_s
 
@@ -581,9 +581,9 @@ def _begin_at(log: RaftJournal, base: Base) -> None:
 # Elections.
 #
 # A member wins if it is the first to hear no leader for an election timeout, and its log is as new as those of a
-# majority. Members with a full disk let others go first, and so do those that hear a member with a newer log ask.
-# PreVote: a member asks whether it could win before it raises its term, so that one that was cut off disturbs nobody.
-# The engine counts the votes.
+# majority. A member lets others go first if its disk is full, or if a member with a newer log asks for votes. PreVote:
+# a member asks whether it could win before it raises its term, so that a node that was cut off can't disrupt the
+# cluster. The engine counts the votes.
 
 LONG_AGO: Final = -1e9
 LOST_HEARTBEATS: Final = 4  # heartbeats to wait after the election timer has fired; less than a second election timeout
@@ -631,9 +631,8 @@ class PreVote:
             return True
         if self._granted is not None and core.membership.is_majority(self._granted):
             self._granted = None
-            # Terms follow the clock, so a new one is higher than those that an older copy of a disk has forgotten. So
-            # no term is used twice, and a node that knows what was committed in those terms does not lose it to this
-            # leader.
+            # Terms follow the clock, so a new term is higher than any that a restored disk has forgotten. No term is
+            # used twice, and this leader can't overwrite entries that another node committed in a forgotten term.
             core.engine.skip_terms(core.wall_ms())
             return True
         now = core.io.now()
@@ -649,8 +648,8 @@ class PreVote:
         return False
 
     def _give_up_leader(self) -> None:
-        """Forgets a leader that was not heard for a while. Without a majority nobody stands, and the engine would name
-        a dead leader for ever.
+        """Forgets a leader that was not heard for a while. Without a majority no node stands for election, and the
+        engine would name a dead leader for ever.
 
         A normal election takes less than this grace period, so clients see only one change.
         """
@@ -695,7 +694,7 @@ class PreVote:
             self.may_stand()
         if granted and not self._yielded and (ahead or peer.id > core.settings.node_id):
             # Two candidates at once split the votes and wait for another timeout. This node gives way only once for
-            # each lost leader, so that a member that asks and can't win delays nobody.
+            # each lost leader, so that a member that keeps asking and can't win causes no delay.
             self._yielded = True
             self._granted = None
             core.engine.postpone_election(core.io.now() + 3 * core.settings.heartbeat_s)
@@ -926,8 +925,8 @@ class ReplicationFlow:
             self.on_ack(self._core.peers[peer_id], cid, message)
 
     def is_refused(self) -> bool:
-        """True if most voters lack disk space for their next entries. Nothing can be committed then, not even what
-        would free space. With another leader, one of these voters, it can."""
+        """True if most voters lack disk space for their next entries. Nothing can be committed then, not even a delete.
+        It can once one of these voters leads."""
         core = self._core
         refusing = {peer.id for peer in core.membership.followers if peer.disk_full_refusals >= DISK_FULL_REFUSALS_MAX}
         return bool(refusing) and 2 * len(refusing & core.membership.voters) > len(core.membership.voters)
@@ -1729,11 +1728,13 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
 # Detects a disk that was set back, by promises that its node has forgotten.
 #
 # A journal that was replaced by an older copy, or has lost its last segment, looks whole from inside. But each member
-# remembers what every other one has promised from a durable journal: votes and acknowledgements with their term, and
-# how far a leader's log was committed. It tells a member that at the next connection, before anything else. A member
-# that has less than it once promised stops voting and acknowledging. This memory is volatile. If all members stopped
-# meanwhile, one with an older copy may get a majority without the entries that it had acknowledged. A member that still
-# has them knows from its own journal that they were committed; it keeps them and does not follow that majority.
+# remembers what every other one has promised from a durable journal: votes and acknowledgements with their term, and a
+# leader's commit index. It sends that record first on each new connection. A member that has less than it once promised
+# stops voting and acknowledging.
+#
+# These records are only in memory. If all members were down at once, one with an older disk may win a majority without
+# entries that it had acknowledged. A member that still has them knows from its own journal that they were committed. It
+# keeps them and does not follow that majority.
 
 TERMS_MAX: Final = 64  # terms remembered of this run; the oldest are forgotten
 
@@ -1913,7 +1914,7 @@ class Membership:
         found, state_invalid = self.configuration, self._core.installer.state_invalid
         if (
             found is None and state_invalid
-        ):  # state and first entry are lost: what others told must do; if they told nothing, the candidate gets no vote
+        ):  # state and first entry are lost: use the configuration that peers reported; without one, no vote
             found = self.heard
             if found is None:
                 return True
@@ -1923,7 +1924,7 @@ class Membership:
     @property
     def may_stand(self) -> bool:
         """True if this node may stand for election. A new node that was given the addresses of an existing cluster may
-        not: the first member that it reaches tells it that it is none."""
+        not: the first member that it reaches answers that it is not a member."""
         return self._core.settings.node_id in self.voters and self.lost_disk is None and self.outside is None
 
     # ---------------------------------------------------------------- the log's side
@@ -2069,8 +2070,8 @@ class Membership:
     def resign(self) -> None:
         """Steps down if this node must not vote.
 
-        It may lead already, if most disks were lost and the nodes that came with empty ones elected it. The member that
-        told it so has entries, and would give them up for this node's few.
+        It may lead already: if most disks were lost, the nodes with empty ones can have elected it. A member with the
+        full log would then replace its entries by this node's few.
         """
         self._look()
         if self.lost_disk is not None and self._core.engine.role != FOLLOWER:
@@ -2104,7 +2105,7 @@ class Membership:
     @property
     def outside(self) -> str | None:
         """Reason why this node is no member at present, with the remedy. None for a member, or if no other node has
-        told yet."""
+        reported a configuration yet."""
         if self._view is not None or (self.heard is None and self.configuration is None):
             return None
         name = self._core.settings.node_id

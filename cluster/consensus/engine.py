@@ -207,7 +207,7 @@ class Engine:
             raw._SyncObj__raftNextIndex[node] = index + 1
 
     def learn_term(self, term: int) -> None:
-        """Moves to `term`, whoever leads in it."""
+        """Moves to `term`, without knowing its leader."""
         self.bump(self._me, term)
 
     def skip_terms(self, term: int) -> None:
@@ -215,7 +215,7 @@ class Engine:
         self.raw._SyncObj__raftCurrentTerm = max(self.raw._SyncObj__raftCurrentTerm, term - 1)
 
     def step_down(self) -> None:
-        """Stops leading or standing, by moving to a new term in which this node has told nobody that it leads."""
+        """Stops leading or standing, by moving to a new term in which this node has never claimed to lead."""
         self.learn_term(self.term + 1)
 
     def forget_leader(self) -> None:
@@ -438,8 +438,7 @@ class Progress:
         return before - self.inflight_bytes
 
     def has_no_room(self, now: float) -> None:
-        """Records that it is alive, but refused all entries for lack of disk space: the next try comes later each
-        time."""
+        """Records that the follower is alive, but refused all entries for lack of disk space. Retries back off."""
         self.disk_full_refusals = min(self.disk_full_refusals + 1, 16)
         self.room_at = now + min(ROOM_RETRY_MAX_S, ROOM_RETRY_S * 2.0**self.disk_full_refusals)
 

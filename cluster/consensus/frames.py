@@ -1,6 +1,6 @@
 """Byte format between members (docs/format.md, table "raft frames"). This file owns it, and unpickles nothing.
 
-A connection carries frames of at most 64 KiB, so that a sign of life gets between the pieces of a large message:
+A connection carries frames of at most 64 KiB, so that a ping can pass between the pieces of a large message:
 
     frame    payload_bytes u32, kind u8, flags u8, zero u16, crc32 u32 of the eight bytes before, payload
     message  header_bytes u32, crc32 u32 of the header, header (msgpack map), the entries' commands in a row

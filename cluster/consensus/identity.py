@@ -88,7 +88,7 @@ def stage(disk: Disk, folder: str, *, cluster_id: str, node_id: str) -> Identity
     with suppress(Corrupt):
         left = load(disk, folder, cluster_id=cluster_id, node_id=node_id, name=STAGED)
     identity = left or Identity(cluster_id, node_id, disk.entropy(INCARNATION_BYTES).hex())
-    # An identity that was left is written again: a killed process may have left it in the cache only.
+    # A staged identity is written again, because a killed process may have left it only in the page cache.
     # tests/unit/consensus/test_identity.py::test_what_a_killed_start_left_survives_a_power_cut_later
     file = disk.open(posixpath.join(folder, STAGED), create=True)
     try:
@@ -103,7 +103,7 @@ def stage(disk: Disk, folder: str, *, cluster_id: str, node_id: str) -> Identity
 
 
 def settle(disk: Disk, folder: str) -> None:
-    """Renames the staged identity to `identity`, from when on it counts."""
+    """Renames the staged identity to `identity`, which makes it valid."""
     disk.rename(posixpath.join(folder, STAGED), posixpath.join(folder, NAME))
     disk.fsync_dir(folder)
 

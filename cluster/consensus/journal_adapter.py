@@ -32,7 +32,7 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         )  # on this node's own disk, as of the last note_durable(); opening a journal syncs its content
         self._installing: Base | None = None
         self._installed_adds = 0
-        self.observer: Any = None  # is told of appended and truncated entries: `core.Membership`
+        self.observer: Any = None  # observes appended and truncated entries: `core.Membership`
 
     # ---------------------------------------------------------------- reading
     @property

@@ -323,7 +323,7 @@ class RaftNetwork:
         peer = hello.node_id
         reason = self._config.levels.meet(peer, hello.build, hello.needed)
         if reason is not None:
-            # It knows of feature levels, and ends when it sees this node's.
+            # The peer knows feature levels, and exits when it sees this node's.
             if link.dialled is None and hello.build.release:
                 link.write(encode_hello(self._hello(peer)))
             link.refuse(reason)
@@ -347,7 +347,8 @@ class RaftNetwork:
         self._events.on_connect(peer, link.cid, hello.incarnation, hello.members)
 
     def _has_replaced(self, link: PeerSession, hello: Hello) -> bool:
-        """True if the caller belongs to the cluster that this one has replaced. It is told so and refused."""
+        """True if the caller belongs to the cluster that this one has replaced. Then it refuses the caller, with that
+        reason."""
         ours = self._config.succession
         before = ours.replaced(hello.incarnation) if ours is not None else None
         if ours is None or before is None or self._wrong_certificate(link, hello.node_id) is not None:
@@ -428,7 +429,7 @@ DEAD_S: Final = 1.5  # silence of the other side after which the connection is c
 LIFE_S: Final = 0.04  # shortest interval at which the core is told of arriving bytes
 UNSENT_BYTES_MAX: Final = 128 * 1024  # limit for the kernel's send buffer, beyond what the network takes
 USER_TIMEOUT_MS: Final = 5000  # the kernel closes the connection if data is not acknowledged for so long
-SOCKET_BYTES_MAX: Final = 128 * 1024  # bytes handed to the socket; the rest waits here, so that pings get between
+SOCKET_BYTES_MAX: Final = 128 * 1024  # bytes handed to the socket; the rest waits here, so that pings can overtake it
 QUEUE_BYTES_MAX: Final = 64 * 1024 * 1024
 COMPRESS_BACKLOG_BYTES: Final = 512 * 1024  # with this much waiting, entries are compressed
 URGENT: Final = frozenset({"ping", "pong"})

@@ -108,9 +108,9 @@ class PeerStatus:
     counts: bool = True  # its acknowledgements count; False once it has another data folder
     mute: bool = False  # connected, but acknowledges nothing to its leader: `ConsensusCore.is_mute`
     voter: bool = True
-    news: News | None = None  # what it last told this node, the leader
+    news: News | None = None  # its last report; known only on the leader
     disk_full_refusals: int = 0  # appends in a row that it refused for lack of disk space
-    ahead_ms: int = 0  # its clock minus this node's, when it last told
+    ahead_ms: int = 0  # its clock minus this node's, at its last report
 
 
 # ------------------------------------------------------------------
@@ -264,7 +264,7 @@ class Replica:
 
     @property
     def leader(self) -> str | None:
-        """The leader as far as this node knows. None on a removed node, which is no longer told."""
+        """The leader as far as this node knows. None on a removed node, which gets no more messages."""
         return None if self.outside is not None else self.core.leader
 
     @property
@@ -534,8 +534,8 @@ class Replica:
     def _after(self, *, timers: bool = True) -> None:
         """Starts a sync of new journal records and schedules the next tick.
 
-        A follower whose disk is busy schedules it when the sync is done: the leader waits for that answer, and nobody
-        for what the follower applies.
+        A follower whose disk is busy schedules it when the sync is done: the leader waits for the acknowledgement, and
+        nothing waits for the follower's apply.
         """
         self._sync()
         if self._ticks is not None and (self._syncer is None or self._syncer.idle or self.core.engine.role != FOLLOWER):

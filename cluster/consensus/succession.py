@@ -1,4 +1,4 @@
-"""Detects that `lastgood recover` has made a new cluster of a member of this one, while both run.
+"""Detects that `lastgood recover` has turned a member of this cluster into a new cluster, and that both are running.
 
 A member of the old cluster learns of its successor when it dials the recovered node. If the old cluster has accepted no
 change since its start, the member accepts none any more and halts: clients use the successor. Otherwise it continues,

@@ -2,7 +2,7 @@
 entry.
 
 A node that differs from a majority discards its state (`lost_state.py`) and copies another one. If states differ and no
-majority agrees, nobody can tell which one is right: all nodes log it and continue.
+majority agrees, there is no way to tell which one is right: all nodes log it and continue.
 """
 
 from __future__ import annotations

@@ -40,7 +40,8 @@ class LostState:
         submit: Callable[[Callable[[], object]], object],
         at_start: str | None,
     ) -> None:
-        """`at_start`: why the state in the folder is not used. Then there are a mark and files that were set aside."""
+        """`at_start`: why the state in the folder is not used. In that case the folder has the file `void`, and the old
+        files are in `damaged`."""
         self._replica, self._metrics = replica, metrics
         self._disk, self._folder, self._submit = disk, folder, submit
         self._marking = threading.Lock()  # the clean-up after an earlier loss must not remove the mark of a newer one
@@ -94,7 +95,7 @@ class LostState:
 # ------------------------------------------------------------------
 # Damaged data folders at start: decides what is repaired from peers and what is refused, and explains it.
 #
-# The journal has the node's promises to others (term, vote, acknowledged entries). Nobody can restore these, so a node
+# The journal has the node's promises to others (term, vote, acknowledged entries). No peer can restore these, so a node
 # without it must not continue under its identity. Everything else follows from the log, so it can be copied.
 
 ASIDE_FOLDER: Final = "damaged"

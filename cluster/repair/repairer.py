@@ -1,8 +1,8 @@
 """Repairs rotten pages with bytes from any peer, found by digest, before any client sees wrong ones.
 
 When a read finds a damaged slot, its heap reports it here, from any thread. The loop keeps the slot from being used
-again, asks one peer after another for the page, has a thread write it, and wakes those that wait. A page that no peer
-has is logged and requested again and again, because a peer that is down may have it.
+again, asks one peer after another for the page, has a thread write it, and wakes the waiting operations. A page that no
+peer has is logged and requested again and again, because a peer that is down may have it.
 
 This file also handles damage in journal, undo log and checkpoint that the scrub finds.
 """
@@ -240,7 +240,7 @@ class Repairer:
             self._not_found(one, said)
 
     async def _restore(self, heap: Heap, came: dict[int, bytes], said: list[str]) -> None:
-        """Writes the received pages. The heap no longer lists those as rotten that are right then."""
+        """Writes the received pages. Repaired slots are removed from the heap's set of rotten ones."""
         try:
             await in_thread(self._pool.submit, self._post, partial(heap.restore, came))
         except StillRotten as error:

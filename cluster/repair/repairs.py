@@ -141,7 +141,7 @@ class NodeRepairs:
         return self._replica.role == "leader"
 
     def _begin(self, job: Coroutine[None, None, T]) -> asyncio.Task[T]:
-        """Starts a job. If it fails, the node ends: otherwise nobody would notice that the repair never comes."""
+        """Starts a job. If it fails, the node ends: otherwise the repair would silently never happen."""
         task = asyncio.get_running_loop().create_task(job)
         task.add_done_callback(self._ended)
         return task

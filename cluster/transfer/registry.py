@@ -72,8 +72,8 @@ TOLD_MAX: Final = 256  # running streams that clients report
 TOLD_S: Final = 15.0  # a client that reports nothing for so long has ended
 BACKED_UP_MAX: Final = 32  # prefixes with a known time of their last backup
 # After an install, the log continues from the copied state, if the leader's journal still has the next entries. If not,
-# another install brings the changes since. These shrink each time; or writes are faster than the network, and installs
-# would never end.
+# another install copies the changes since. Normally each one is smaller than the last. If not, writes are faster than
+# the network, and installs would never end.
 SHRINKS: Final = 0.9  # largest size relative to the install before; above it, there is no progress
 GAP_S: Final = 10.0  # after a longer time without an install, the next one has another cause
 OUTRUN: Final = (
@@ -129,8 +129,7 @@ class Tracked:
         self.finished_at = self._registry.now()
 
     def gets_no_nearer(self, before: Tracked) -> bool:
-        """True if this install has to bring about as much as the one `before`, and the log brought nothing in
-        between."""
+        """True if this install is about as large as the one `before`, and no log entry was applied in between."""
         row, first = self.row, before.row
         if (first.direction, first.state, first.purpose) != ("in", "done", row.purpose) or before.applied is None:
             return False

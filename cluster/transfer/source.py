@@ -187,7 +187,7 @@ class StateSource:
         self._lock = threads.lock()
         self._is_invalid = is_invalid
         self._served = _Served()
-        self.steps = 0  # grows while a checkpoint is being made, which tells who waits that it goes on
+        self.steps = 0  # grows while a checkpoint is being made, which shows progress to waiting receivers
 
     def _step(self) -> None:
         self.steps += 1

@@ -73,8 +73,8 @@ class SlotPool:
     """
 
     def __init__(self, heap: Heap, hashing: Lock) -> None:
-        """`hashing`: lock that all pools of a transfer share. Hashing releases the interpreter's lock for every page,
-        and two threads that hash at once wait for one another twice as long as they hash."""
+        """`hashing`: lock that all pools of a transfer share. Hashing releases the GIL for every page, and two threads
+        that hash at once wait for one another twice as long as they hash."""
         self.heap = heap
         self._hashing = hashing
         self._file: File = heap.disk.open(heap.path)  # the heap's file, opened once more

@@ -26,7 +26,7 @@ from lastgood_server.cluster.tls import listening, node_names
 from lastgood_server.cluster.transfer.frames import HEADER, PAGES_BYTES_MAX, Header, check_body, decode_header
 
 # ------------------------------------------------------------------
-# Reads and sets what the kernel knows of a TCP connection. Where it knows nothing, the caller does without.
+# Reads and sets what the kernel knows of a TCP connection. The callers also work where the kernel offers none of this.
 
 # Offsets in `struct tcp_info` of linux/tcp.h, which only grows at its end.
 TCP_INFO_BYTES: Final = 232
@@ -102,7 +102,7 @@ REAL_SOCKETS = Sockets()
 
 TIMEVAL: Final = Layout("@ll")
 IOV_MAX: Final = 512
-TLS_SEND_BYTES: Final = 64 * 1024  # in one call, so that the reading thread gets its turn
+TLS_SEND_BYTES: Final = 64 * 1024  # in one call, so that the reading thread gets the lock in between
 
 
 class Silent(OSError):
@@ -360,7 +360,7 @@ class LoopCalls:
 # ------------------------------------------------------------------
 # Settings of incoming transfers: times, sizes, peers.
 
-WINDOW_BYTES: Final = 1024 * 1024  # requested and not yet verified, at most: this much can one interruption cost
+WINDOW_BYTES: Final = 1024 * 1024  # most bytes requested but not verified: the cost of one interruption
 
 
 class TransferSettings(msgspec.Struct, frozen=True):
