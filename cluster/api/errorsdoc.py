@@ -17,7 +17,7 @@ ADVICE: Final[dict[str, str]] = {
     "method_not_allowed": "Use one of the methods in `Allow`.",
     "conflict": "Read the present state and decide anew: a condition in `if` failed, or the thing exists otherwise.",
     "stale_epoch": "The space was rolled back since: read it again, then write with the new epoch. "
-    "Or it has an owner (`POST …/owner`): then only he may write, and reading again does not help.",
+    "Or it has an owner (`POST …/owner`): then only the owner may write, and reading again does not help.",
     "update_in_progress": "Confirm or abort the open update first.",
     "idempotency_conflict": "Use a fresh key: this one stands for another request.",
     "pinned": "Unpin the snapshot by every holder in `pins` first.",

@@ -205,7 +205,8 @@ class Calls:
                 f"at most {limits.queue_calls_max} and {limits.queue_bytes_max}"
             )
         args = call.args
-        if call.changing and isinstance(args, Seated) and args.idempotency_key is None:  # a key takes a seat's place
+        # A key replaces the sequence number.
+        if call.changing and isinstance(args, Seated) and args.idempotency_key is None:
             call.seated = args
         self._queued_bytes += call.size
         self.queue.append(call)

@@ -68,7 +68,7 @@ def metric_check(prometheus: str, expression: str) -> Check:
             values = [float((row["result"] if row is data else row["value"])[1]) for row in rows]
         except (msgspec.DecodeError, LookupError, TypeError, ValueError) as error:
             raise CheckFailed(f"{prometheus} answered no result of a query") from error
-        if not all(values) or (met and not values):  # a version that no user has met may have no figures
+        if not all(values) or (met and not values):  # a version without users may have no figures
             raise CheckFailed(f"{expression} {'is 0' if values else 'has no result'}")
 
     return EarlyCheck(look)

@@ -250,8 +250,8 @@ class Credentials:
         self._origins = frozenset(origin_of(url) for url in endpoints)
 
     def beside(self, endpoints: Sequence[str]) -> Credentials:
-        """Returns the same token for other endpoints, which keys of a cluster name. Without TLS it goes to no other
-        host than before: who may write keys could send it to himself."""
+        """Returns the same token for other endpoints, which were read from a cluster's keys. Without TLS the token goes
+        to no new host: a client that may write keys could otherwise redirect it."""
         known = {host for _, host, _ in self._origins}
         trusted = [url for url in endpoints if url.startswith("https:") or origin_of(url)[1] in known]
         found = Credentials(None, trusted)

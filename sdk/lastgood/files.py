@@ -69,8 +69,8 @@ async def import_file(
 
 
 async def owned_info(space: Space) -> SpaceInfo:
-    """Returns the present version of a space that is to be replaced. Raises StaleEpoch if it has another owner: before
-    all of the new content is sent in vain."""
+    """Returns the present version of a space that is to be replaced. Raises StaleEpoch if it has another owner, so that
+    the new content is not sent in vain."""
     there = await space.info()
     if there.owner != space.owner:
         raise StaleEpoch(f"space {space.name} has the owner {there.owner}, this handle is {space.owner}")

@@ -198,7 +198,7 @@ class HttpClient:
             patience_s = self._patience_s(attempts, deadline - loop.time())
             attempt = _Attempt(patience_s, deadline)
             try:
-                # Less than its patience, so that who runs out of that has been connected.
+                # Connecting gets less than `patience_s`, so a timeout of `patience_s` implies a connection.
                 connecting = aiohttp.ClientTimeout(total=None, sock_connect=min(self._timing.connect_s, patience_s / 2))
                 rest |= {"timeout": connecting, "ssl": self._trust.now()}
                 reply = await attempt.run(self._http, method, url + path, body, **rest)

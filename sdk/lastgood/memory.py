@@ -30,9 +30,12 @@ child inherits them with the states."""
 
 
 def known_of(space: Space) -> tuple[int, int, int] | None:
-    """Returns what the program knows of the space. One that was made since under the same name is new to it if it was
-    empty. Else it came from a backup or another program, and what this one has of its predecessor is outdated. So is
-    what it has of a successor, if a rollback has brought the space back."""
+    """Returns what the program knows of the space.
+
+    The name may now refer to another space. If that one was created empty, the program starts afresh with it. If it
+    came from a backup or another program, the state in memory is outdated. The same holds if a rollback has brought
+    back an earlier space of that name.
+    """
     known = _known.get(space._key)
     return known if known is not None and (known[0] >= space.uid or space._had_content) else None
 
@@ -59,8 +62,8 @@ class Memory:
 
     @property
     def is_newest(self) -> bool:
-        """Whether `lvc` is what this program last loaded or saved, if anything. Then a new epoch has only moved the
-        space to another version of a service: a rollback of what was saved makes a new version."""
+        """Whether `lvc` is the version that this program last loaded or saved, if any. Then a new epoch means only that
+        a release has moved the space, because a rollback would have made a new version."""
         known = known_of(self._space)
         return known is None or (known[0], known[2]) == (self._space.uid, self.lvc)
 
@@ -93,7 +96,8 @@ class Memory:
     async def write(
         self, writes: Sequence[tuple[int, bytes]], size: int | None, epoch: int, name: str | None = None
     ) -> Written:
-        """Makes a new state from version `lvc`. Raises as `Space.tx`; then `wrote` finds out what became of it.
+        """Makes a new state from version `lvc`. Raises as `Space.tx`; after an unknown outcome, `wrote` finds out
+        whether it was committed.
 
         `epoch`: the value of `epoch` when the program had the state. `name`: end of the transaction's name.
         """
@@ -106,7 +110,7 @@ class Memory:
             self.in_doubt = True
             raise
         self.knows(written.epoch, written.lvc)
-        self.lvc, self.in_doubt = written.lvc, False  # what is still on its way names an older version
+        self.lvc, self.in_doubt = written.lvc, False  # writes still in flight name an older version
         return written
 
     async def wrote(self, lvc: int | None) -> str | None:

@@ -3,8 +3,8 @@
 A release is one update. Each step is one entry of the log: the route gives the version its share, and the spaces in
 that share get a snapshot and a new epoch. So at no moment may two versions write to one space.
 
-The progress of a release is stored beside the route, and a step is made only if nobody has changed it. So after `pause`
-has returned, no further step comes.
+The progress of a release is stored beside the route, and each step is conditional on that key. So after `pause` has
+returned, no further step comes.
 """
 
 from __future__ import annotations
@@ -213,8 +213,8 @@ async def take_back(store: Store, service: str, reason: str) -> TakenBack:
     if not update.spaces and not update.count:
         await move(store, draft, steps, reason)
         return TakenBack(service, version)
-    # One entry for both. Otherwise the old version could write what is undone a moment later, or the new one what
-    # stays.
+    # One entry for both. Otherwise the old version's writes could be undone a moment later, or the new version's writes
+    # could survive.
     asked = PostRollbacks(update=update.id, keep_new=True, reason=reason, fence=spaces, steps=steps)
     size = 1024 + sum(len(step.value) for step in steps)
     done = await _when_free(lambda: store.ask(asked, size=size))
@@ -292,7 +292,7 @@ class _Moving:
             raise NotFound(f"no space begins with {self._prefix!r}{known}")
 
     def _check_cohorts(self, rules: Rules | None) -> None:
-        """Checks that each user gets the version that serves his space. Raises BadRequest, Conflict."""
+        """Checks that each user gets the version that serves the user's space. Raises BadRequest, Conflict."""
         if self._prefix is None or rules is None or not rules.cohorts:
             return
         for cohort in rules.cohorts:

@@ -145,7 +145,7 @@ class Routes:
         await self._change(service, decide, "deleted")
 
     async def draft(self, service: str) -> Draft:
-        """Reads the keys of a route, to change them on condition that nobody else has."""
+        """Reads the keys of a route, to change them on condition that they are still the same."""
         return _drafted(service, await self._store.kv.list(service_prefix(service)))
 
     async def _change(self, service: str, decide: Callable[[Draft], Sequence[KeyStep]], reason: str) -> RouteState:
@@ -262,7 +262,7 @@ class Route:
     def choose(self, user: Name | None = None, attrs: Mapping[str, Name] = _NO_ATTRS) -> Choice:
         """Returns the version that this user gets, and the name of the rule that says so.
 
-        If the service has a space for each user, he gets the version that serves his space. `user` may also name a
+        If the service has a space for each user, a user gets the version that serves that space. `user` may also name a
         space.
         """
         return self._router.choose(user, attrs)
@@ -285,8 +285,9 @@ class Route:
         return space if await space.still_served() else None
 
     async def _went_back(self, space: Space) -> bool:
-        """Tells whether a rollback of many spaces covered this one since the program last loaded or saved it. Where
-        that changed nothing, the space has the same version, but what the program did meanwhile is still undone."""
+        """Tells whether a rollback of many spaces covered this one since the program last loaded or saved it. If the
+        rollback did not change this space, its version is the same, but the program's work since then still counts as
+        undone."""
         known, after, limit = space.state_epoch, 0, 1000
         while known < space.epoch:
             asked = GetEvents(index=after, types="spaces.rolled_back", limit=limit)

@@ -1,4 +1,5 @@
-"""Handle on one space. It sends its epoch with each write, so nodes refuse writes after somebody's rollback."""
+"""Handle on one space. It sends its epoch with each write, so nodes refuse its writes after another client's
+rollback."""
 
 from __future__ import annotations
 
@@ -134,7 +135,7 @@ class Space:
         self.epoch = self._opened = opened.epoch
         self._had_content = opened.size > 0  # when it was opened
         self._key = store.stream.cluster or opened.created, opened.name  # one of an older release has no identity
-        self._resynced = 0  # the epoch in which the program said that it knows better
+        self._resynced = 0  # the epoch in which the program last called `resync`
         self._taken_back = 0  # the epoch that the last rollback by this handle began
         self.owner: int | None = None  # the number by which this handle owns the space
         self.still_served: Callable[[], Awaitable[bool]] | None = None  # whether this program may still write here
@@ -174,7 +175,7 @@ class Space:
         """Saves `value` as the whole content of the space, in one transaction. Only changed pages are sent.
 
         `value` is a dataclass, a Struct, plain values, a NumPy array, a protobuf message or a Memento. `codec` is for
-        schemas with versions. Raises StaleEpoch after a rollback until `load` or `resync`, Conflict if somebody else
+        schemas with versions. Raises StaleEpoch after a rollback until `load` or `resync`, Conflict if another writer
         has saved since this handle last saved, loaded or was opened, Unsavable with the path of a value that can't be
         encoded, and all errors of `tx`.
         """
@@ -218,7 +219,7 @@ class Space:
         `check` gets a state and returns True if it is good, False if it is bad, None if it can't tell. The state is
         passed as `load` returns it, other content (a SQLite database) as bytes. `check` may be a coroutine function;
         others run in a thread. `good`: by default the oldest state that is kept. `bad`: by default the present state.
-        Raises ValueError if `check` does not find the first good and the second bad.
+        Raises ValueError unless `check` finds the state at `good` good and the state at `bad` bad.
         """
 
         async def judge(lvc: int) -> bool | None:
@@ -267,7 +268,7 @@ class Space:
         Raises Conflict where these do not hold. `if_epoch`: epoch of the state that these writes were made from, if
         that is not the handle's: the handle may have followed a rollback that the writer does not know of. Raises
         StaleEpoch if the space was rolled back since. `turn`: takes the write lease of SQL transactions under this name
-        for the transaction. Raises Conflict if somebody else has it.
+        for the transaction. Raises Conflict if another client has the lease.
         """
         try:
             ranges = [Write(offset, data if type(data) is bytes else _bytes_of(data)) for offset, data in writes]
@@ -490,7 +491,7 @@ class Space:
         self, label: str | None = None, *, kind: str = "auto", ttl_s: float | None = None, pin: bool = False
     ) -> Awaitable[Snapshot]:
         """Takes a snapshot; copies nothing. `kind`: auto, incremental or full. `pin`: pin it as holder `default`."""
-        asked: Any = kind  # the node knows which there are
+        asked: Any = kind  # the node validates it
         return self._ask(
             requests.CreateSnapshot(space=self.name, label=label, kind=asked, ttl_s=ttl_s, pin=pin, epoch=self.epoch)
         )
@@ -597,7 +598,7 @@ class Space:
         ref = None if to is None else await self._moment(to)
         args = requests.PostRollback(space=self.name, lvc=lvc, epoch=self.epoch)
         if ref is not None and is_snapshot_text(ref):
-            args.to = int(ref) if ref.isdigit() else ref  # which nodes of any release know
+            args.to = int(ref) if ref.isdigit() else ref  # a form that nodes of all releases accept
         elif ref is not None:
             args.at = ref
         if update is not None:

@@ -238,8 +238,7 @@ class Store:
             await asyncio.sleep(0)
 
     async def _note(self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-        """Remembers responses, to close them: aiohttp closes its connections without waking those who read from
-        them."""
+        """Remembers responses, to close them: aiohttp closes its connections without waking their readers."""
         response = await handler(request)
         self._responses.add(response)
         return response
@@ -341,7 +340,7 @@ class Store:
             fork = (name_of_fork, moment)
         if isinstance(policy, requests.Policy) and policy.ttl_s is None:
             policy = msgspec.structs.replace(policy, ttl_s=msgspec.UNSET)  # here None is the server's default
-        size: Any = page_size  # the node knows which there are, and which members a policy has
+        size: Any = page_size  # the node validates page size and policy
         rules: Any = policy
         args = requests.PutSpace(
             space=name,
@@ -482,7 +481,7 @@ class Store:
         if to is not None:
             moment = await self.moment_text(to)
             if is_snapshot_text(moment):
-                args.to = f"@{str(to).removeprefix('@')}"  # which nodes of any release know
+                args.to = f"@{str(to).removeprefix('@')}"  # a form that nodes of all releases accept
             else:
                 args.at = moment
         return args
@@ -641,7 +640,7 @@ class Store:
             found = await self.ask(requests.GetTime(ago_ms=ago // timedelta(milliseconds=1)))
         except NotFound:  # nodes of older releases don't tell
             return here
-        # The way of the question is not taken off: what was acknowledged before it would be later than now.
+        # The request's latency is not subtracted: a change acknowledged before it could then seem to lie in the future.
         return datetime.fromisoformat(found.at).astimezone() + ago
 
     def member(self, member_id: str) -> Awaitable[Member]:

@@ -173,7 +173,7 @@ class Stream:
         self._asking_leader = False
         self._used = False  # something was sent since the last tick
         self._changer: asyncio.Task[None] | None = None  # task that looks for another link
-        self._context = contextvars.copy_context()  # not that of the caller who happens to wake it
+        self._context = contextvars.copy_context()  # not the context of the caller that happens to wake it
         own(self)
 
     # ------------------------------------------------------------ calls
@@ -247,7 +247,7 @@ class Stream:
         """Disables the stream in a forked child: if the child continues the parent's event loop, it must not connect
         in the parent's name."""
         self._closed = FORKED
-        self.http.detach()  # or it would complain that nobody has closed it
+        self.http.detach()  # or it would warn that it was not closed
 
     # ------------------------------------------------------------ sending
 

@@ -370,8 +370,8 @@ class Window:
         return f"update {found.id} ({found.label!r}) {why}: {names} went back to the state before it"
 
     async def finish(self, error: BaseException | None) -> None:
-        """Ends the update after its block: confirms it if `error` is None, else aborts it. The caller raises `error`
-        on.
+        """Ends the update after its block: confirms it if `error` is None, else aborts it. The caller re-raises
+        `error`.
 
         If the block failed with StaleEpoch only because the update had been rolled back, this raises UpdateRolledBack
         instead. It continues in the background if the caller is cancelled.
@@ -541,7 +541,6 @@ class SyncGuard(_Guarded):
             raise
 
     def _end_anyhow(self, end: Callable[[], Awaitable[None]]) -> None:
-        """Ends the update in the background. Left open, it would at its deadline roll back what is written until
-        then."""
+        """Ends the update in the background. If it stayed open, its deadline would roll back all writes until then."""
         with suppress(RuntimeError):  # the client is closed
             self._worker.start(end)

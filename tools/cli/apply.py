@@ -61,14 +61,16 @@ class Change(NamedTuple):
 )
 @click.argument("place", metavar="FILE|DIR", type=click.Path(exists=True, path_type=Path))
 @click.option("--dry-run", is_flag=True, help="Only print what differs.")
-@click.option("--watch", is_flag=True, help="Go on: follow the files, repair what others change, make the backups.")
+@click.option(
+    "--watch", is_flag=True, help="Keep running: follow the files, revert changes by others, make the backups."
+)
 @click.option("--prune", is_flag=True, help="Delete all spaces that no file names. This can't be undone.")
-@click.option("--prefix", default=None, help="With --prune: only spaces whose name starts so.")
+@click.option("--prefix", default=None, help="With --prune: only spaces with this prefix.")
 @client_options
 def apply(client: Client, place: Path, dry_run: bool, watch: bool, prune: bool, prefix: str | None) -> None:
-    """Make spaces, their policies, routes and backups what YAML files say. Prints each difference.
+    """Set up spaces, policies, routes and backups as YAML files describe them. Prints each difference.
 
-    Nothing happens as long as anything is wrong in any of the files. What they don't name stays as it is.
+    Nothing is applied if any file has an error. Settings that the files don't name keep their values.
     """
     if watch and (dry_run or prune):
         raise click.UsageError("--watch never deletes, and goes with neither --prune nor --dry-run")

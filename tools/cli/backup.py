@@ -64,10 +64,10 @@ def backup() -> None:
 )
 @click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
 @click.argument("spaces", type=SPACE, nargs=-1)
-@click.option("--prefix", default=None, help="All spaces whose name starts so, instead of naming them; '' for all.")
+@click.option("--prefix", default=None, help="All spaces with this prefix, instead of naming them; '' for all.")
 @click.option("--every", "every_s", type=EVERY, default=None, help="Repeat after 30m, 1h, 1d … until stopped.")
 @click.option("--full-every", type=click.IntRange(1), default=30, show_default=True, help="How often a full one.")
-@click.option("--full", is_flag=True, help="Full ones now, also of what did not change: after damage.")
+@click.option("--full", is_flag=True, help="Make full backups, even of unchanged spaces. Use it after damage.")
 @click.option("--keep-last", type=click.IntRange(0), default=0, help="Keep the newest so many.  [default: all]")
 @click.option("--keep-hourly", type=click.IntRange(0), default=0, help="… and the newest of so many hours.")
 @click.option("--keep-daily", type=click.IntRange(0), default=0, help="… of so many days.")
@@ -78,7 +78,7 @@ def backup() -> None:
     "keep_deleted_s",
     type=EVERY,
     default=None,
-    help="Of spaces deleted so long ago keep only the last.",
+    help="Keep only the last backup of spaces deleted this long ago.",
 )
 @codec_option
 @bucket_options
@@ -260,10 +260,14 @@ def delete(place: str, ref: tuple[str, str | None], bucket: BucketOptions, as_js
 @click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
 @click.argument("ref", metavar="[SPACE[@BACKUP]]", type=REF, required=False)
 @click.option("--all", "all_", is_flag=True, help="All spaces as they were at the moment of the last run.")
-@click.option("--prefix", default=None, help="With --all: only spaces whose name starts so, and no keys.")
-@click.option("--keys", "keys_below", default=None, metavar="PREFIX", help="The keys that begin so; '' for all keys.")
-@click.option("--at", type=TIME, default=None, help="With --all or --keys: by the last run that had ended then.")
-@click.option("--cluster", default=None, metavar="ID", help="With --all: whose backups.  [default: this one's]")
+@click.option("--prefix", default=None, help="With --all: only spaces with this prefix, and no keys.")
+@click.option(
+    "--keys", "keys_below", default=None, metavar="PREFIX", help="The keys with this prefix; '' for all keys."
+)
+@click.option("--at", type=TIME, default=None, help="With --all or --keys: use the last run that had ended by then.")
+@click.option(
+    "--cluster", default=None, metavar="ID", help="With --all: the cluster that made them.  [default: this one]"
+)
 @click.option("--space", "name", type=SPACE, default=None, help="Name of the restored space.  [default: the same]")
 @click.option("--replace", is_flag=True, help="Replace an existing space; `lastgood rollback` undoes it.")
 @click.option("--drill", is_flag=True, help="Only test the restore, and delete the result.")

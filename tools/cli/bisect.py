@@ -35,8 +35,8 @@ def bisect(client: Client, space: str, words: list[str], good: str | None, bad: 
     """Find the change that broke a state, by checking some of the states that are kept.
 
     CMD, without a shell, gets the JSON of a state on its standard input, or the bytes of other content such as a SQLite
-    database; where it says {}, the name of a file with the same. Exit status 0 means good, 125 that it can't tell, any
-    other up to 127 bad.
+    database; {} in CMD is replaced by the name of a file with that content. Exit status 0 means good, 125 that it can't
+    tell, any other up to 127 bad.
     """
 
     async def work(store: lastgood.Store) -> lastgood.Bisected:

@@ -10,7 +10,7 @@ from lastgood_server.tools.cli.state import change_text
 
 
 @click.command(epilog="\b\nExample:\n  lastgood changed --prefix arena- --since 10:15 --until 10:17")
-@click.option("--prefix", default="", help="Only spaces whose name starts so.")
+@click.option("--prefix", default="", help="Only spaces with this prefix.")
 @click.option("--since", type=TIME, required=True, help="Beginning of the time: 10:15, '5m ago'.")
 @click.option("--until", type=TIME, default=None, help="End of the time.  [default: now]")
 @click.option("--limit", type=click.IntRange(1, 1000), default=20, help="Show so many spaces.  [default: 20]")

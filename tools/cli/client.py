@@ -310,7 +310,7 @@ raw_client_options = together(
         type=Duration(0.1, 86400),
         default="30s",
         show_default=True,
-        help="When a request is given up.",
+        help="Time limit of a request.",
     ),
     json_option,
 )

@@ -142,10 +142,10 @@ async def _pieces(
 @click.option("--create", is_flag=True, hidden=True)  # that is the default anyway
 @client_options
 def import_(client: Client, space: str, file: Path, create: bool) -> None:
-    """Replace the content of a space by a file, or by - for stdin. A space that is not there is made.
+    """Replace the content of a space by a file, or by - for stdin. Creates the space if needed.
 
-    Everybody sees it at one moment, when all has arrived. A SQLite database may be in use meanwhile: what comes is one
-    moment of it, with its write-ahead log. A snapshot keeps what the space was before.
+    The new content appears all at once, when it is complete. A SQLite database may be in use meanwhile: the import
+    takes a consistent copy, including its write-ahead log. The old content is kept as a snapshot.
     """
     path = Path("/dev/stdin") if str(file) == "-" else file
 

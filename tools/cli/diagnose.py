@@ -49,7 +49,7 @@ SPACE_FACTS: Final = (
 def diagnose(
     client: Client, file: Path | None, configs: tuple[Path, ...], logs: tuple[Any, ...], hide_names: bool
 ) -> None:
-    """Collect in one FILE what helps somebody else to find out what is wrong, also while nodes are down.
+    """Collect diagnostics in one FILE, to send with a request for help. Works while nodes are down too.
 
     Versions, status, settings, metrics, sizes of spaces, results of checks, clock differences and the newest lines of
     the logs: no secrets, and nothing that is in the spaces. Logs and settings are those of a local cluster, or are

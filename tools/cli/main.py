@@ -29,7 +29,7 @@ _SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "state": ("state:state", "Show, replace and compare states, field by field."),
         "log": ("state:log", "List the values that a field has had, and when."),
         "bisect": ("bisect:bisect", "Find the change that broke a state."),
-        "sql": ("sql:sql", "Ask and change a SQLite database, and compare its rows."),
+        "sql": ("sql:sql", "Query and change a SQLite database, and compare its rows."),
         "kv": ("kv:kv", "Keys and values: read, write, watch their past, roll back."),
         "write": ("content:write", "Write a file or stdin into a space, as one transaction."),
         "read": ("content:read", "Read bytes, to stdout or a file."),
@@ -44,7 +44,7 @@ _SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "wal": ("rollback:wal", "Show what each recent write replaced."),
     },
     "New versions for some users first": {
-        "route": ("route:route", "Which version of a service a user meets."),
+        "route": ("route:route", "Set which version of a service each user gets."),
         "release": ("release:release", "Move users and spaces to a version step by step, or back."),
     },
     "Copies and backups": {
@@ -55,7 +55,7 @@ _SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "The cluster": {
         "status": ("status:status", "Show the leader and the state of each node."),
         "safe-to-restart": ("status:safe_to_restart", "Tell whether a node may restart."),
-        "apply": ("apply:apply", "Make spaces, routes and backups what YAML files say."),
+        "apply": ("apply:apply", "Set up spaces, routes and backups from YAML files."),
         "history": ("status:history", "Tell what happened lately, who did it, and why."),
         "fleet": ("fleet:fleet", "One service on several clusters."),
         "members": ("members:members", "List, add and remove members."),

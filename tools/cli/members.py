@@ -40,7 +40,7 @@ def list_(client: Client) -> None:
 @click.argument("member_id", metavar="ID", type=MEMBER)
 @client_options
 def show_member(client: Client, member_id: str) -> None:
-    """Show one member: whether it votes yet, and under which addresses it is."""
+    """Show one member: whether it votes yet, and its addresses."""
     member = client.run(lambda store: store.member(member_id))
     client.out.document(member, lambda: client.out.show(member, "member=id role incarnation http raft bulk"))
 

@@ -38,7 +38,7 @@ from lastgood_server.wal.journal import RaftJournal
 
 @click.command(epilog="\b\nExample:\n  lastgood recover /var/lib/lastgood --as games-2")
 @click.argument("folder", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path))
-@click.option("--as", "cluster_id", metavar="ID", help="Id of the new cluster.  [default: one is drawn]")
+@click.option("--as", "cluster_id", metavar="ID", help="Id of the new cluster.  [default: random]")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @json_option
 def recover(folder: Path, cluster_id: str | None, yes: bool, as_json: bool) -> None:

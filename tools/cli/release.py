@@ -40,7 +40,7 @@ def _first(text: str) -> dict[str, list[str]] | None:
     "--spaces",
     "prefix",
     metavar="PREFIX",
-    help="Spaces whose name starts so move with the route.  [default: those that moved with it before]",
+    help="Spaces with this prefix move with the route.  [default: those that moved with it before]",
 )
 @click.option(
     "--weights",
@@ -57,7 +57,9 @@ def _first(text: str) -> dict[str, list[str]] | None:
     show_default=True,
     help="How long a step takes.",
 )
-@click.option("--check", metavar="URL|PROMQL", help="A URL that must answer below 400, or what must not be 0 or empty.")
+@click.option(
+    "--check", metavar="URL|PROMQL", help="A URL that must answer below 400, or PromQL that must not be 0 or empty."
+)
 @click.option("--prometheus", metavar="URL", help="Where a PromQL expression is evaluated.")
 @click.option(
     "--patience",
@@ -65,12 +67,12 @@ def _first(text: str) -> dict[str, list[str]] | None:
     type=Duration(0, EVERY_S_MAX),
     default="0s",
     show_default=True,
-    help="How long the check may fail, less the time that it was well since.",
+    help="How long the check may fail in total; time in which it passes is subtracted.",
 )
 @click.option(
     "--first",
     type=Word("attribute=value,…", _first, "is none of user=ann,bob and group=beta"),
-    help="Who meets the version in a step before all others.",
+    help="Users who get the version first, in a step of their own.",
 )
 @click.option("--approve", is_flag=True, help="After each step wait for `lastgood route resume`.")
 @click.option("--url", help="Where gateways find the new version.")
@@ -80,8 +82,8 @@ def release(
 ) -> None:
     """Release a version of a service step by step, with its spaces.
 
-    The check is repeated all the time. If it fails, or this command ends for whatever reason, route and spaces are what
-    they were before, within about a second. `lastgood route` pauses the release and takes it back from elsewhere.
+    The check is repeated all the time. If it fails, or this command ends for whatever reason, route and spaces are
+    rolled back within about a second. `lastgood route` pauses the release and takes it back from elsewhere.
     """
 
     def tell(step: lastgood.ReleaseStep) -> None:

@@ -34,7 +34,7 @@ def route() -> None:
 @route.command("start", epilog="\b\nExample:\n  lastgood route start shop v2 --percent 10")
 @click.argument("service", type=SPACE)
 @click.argument("version", type=SPACE)
-@click.option("--percent", type=PERCENT, default=0, show_default=True, help="Share of the users that meets it.")
+@click.option("--percent", type=PERCENT, default=0, show_default=True, help="Share of the users that gets it.")
 @click.option("--url", help="Where gateways find this version, such as http://10.0.0.7:8080.")
 @client_options
 def start(client: Client, service: str, version: str, percent: float, url: str | None) -> None:
@@ -78,7 +78,7 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
     """Go back to the rules of the version before, also after it was promoted.
 
     A release that is under way ends, and its spaces go back with the route. With --spaces that also works long after
-    it: each space becomes what it was before the release. What was there is kept as a snapshot.
+    the release: each space is rolled back to before it. The replaced state is kept as a snapshot.
     """
     if not spaces:
         _change(client, lambda store: store.routes.rollback(service))
@@ -96,7 +96,7 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
 @click.option("--reason", default="paused", help="Shown to others, and kept with the event.")
 @client_options
 def pause(client: Client, service: str, reason: str) -> None:
-    """Keep a release at its present share. Its check is asked on."""
+    """Keep a release at its present share. Its check keeps running."""
     _change(client, lambda store: store.routes.pause(service, reason))
 
 
@@ -139,7 +139,7 @@ def list_(client: Client) -> None:
 @click.argument("service", type=SPACE)
 @client_options
 def show(client: Client, service: str) -> None:
-    """Show who meets which version."""
+    """Show which users get which version."""
     _change(client, lambda store: _known(store, service))
 
 
@@ -192,7 +192,7 @@ def render() -> None:
 @click.option("--attr", "attrs", multiple=True, metavar="NAME=$VARIABLE", help="The same for an attribute of cohorts.")
 @click.option("--output", "-o", type=click.Path(dir_okay=False), help="Replace this file, in place of printing.")
 @click.option("--reload", "reload_", metavar="COMMAND", help="Run this after the file has changed.")
-@click.option("--watch", is_flag=True, help="Go on, and do it again whenever the route changes.")
+@click.option("--watch", is_flag=True, help="Keep running, and do it again whenever the route changes.")
 @client_options
 def render_nginx(
     client: Client,

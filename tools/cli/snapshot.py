@@ -25,7 +25,7 @@ def snapshot() -> None:
     "lastgood snapshot create room-1 room-2 --label release",
 )
 @click.argument("spaces", type=SPACE, nargs=-1)
-@click.option("--prefix", default=None, help="All spaces whose name starts so, instead of naming them.")
+@click.option("--prefix", default=None, help="All spaces with this prefix, instead of naming them.")
 @click.option("--label", type=LABEL, default=None, help="@LABEL then names it, until a newer one has that label.")
 @click.option("--kind", type=click.Choice(["auto", "incremental", "full"]), default="auto", show_default=True)
 @click.option("--ttl-s", "--ttl", type=Duration(1), default=None, help="Delete it after that time, such as 12h.")
@@ -108,7 +108,7 @@ def diff(client: Client, space: str, a: str, b: str) -> None:
 @snapshot.command("pin", epilog="\b\nExample:\n  lastgood snapshot pin room-17 @v2.3.0 --holder release-notes")
 @click.argument("space", type=SPACE)
 @click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT)
-@click.option("--holder", default="default", show_default=True, help="Who needs it; each unpins for itself.")
+@click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
 @client_options
 def pin(client: Client, space: str, ref: str, holder: str) -> None:
     """Keep a snapshot until it is unpinned."""
@@ -119,7 +119,7 @@ def pin(client: Client, space: str, ref: str, holder: str) -> None:
 @snapshot.command("unpin", epilog="\b\nExample:\n  lastgood snapshot unpin room-17 @v2.3.0 --holder release-notes")
 @click.argument("space", type=SPACE)
 @click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT)
-@click.option("--holder", default="default", show_default=True, help="Who needs it; each unpins for itself.")
+@click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
 @client_options
 def unpin(client: Client, space: str, ref: str, holder: str) -> None:
     """Remove a pin."""

@@ -87,7 +87,7 @@ def create(
 @click.option("--no-ttl", is_flag=True, help="Snapshots taken from now on stay, whatever their age.")
 @client_options
 def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> None:
-    """Change the policy of a space. What is not named stays as it is, whatever its default.
+    """Change the policy of a space. Settings that you leave out keep their values.
 
     --interval-s 0 ends the snapshots by time. Snapshots beyond a smaller --ring or --labelled are deleted at once.
     """
@@ -115,8 +115,8 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
 def list_(client: Client, prefix: str | None, sort: str, deleted: bool) -> None:
     """List spaces.
 
-    STORED is what the pages with data take on each node's disk, without snapshots. For --sort writes the writes of a
-    second are counted; of spaces that nobody writes to, those with most writes since they were created come first.
+    STORED is what the pages with data take on each node's disk, without snapshots. --sort writes counts the writes
+    during one second. Idle spaces are sorted by their writes since they were created.
     """
 
     if deleted:
@@ -153,7 +153,7 @@ def list_(client: Client, prefix: str | None, sort: str, deleted: bool) -> None:
 @click.argument("name", type=SPACE)
 @client_options
 def show(client: Client, name: str) -> None:
-    """Show one space, and since when it can be read and rolled back as of each change, second, minute, hour and day."""
+    """Show one space, and how far back its history goes: by change, second, minute, hour and day."""
     reach: lastgood.Reach | None = None
 
     async def ask(store: lastgood.Store) -> lastgood.SpaceInfo:
@@ -203,7 +203,7 @@ def delete(client: Client, name: str) -> None:
 def restore(client: Client, names: tuple[str, ...], uid: int | None) -> None:
     """Bring deleted spaces back, with their snapshots.
 
-    They are kept for a week, and less where the room is needed.
+    They are kept for a week, or less if the disk space is needed.
     """
     if uid is not None and len(names) > 1:
         raise click.UsageError("--uid is of a single space")

@@ -92,7 +92,7 @@ def _tell_written(client: Client, space: str, done: Written) -> None:
 @click.argument("space", type=SPACE)
 @client_options
 def edit(client: Client, space: str) -> None:
-    """Open the state of a space in $VISUAL or $EDITOR, and save what you make of it.
+    """Open the state of a space in $VISUAL or $EDITOR, and save the result.
 
     Refuses if somebody else has saved in the meantime, and keeps your text in a file.
     """
@@ -121,7 +121,7 @@ def edit(client: Client, space: str) -> None:
 
 
 def _edited(client: Client, space: str, file: Path, found: Reply) -> Written | None:
-    """Lets the user edit the state until it can be saved, or he gives up. Returns None if it has not changed."""
+    """Lets the user edit the state until it can be saved, or the user gives up. Returns None if it has not changed."""
 
     async def replace(store: lastgood.Store) -> Written | lastgood.BadRequest:
         try:
@@ -173,10 +173,10 @@ def diff(client: Client, space: str, first: str, second: str) -> None:
 def log(client: Client, space: tuple[str, str | None], path: str, limit: int | None) -> None:
     """List the values that a field (players/ann/gold) has had, newest first: when it got them, and by which version.
 
-    Of a SQLite database, those of a row (accounts/17: table and primary key, or rowid) or of one value of it
+    In a SQLite database, the path names a row (accounts/17: table and primary key, or rowid) or one of its columns
     (accounts/17/balance).
 
-    With a MOMENT, those up to then. The oldest value that is known has no time: the field may have had it before.
+    With a MOMENT, the list begins there. The oldest value that is known has no time: the field may have had it before.
     """
     name, ref = space
 

@@ -31,8 +31,8 @@ CLOCK_S: Final = 5
 def status(client: Client) -> None:
     """Show the leader, the state of each node and its disk, and what needs attention.
 
-    FREE is what is left of the node's disk, FULL IN when there is too little at the rate of the last ten minutes.
-    RESTART is "yes" where the others can store writes without the node.
+    FREE is the free space on the node's disk. FULL IN is the time until it runs out, at the rate of the last ten
+    minutes. RESTART is "yes" where the others can store writes without the node.
     """
     clusters: dict[str, lastgood.ClusterStatus] = {}
     open_steps: list[str] = []
@@ -167,9 +167,9 @@ def watch(
 ) -> None:
     """Print events as they come, until Ctrl-C; or run a command with each new state of a space.
 
-    --exec starts CMD, without a shell, once the state has come whole. FILE holds the JSON of a saved object, else the
-    bytes. What an open update has written comes once it is confirmed; with --unconfirmed at once, and when the update
-    goes back, the state before it comes again. When CMD fails it is started again later.
+    --exec starts CMD, without a shell, once the state has arrived completely. FILE holds the JSON of a saved object,
+    else the bytes. The writes of an open update are passed on once it is confirmed. With --unconfirmed they are passed
+    on at once, and the old state follows if the update is rolled back. When CMD fails it is started again later.
     """
     if space is not None and named is not None:
         raise click.UsageError("SPACE and --space exclude each other")

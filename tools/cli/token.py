@@ -30,7 +30,7 @@ def token() -> None:
 def new(role: str, name: str, out: Path | None, as_json: bool) -> None:
     """Make a token: print it once, and the line for the token_file of every node.
 
-    The line holds a digest, from which nobody gets the token back. With --out only the line is printed.
+    The line holds only a digest; the token can't be derived from it. With --out only the line is printed.
     """
     made = new_token()
     with wrong_usage(ValueError):

@@ -37,7 +37,7 @@ def update() -> None:
     "lastgood update open --prefix room- --label v2.3.1 --deadline 30s",
 )
 @click.argument("spaces", type=SPACE, nargs=-1)
-@click.option("--prefix", default=None, help="All spaces whose name starts so, instead of naming them.")
+@click.option("--prefix", default=None, help="All spaces with this prefix, instead of naming them.")
 @click.option("--label", type=LABEL, required=True, help="Name of the update, such as the new version.")
 @click.option(
     "--deadline-s",
@@ -219,7 +219,7 @@ def _last(newest: list[lastgood.Update]) -> str:
 
 
 def _fate(one: lastgood.Update) -> str:
-    """Says how an update ended, and how to go back: somebody who confirms too late must know whether it was rolled
+    """Says how an update ended, and how to go back: a user who confirms too late must know whether it was rolled
     back."""
     if one.state == "confirmed":
         service = _released(one)

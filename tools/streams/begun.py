@@ -230,7 +230,7 @@ async def _go_on(repository: Repository, handle: lastgood.Space, now: Now) -> Be
 
 
 async def _let_go(repository: Repository, handle: lastgood.Space, holder: str, now: datetime) -> None:
-    """Removes snapshots of attempts that nobody will finish: no intent names them, and they are not new."""
+    """Removes snapshots of attempts that were abandoned: no intent names them, and they are not new."""
     intents = await repository.intents(handle.name)
     async for snapshot in handle.snapshots():
         begun = now - moment_of(snapshot.created) < BEGINNING

@@ -1,9 +1,9 @@
 """Encodes and decodes streams (docs/format.md, "stream of a snapshot"). No I/O.
 
 A stream is a head frame, frames of pages in ascending order, and an end frame. The pages alone decide which page is in
-which frame. So a frame's number means the same whenever and by whomever the stream is made again, and a resumed stream
-can leave out frames after the head. The digest of a frame covers its header, its packed body and the id of the stream,
-so a frame of another stream or in the wrong place is detected at once.
+which frame. So a frame's number means the same each time that any client makes the stream, and a resumed stream can
+leave out frames after the head. The digest of a frame covers its header, its packed body and the id of the stream, so a
+frame of another stream or in the wrong place is detected at once.
 """
 
 from __future__ import annotations

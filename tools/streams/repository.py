@@ -54,7 +54,7 @@ class _Seen(NamedTuple):
     unreadable: dict[str, DamagedStream]
 
     def free(self, old: set[str], half: set[str]) -> tuple[set[str], set[str]]:
-        """Returns which of these whole and half backups can be deleted because nothing needs them."""
+        """Returns which of these finished and unfinished backups can be deleted because nothing needs them."""
         there = {one.id for one in self.backups}
         bases = {one.base for one in self.working if one.base is not None}
         needed = closure((there - old) | bases, {one.id: one.base for one in self.backups})
@@ -308,8 +308,8 @@ class Repository:
         return sorted(await self._delete_free(space, old, set(), now))
 
     async def _delete_free(self, space: str, old: set[str], half: set[str], now: datetime) -> set[str]:
-        """Deletes whole and half backups, except those that turn out to be needed. Returns the ids of the whole
-        ones."""
+        """Deletes finished and unfinished backups, except those that turn out to be needed. Returns the ids of the
+        finished ones."""
         mark = Doom(version=VERSION, id=new_id(now), space=space, ids=sorted(old | half), begun=rfc3339(now))
         name = f"doomed/{space}/{mark.id}.json"
         await self.objects.put(name, seal_document(msgspec.json.encode(mark)))
@@ -562,7 +562,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Doom(msgspec.Struct, frozen=True, kw_only=True):
-    """Names backups that a client is deleting. Only that client removes the mark, or time: two may delete the same."""
+    """Names backups that a client is deleting. The mark is removed only by that client, or when it expires, because two
+    clients may delete the same backup."""
 
     version: int
     id: str

@@ -1,6 +1,6 @@
-"""The contract between clients and nodes: each request and each answer is one struct, and is nowhere else.
+"""The contract between clients and nodes: each request and each answer is defined once, as a struct.
 
-A module a subject. The names that programs use are in `lastgood`, those of all answers and requests also in
+There is one module for each subject. Programs import the common names from `lastgood`, and all others from
 `lastgood.answers` and `lastgood.requests`.
 """
 

@@ -30,11 +30,13 @@ class DiskStatus(Struct, frozen=True):
     """The disk that a node keeps its data on.
 
     path: The node's data directory.
-    free_bytes: What the file system has left for the node.
+    free_bytes: Free bytes that the node may use.
     total_bytes: Size of the file system.
-    needed_bytes: Writes are refused where less is free. It is less where deleted data left room for new ones.
-    full: Whether there has been too little within the last two seconds.
-    full_in_s: When it is full if it goes on like that; null where it does not fill up, or not for long enough to tell.
+    needed_bytes: The node refuses writes if less than this is free. The value is lower if deleted data has left
+        reusable room.
+    full: Whether free space was below `needed_bytes` within the last two seconds.
+    full_in_s: Seconds until the disk is full at the present rate; null if it is not filling up, or was not observed for
+        long enough.
 
     >>> disk = next(node.disk for node in (await store.cluster()).nodes if node.disk)
     >>> disk.full, disk.needed_bytes < disk.free_bytes < disk.total_bytes
@@ -58,10 +60,10 @@ class NodeStatus(Struct, frozen=True):
     lag_entries: Log entries that it is behind.
     state: `installing` while it copies another node's state, `repairing` while it replaces damaged pages.
     version: Release that it runs, null where that is not known.
-    level: Highest feature level that it can do.
-    disk: Its disk, as the leader was told within the last seconds; null where nobody told.
-    clock_ahead_s: How far its clock is ahead of those of most nodes; null where nobody told.
-    safe_to_restart: Whether the others can store writes without it; null where no leader tells.
+    level: Highest feature level that it supports.
+    disk: Its disk, as reported to the leader within the last seconds; null without a report.
+    clock_ahead_s: How far its clock is ahead of those of most nodes; null without a report.
+    safe_to_restart: Whether the others can store writes without it; null without an answer from a leader.
 
     >>> sorted((node.id, node.role) for node in (await store.cluster()).nodes)
     [('n1', '...'), ('n2', '...'), ('n3', '...')]
@@ -84,11 +86,11 @@ class NodeStatus(Struct, frozen=True):
 
 
 class OtherCluster(Struct, frozen=True):
-    """A cluster with the same past that runs beside this one, because `lastgood recover` made one of the other.
+    """Another running cluster with the same history: `lastgood recover` made one from the other.
 
     cluster_id: Its id.
-    successor: Whether it was made of this one; else this one was made of it.
-    nodes: Those of its nodes that were heard of within 15 seconds.
+    successor: True if it was recovered from this cluster, false if this cluster was recovered from it.
+    nodes: Its nodes that were heard from in the last 15 seconds.
 
     >>> (await store.cluster()).others
     []
@@ -110,9 +112,9 @@ class ClusterStatus(Struct, frozen=True):
     refused_busy: Requests that it refused within five minutes because there were too many.
     archive_s: For how many seconds back it has each second of every space, at most a day; null without an archive.
     archive_space: The space that has less than a day, because it needs most of the room; null if there is none.
-    tokens_differ: Nodes whose token files say something else than those of most: a token may work here and not there.
-    identity: Tells the cluster from every other one, also from one of the same name; empty before it is open.
-    others: Clusters that run beside it though one was made of the other: only one of the two can stay.
+    tokens_differ: Nodes whose token file differs from the majority's. A token may then work on some nodes only.
+    identity: Unique key of the cluster, even among clusters of the same name; empty until the cluster is open.
+    others: Running clusters that were recovered from this one, or the reverse. Only one of the two can stay.
 
     >>> status = await store.cluster()
     >>> len(status.nodes), status.commit_index >= status.applied_index
@@ -153,7 +155,7 @@ class ClusterTime(Struct, frozen=True):
 class GetTime(Request, kw_only=True):
     """Returns what the clock of the cluster shows, or what it showed some time ago.
 
-    It is the leader's, which the log carries and by which moments of the past are named.
+    This is the leader's clock. Log entries carry its time, and past moments are named by it.
 
     ago_ms: So many milliseconds ago.
     """
@@ -227,7 +229,7 @@ class SafeRestart(Struct, frozen=True):
 
 @operation("GET", "/v1/cluster/members/{id}/safe-to-restart", Role.READ, SafeRestart, "not_found", "conflict", *READ)
 class SafeToRestart(Request, kw_only=True):
-    """Returns 200 when the others can store writes while this node restarts, else 409 with what keeps them from it.
+    """Returns 200 when the others can store writes while this node restarts, else 409 with the reason.
 
     id: The node that is to be restarted.
     """
@@ -301,7 +303,7 @@ class StorageReport(Struct):
     node: Id of the node.
     pass: Number of the check since the node started.
     state: Whether a check has ever run, is running or is done.
-    whole: Whether all that was read is in order; null until the check is done.
+    whole: Whether everything that was read is intact; null until the check is done.
     applied_index: Index of the log at which the check began.
     pages: Pages that were read.
     page_bytes: Bytes of these pages.
@@ -392,13 +394,14 @@ class OpenStream(Nothing):
 
 
 class NodeSample(Struct, frozen=True):
-    """How a node was at one moment.
+    """Figures of a node at one moment.
 
     at: When that was (RFC 3339).
-    snapshot_s: Seconds in which 99 % of the snapshots since the sample before were done, null if there were none.
+    snapshot_s: 99th percentile of snapshot durations since the previous sample, in seconds; null if there were none.
     rollback_success: Share of the rollbacks of the last five minutes that succeeded.
     memory_bytes: Memory that the node took, without pages of files.
-    changes: Number of changes of all spaces since the sample before, without what it caught up with after its start.
+    changes: Number of changes of all spaces since the sample before, not counting those that the node replayed after
+        its start.
     """
 
     at: str
@@ -420,14 +423,14 @@ class BackedUp(Struct, frozen=True):
 
 
 class NodeSamples(Struct, frozen=True):
-    """The last hour of a node, as far as it has run for so long.
+    """Samples of a node's last hour, or of the time since its start.
 
     samples: One for every ten seconds, oldest first.
     snapshots: How many snapshots it has timed since its start; the leader times them.
     snapshots_failed: How many failed.
-    snapshot_s: Seconds in which 99 % of them were done, null if there were none.
+    snapshot_s: 99th percentile of their durations, in seconds; null if there were none.
     memory_limit_bytes: Memory that it may take.
-    backups: The last complete run over each prefix that told this node.
+    backups: The last complete backup run that was reported to this node, for each prefix.
     """
 
     samples: list[NodeSample]
@@ -440,4 +443,4 @@ class NodeSamples(Struct, frozen=True):
 
 @operation("GET", "/v1/samples", Role.READ, NodeSamples)
 class ListSamples(Request, kw_only=True):
-    """Tells how the asked node was in the last hour."""
+    """Returns samples of the asked node's last hour."""

@@ -1,4 +1,4 @@
-"""The doors of Consul's key-value API, as its clients know them; docs/kv.md says what is behind them.
+"""Requests and answers of Consul's key-value API. docs/kv.md describes how they are served.
 
 Members without a type of their own count by presence: `?recurse=false` recurses too. Errors are plain text.
 """
@@ -58,7 +58,7 @@ class ConsulResults(Struct, frozen=True, rename="pascal"):
 class ConsulRequest(Request, kw_only=True):
     """Parameters of every Consul request.
 
-    dc: Not looked at: there is one cluster.
+    dc: Ignored: there is one cluster.
     token: A token, for clients that send it here. Better are `X-Consul-Token` and `Authorization`.
     pretty: Indents the answer.
     """
@@ -70,7 +70,7 @@ class ConsulRequest(Request, kw_only=True):
 
 @operation("GET", KEY, Role.READ, list[ConsulKey] | list[str], *READ, status=(200, 404), content="consul")
 class GetKv(ConsulRequest, kw_only=True):
-    """Returns a key, or all below it, in Consul's spelling.
+    """Returns a key, or all below it, in Consul's format.
 
     key: The key or prefix, slashes and all.
     recurse: Return all keys that begin with this.
@@ -81,7 +81,7 @@ class GetKv(ConsulRequest, kw_only=True):
     index: Wait for a change after this `X-Consul-Index`.
     wait: How long at most, as `10s` or `5m`.
     stale: Answer what the asked node has.
-    consistent: Show every change that was acknowledged before. So does an answer without `stale`.
+    consistent: Show every change that was acknowledged before. This is the default.
     """
 
     key: str

@@ -59,8 +59,8 @@ def event_of(members: dict[str, Any]) -> Event:
 
 
 class Rollback(RolledBack, frozen=True, kw_only=True):
-    """A rollback that somebody made, as an event tells of it. `update`: id of the update whose end it was, or None.
-    `by`: name of the token that asked for it, or None.
+    """A rollback, as its event reports it. `update`: id of the update whose end it was, or None. `by`: name of the
+    token that asked for it, or None.
 
     With `seq` 0 its event is no longer kept: only `epoch` and `lvc` are known, as they are now.
 
@@ -93,11 +93,11 @@ class EventBody(Struct):
     space: Name of the space that it happened to, null if to none.
     index: Index of the log entry that made it happen, null for a node's own events.
     at: When it happened (RFC 3339).
-    seq: Number of the event, to go on from; a node's own events have none.
+    seq: Number of the event, to resume from; a node's own events have none.
     node: Id of the node whose own event it is.
     by: Name of the token that asked for what happened, if there was one.
     program: Name of the program that asked for it, if one did.
-    address: Where that ran.
+    address: Address of that program.
     """
 
     index: int | None
@@ -259,7 +259,7 @@ class ListTransfers(Request, kw_only=True):
 
 
 # ------------------------------------------------------------------
-# What happened in a cluster, as people tell it: the request and its answer.
+# Activity history of a cluster, for people: the request and its answer.
 
 
 class HappeningStep(Struct, frozen=True):
@@ -267,7 +267,7 @@ class HappeningStep(Struct, frozen=True):
 
     at: When it was made (RFC 3339).
     what: What it did.
-    by: Name of the token that asked for it, null if nobody did.
+    by: Name of the token that asked for it, null if no client did.
     """
 
     at: str
@@ -278,7 +278,7 @@ class HappeningStep(Struct, frozen=True):
 class TouchedSpace(Struct, frozen=True):
     """A space that something happened to.
 
-    back: Id of the snapshot that leads back from it, null if there is none.
+    back: Id of the snapshot that undoes the action, null if there is none.
     """
 
     space: str
@@ -286,14 +286,14 @@ class TouchedSpace(Struct, frozen=True):
 
 
 class Happening(Struct, frozen=True):
-    """Something that somebody did, or that went wrong.
+    """One entry of the activity history: an action of a client, or a fault.
 
     at: When it was last heard of (RFC 3339).
     began: When it began.
     kind: What it was.
     what: What happened, in words.
-    state: `open`: it goes on; `done`; `back`: somebody or something went back; `trouble`: something is or was wrong.
-    by: Name of the token that asked for it, null if nobody did.
+    state: `open`: in progress; `done`; `back`: something was rolled back; `trouble`: a fault, present or past.
+    by: Name of the token that asked for it, null if no client did.
     reason: Why.
     spaces: How many spaces it touched.
     named: The first of these.
@@ -301,10 +301,10 @@ class Happening(Struct, frozen=True):
     steps: How it went, oldest first.
     update: Id of the update that it was, null if it was none.
     service: Name of the service whose route it moved, null if it moved none.
-    undo: Of many spaces that went back at once: the label that leads back from it, null if somebody has gone there.
+    undo: For a rollback of many spaces, the label that undoes it; null if it has been undone.
     only: The part of the spaces that went back. Absent if all of them did.
     program: Name of the program that asked for it, null if none did or it is not known any more.
-    address: Where that ran.
+    address: Address of that program.
 
     >>> before = await room.snapshot("good")
     >>> done = await room.rollback(before, reason="the scores were wrong")

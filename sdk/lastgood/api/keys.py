@@ -1,4 +1,4 @@
-"""Keys and values: requests and answers. Consul's own doors to the same are in `cluster/api/consul`."""
+"""Keys and values: requests and answers. Consul's API for the same keys is served by `cluster/api/consul`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class KeyEntry(Struct, frozen=True):
 
     key: The key.
     value: Its value, any bytes.
-    flags: A number that whoever wrote it gave it.
+    flags: A number that the client stored with the value.
     create_index: Index of the change that made the key.
     modify_index: Index of its newest change, which `cas` asks for.
 
@@ -61,7 +61,7 @@ class KeyEntry(Struct, frozen=True):
 class Found(Struct, frozen=True):
     """Keys that were found, in their order.
 
-    index: Rises with every change of what was asked for, deletions too. Give it back to wait for the next one.
+    index: Rises with every change of the requested keys, including deletions. Send it back to wait for the next change.
     entries: The keys.
 
     >>> found = await store.kv.list("none/")
@@ -105,7 +105,7 @@ class KeyChange(Struct, frozen=True):
     flags: The number that was written with it.
     by: Name of the token that it was made with, null if there was none or it is not known any more.
     program: Name of the program that made it, null if it is not known any more.
-    address: Where that ran, null if it is not known any more.
+    address: Address of that program, null if it is not known any more.
 
     >>> await store.kv.put("motd", b"bye")
     True
@@ -148,7 +148,7 @@ class KeysRolledBack(Struct, frozen=True):
     index: Index of this change.
     to_index: Index whose state is back.
     keys: How many keys changed by it.
-    dry_run: Whether it was only worked out.
+    dry_run: True for a dry run: nothing has changed.
     changes: For a dry run the first 1,000 keys that would change.
     undo: The index to undo it with. Absent if no key changed.
 
@@ -169,7 +169,7 @@ class KeysRolledBack(Struct, frozen=True):
 
 @operation("GET", "/v1/keys", Role.READ, Found, "too_large", "rate_limited")
 class ListKeys(Question, kw_only=True):
-    """Returns one key, or all below a prefix; with `index`, not before one of them has changed.
+    """Returns one key, or all below a prefix; with `index`, waits until one of them has changed.
 
     key: The one key to return.
     prefix: Return all keys that begin with this.
@@ -191,7 +191,7 @@ class ListKeys(Question, kw_only=True):
 class PostKeys(Signed, kw_only=True):
     """Changes keys by a list of steps that all happen, or none.
 
-    While a release moves a route, nobody else can.
+    While a release is running, other changes of its route are refused.
 
     steps: The steps, in order. Those that read can't be repeated, so they take no idempotency key.
     """

@@ -1,7 +1,7 @@
 """Meanings of the members of requests and answers, for the OpenAPI document.
 
 A name that means the same everywhere is described here. What is special to one request or answer stands in its
-docstring, as a paragraph of lines `name: meaning`, and counts first.
+docstring, as a paragraph of lines `name: meaning`, and takes precedence.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from lastgood.api.operation import Request
 
 ANY: Final = {
     "applied_index": "Index of the last log entry that the node has applied.",
-    "bulk": "Address (`host:port`) under which other nodes copy this one's state.",
+    "bulk": "Address (`host:port`) from which other nodes copy this node's state.",
     "codec": "How pages are compressed on the way.",
     "created": "When it was created (RFC 3339).",
     "deadline_s": "Seconds from now. If the update is not confirmed by then, the cluster rolls it back.",
@@ -26,7 +26,7 @@ ANY: Final = {
     "done_bytes": "Bytes that have arrived and are verified.",
     "epoch": "Epoch of the space. Each rollback gives it a higher one.",
     "from_lvc": "Version that the rollback left.",
-    "holder": "The process that the update lives with, null if only the deadline ends it.",
+    "holder": "The process that keeps the update open; null if only the deadline ends it.",
     "http": "URL of the node's HTTP API.",
     "id": "Its id.",
     "index": "Index of the entry in the cluster's log.",
@@ -46,10 +46,10 @@ ANY: Final = {
     "page_size": "Bytes of a page.",
     "peer": "The other side: a node, or where a client's stream goes or comes from.",
     "policy": "When snapshots are taken, and how long they are kept.",
-    "raft": "Address (`host:port`) for the messages of consensus.",
+    "raft": "Address (`host:port`) for Raft messages.",
     "ranges": "Runs of changed pages: the first page and how many.",
-    "reason": "Why it was done, as whoever asked for it put it.",
-    "resumes": "How often the transfer was interrupted and went on.",
+    "reason": "The reason that the client gave.",
+    "resumes": "How often the transfer was interrupted and resumed.",
     "ring": "How many requested snapshots to keep, and how many automatic ones.",
     "size": "Length of the space's content in bytes.",
     "snapshot": "Id of the snapshot.",
@@ -66,11 +66,11 @@ ANY: Final = {
 }
 
 ASKED: Final = {
-    "before": "Return only what is older than this id: the last one of the page before.",
+    "before": "Return only entries older than this id, the last one of the previous page.",
     "consistency": "`linearizable` shows every change that was acknowledged before the request; `stale` returns what "
     "the asked node has, also without a leader.",
     "epoch": "Refuse with `stale_epoch` unless this is the space's epoch.",
-    "holder": "The process that this is for. Whoever opens an update with it must show that it lives.",
+    "holder": "The process that keeps the update open. It must keep showing that it is alive.",
     "id": "Id of the update.",
     "idempotency_key": "A key of your own for this change. A repetition with the same key is applied once and gets the "
     "first answer. Keys are kept for an hour.",
@@ -83,17 +83,17 @@ ASKED: Final = {
     "pin": "Keep the snapshot until it is unpinned.",
     "prefix": "All spaces whose names begin with this.",
     "range": "The bytes to read, as `bytes=0-99`; instead of `offset` and `length`.",
-    "reason": "Why, for the event that tells of it.",
+    "reason": "A reason, which is recorded in the event.",
     "snapshot": "The snapshot: its id or `@label`.",
     "spaces": "Names of the spaces; or give `prefix`.",
 }
-"""Where a request says something else with a name than an answer, or only requests have it."""
+"""Names that only requests have, or that mean something else in a request than in an answer."""
 
 _LINE: Final = re.compile(r"^(\w+): (.+(?:\n {4}.+)*)", re.MULTILINE)
 
 
 def meanings(struct: type[msgspec.Struct]) -> dict[str, str]:
-    """The meaning of each member by its name in JSON. One that nobody described is not in it."""
+    """The meaning of each member by its name in JSON. Members without a description are left out."""
     found = ANY | (ASKED if issubclass(struct, Request) else {})
     for kind in reversed(struct.__mro__):
         found |= {name: " ".join(text.split()) for name, text in _LINE.findall(_text(kind))}

@@ -3,10 +3,10 @@
     @operation("GET", "/v1/spaces/{space}/snapshots/{snapshot}", Role.READ, Snapshot)
     class GetSnapshot(Request, kw_only=True): ...
 
-From it come the calls of this client, and on nodes the routes, the checks of types, the stream's operations and the
-OpenAPI document, so they can't disagree. Members are strict where they are decoded: nothing unknown, no wrong type.
-Binary members are bytes: base64 in JSON, bin in msgpack. Defaults do not travel, so that a node of another version is
-not asked for what it does not know.
+The client's calls are derived from it, and so are the node's routes, type checks, stream operations and OpenAPI
+document. So they can't disagree. Members are strict where they are decoded: nothing unknown, no wrong type. Binary
+members are bytes: base64 in JSON, bin in msgpack. Defaults are not sent, so that an older node gets no member that it
+does not know.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ TRACEPARENT: Final = "traceparent"
 """On a stream no operation, but the W3C trace contexts of requests in the same message, by their numbers."""
 STREAM_MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 HEADER_BYTES_MAX: Final = 8 * 1024
-# Past it a body is refused by its head, before millions of small things are made on the loop. 64 MiB have 16,384 pages.
+# Most items of a list in a request. A longer one is refused by its announced length, before millions of small objects
+# are decoded on the loop. 64 MiB have 16,384 pages.
 LISTED_MAX: Final = 65_536
 
 Natural = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -42,7 +43,7 @@ REST: Final = "{key}"  # in a path: all that is left of it, slashes too
 END: Final = r"(?![\s\S])"
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 _REFERENCE: Final = r"[1-9][0-9]{0,17}|@[\s\S]{1,128}"
-_RECEIVING: Final = r"\.receive-[0-9a-f]{32}"  # what a stream arrives in, see hidden.py
+_RECEIVING: Final = r"\.receive-[0-9a-f]{32}"  # name of a space that receives a stream, see hidden.py
 _HOST: Final = r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?)"
 HOLDER: Final = (
     "Lastgood-Holder"  # a header of the stream: the process that it belongs to, under which it holds updates
@@ -69,12 +70,12 @@ Url = Annotated[str, Meta(pattern=f"^https?://{_HOST}(?::[0-9]{{1,5}})?{END}")]
 Label = Annotated[str, Meta(min_length=1, max_length=128)]
 Moment = Annotated[str, Meta(min_length=1, max_length=192)]  # docs/rollback.md, "Moments"
 Reason = Annotated[str, Meta(max_length=1024)]
-Notice = str | UnsetType  # labelled snapshots that had to go for this request, and how to keep one; left out if none
+Notice = str | UnsetType  # labelled snapshots that this request pushed out, and how to keep one; left out if none
 TtlS = Annotated[float, Meta(ge=1, le=1e9)]
 Limit = Annotated[int, Meta(ge=1, le=1000)]
 Consistency = Literal["linearizable", "stale"]
 
-# Where HTTP has them. A seat in a session belongs to the stream, and what `sse` says stands in `Accept`.
+# Place of these members in HTTP. Session numbers exist only on the stream, and `sse` comes from `Accept`.
 HEADERS: Final = {
     "idempotency_key": "Idempotency-Key",
     "range": "Range",
@@ -87,7 +88,7 @@ HIDDEN: Final = frozenset({"session", "seq", "ack", "sse", "by", "author"})
 READ: Final = ("no_leader", "installing", "unknown_outcome")
 CHANGE: Final = ("gone", "unsupported_media_type", "idempotency_conflict", *READ, "storage_full")
 
-Body = Literal["none", "json", "tx", "value", "raw"]  # value: any JSON, not looked into
+Body = Literal["none", "json", "tx", "value", "raw"]  # value: any JSON, not validated
 # consul: JSON as Consul writes it, and plain-text errors
 Content = Literal["json", "value", "consul", "bytes", "text", "events", "nothing", "websocket"]
 R = TypeVar("R", bound="type[Request]")
@@ -114,7 +115,7 @@ class Request(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True, kw
 
 
 class Question(Request, kw_only=True):
-    """Changes nothing, so a node may also answer it from what it has."""
+    """A request that changes nothing, so a node may also answer it from its own state."""
 
     consistency: Consistency = "linearizable"
 
@@ -134,9 +135,9 @@ class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Seated(Request, kw_only=True):
-    """A change: an idempotency key, or a seat in a session (stream only), or neither.
+    """A change. It may have an idempotency key, or a sequence number in a session (stream only).
 
-    `seq` is its seat in `session`; everything below `ack` has been answered. Filled in when it is first sent.
+    `seq` is its number in `session`; everything below `ack` has been answered. Filled in when it is first sent.
     `author`: the node that was asked fills it in, whatever a client says.
     """
 
@@ -150,14 +151,14 @@ class Seated(Request, kw_only=True):
 class Signed(Seated, kw_only=True):
     """A change whose events tell its author.
 
-    `by` is the name of his token. The node that was asked fills it in, whatever a client says.
+    `by` is the name of the author's token. The node that was asked fills it in, whatever a client says.
     """
 
     by: str | UnsetType = UNSET
 
 
 class Accountable(Signed, kw_only=True):
-    """A change that operators want to know the author of: it is logged with his name too."""
+    """A change that is also written to the node's log, with its author, for operators."""
 
 
 class Nothing(Request, kw_only=True):
@@ -229,12 +230,12 @@ class Operation:
 
     @property
     def accountable(self) -> bool:
-        """Nodes log who asked for it."""
+        """True if nodes log the operation with its author."""
         return self.role is Role.ADMIN or issubclass(self.args, Accountable)
 
     @property
     def authored(self) -> bool:
-        """Nodes want to know who asked for it."""
+        """True if nodes record the author of the operation."""
         return self.accountable or self.changing
 
     @property

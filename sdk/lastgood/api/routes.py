@@ -10,7 +10,7 @@ from lastgood.api.operation import Question, Role, SpaceName, operation
 
 
 class RouteChoice(Struct, frozen=True):
-    """The version of a service that a user meets.
+    """The version of a service that serves a user.
 
     target: The version.
     rule: Name of the cohort or weight that chose it, or `default`.
@@ -26,7 +26,7 @@ class RouteChoice(Struct, frozen=True):
 
 @operation("GET", "/v1/route/{service}", Role.READ, RouteChoice, "not_found")
 class GetRoute(Question, kw_only=True):
-    """Returns the version of a service that a user meets.
+    """Returns the version of a service that serves a user.
 
     Attributes of the user, which cohorts match, are parameters such as `attr.group=beta`.
 

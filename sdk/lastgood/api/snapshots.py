@@ -1,4 +1,4 @@
-"""Snapshots, and the ways back to them: requests and answers."""
+"""Snapshots, and rollbacks: requests and answers."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ class DeleteSnapshot(Accountable, kw_only=True):
 class PinSnapshot(Seated, kw_only=True):
     """Pins a snapshot for a holder, so that it is not deleted.
 
-    holder: Who needs the snapshot. It stays until each holder has unpinned it.
+    holder: Name of the pin's holder. The snapshot stays until each holder has unpinned it.
     """
 
     space: SpaceName
@@ -264,7 +264,7 @@ class RolledBack(Struct, frozen=True):
     pages_reverted: Number of pages that it changed.
     verified: Whether the content was compared with its checksums.
     took_ms: Milliseconds that it took, null in the answer to a repeated request.
-    writers: Who is still connected and has written to the space lately, newest first. Absent if nobody is.
+    writers: Connected clients that have written to the space lately, newest first. Absent if there are none.
     undone: How many changes it took back, without earlier rollbacks. Absent below feature level 4.
 
     >>> before = await room.snapshot("good")
@@ -346,7 +346,7 @@ class SpaceMended(Struct, frozen=True):
     """One space of a rollback that takes back only what is bad.
 
     lvc: Version that it, or a part of it, went back to.
-    at: Until when that was there (RFC 3339).
+    at: End of the time in which the space had that version (RFC 3339).
     changes: Some of the fields that differ, as they were before and after the rollback.
     more: Whether there are more of these.
     """
@@ -359,24 +359,25 @@ class SpaceMended(Struct, frozen=True):
 
 
 class SpacesRolledBack(Struct, frozen=True):
-    """Many spaces went back to one moment, or would.
+    """Result of a rollback of many spaces, or of its dry run.
 
     prefix: All spaces whose names begin with this, null for those of an update.
     changed: Number of spaces that had changed since.
     writes: Number of changes that were undone in them, in all.
-    made: Number of spaces that had not been there and were deleted; `lastgood space restore` brings them back.
+    made: Number of spaces that were created after the moment, and so were deleted; `lastgood space restore` brings them
+        back.
     restored: Number of spaces that had been deleted since and are back.
-    undo: Label of the snapshots that lead back to the state before, null if nothing has happened.
+    undo: Label of the snapshots that undo this rollback, null if nothing has happened.
     epoch: Epoch that all of them have now, null if nothing has happened.
-    dry_run: Whether it was only worked out.
+    dry_run: True for a dry run: nothing has changed.
     took_ms: Milliseconds that it took, null where nothing has happened.
-    writers: Who is still connected and has written to these spaces lately, newest first. Absent if nobody is.
+    writers: Connected clients that have written to these spaces lately, newest first. Absent if there are none.
     to: What they went back to: a label, an update, or a time (RFC 3339).
     earlier: Number of spaces of which only a state from before that time was kept. Only with `or_before`.
     deleted: Names of the first of these spaces that were deleted. Absent if none was.
-    seen: Number of spaces that were looked at. Only where a part of them was chosen, as `spaces` and `without`.
+    seen: Number of spaces that were looked at. Only for a selective rollback, like `spaces` and `without`.
     spaces: The first 10,000 of those that went back.
-    without: Spaces that were chosen, and stay because no good state of them is known, with the reason or the members.
+    without: Selected spaces that stay unchanged because they have no known good state, with the reason or the members.
     prefixes: Of a dry run to a `@label` without a prefix: all that have this label, newest first. The first goes back.
 
     >>> cut = await store.snapshot_many(prefix=room.name, label="good")
@@ -424,14 +425,15 @@ class PostRollbacks(Accountable, kw_only=True):
         or `at`.
     update: Label or id of an update over them, however it ended; of several with that label the newest.
     dry_run: Only tell what would change.
-    keep_new: Leave spaces that were made since as they are, in place of deleting them.
-    fence: Give new epochs to all spaces whose names begin with this, so that who writes with an old one is refused.
-    steps: Changes of keys that happen in the same moment, or nothing does.
-    at: The moment: a time (RFC 3339), `@label` or `update:LABEL`. To a time go up to 131,072 spaces that changed since,
-        and 1 GiB of changed pages.
-    or_before: For a time: a space that is not kept so finely goes back to the nearest state before. Else all stay.
-    where: Take back only spaces where this is so: a condition on their states, `players/*/gold < 0`, or a query that
-        returns rows of a SQLite database. Without a moment each goes back to its own newest state where it is not so.
+    keep_new: Leave spaces that were made since as they are, instead of deleting them.
+    fence: Give new epochs to all spaces whose names begin with this, so that writes with an old one are refused.
+    steps: Changes of keys, applied atomically with the rollback.
+    at: The moment: a time (RFC 3339), `@label` or `update:LABEL`. For a time, at most 131,072 spaces and 1 GiB of pages
+        may have changed since.
+    or_before: If a space's state at that time is no longer kept, use its latest earlier state. Without this option the
+        whole rollback is refused.
+    where: Roll back only spaces that match: a condition on their states, such as `players/*/gold < 0`, or a query that
+        returns rows of a SQLite database. Without a moment, each goes back to its own newest state that does not match.
         With this, `only`, `changed_by` or `names` no space is deleted or restored.
     only: Take back only this part of the states, `players/*/gold`, or one table of a SQLite database.
     changed_by: Take back only spaces that this program or token has changed since.
@@ -456,7 +458,7 @@ class PostRollbacks(Accountable, kw_only=True):
 
 @operation("POST", f"{SPACE}/adopt", Role.WRITE, RolledBack, "conflict", "update_in_progress")
 class PostAdopt(Accountable, kw_only=True):
-    """Makes the content of a space that of another space's snapshot; a rollback leads back.
+    """Replaces the content of a space by a snapshot of another space; a rollback undoes that.
 
     from: The snapshot to take the content from.
     label: Take a snapshot of the result in the same step, with this name.

@@ -36,8 +36,8 @@ PageSize = Literal[4096, 8192, 16384, 32768, 65536]
 
 
 class Policy(Request, kw_only=True):
-    """When snapshots are due and how long things are kept. What is left out keeps the server's default, and is not
-    compared with a space that exists.
+    """When snapshots are due and how long things are kept. A setting that is left out gets the server's default, and is
+    not compared with an existing space.
 
     >>> small = await store.space("small-ring", create=True, policy=lastgood.Policy(ring=4))
     >>> (await small.info()).policy.ring
@@ -84,7 +84,7 @@ class SpaceInfo(Struct, frozen=True):
     baseline: Id of the last full or hybrid snapshot, null if there is none.
     last_snapshot: Id of the newest snapshot, null if there is none.
     undo_from_lvc: Oldest version that the space can go back to without a snapshot.
-    owner: Number of who alone may write, null if anybody may.
+    owner: Number of the owner, the only client that may write; null if there is none.
 
     >>> written = await room.write(0, b"ten bytes.")
     >>> now = await room.info()
@@ -141,7 +141,7 @@ class PutSpace(Seated, kw_only=True):
 
 @operation("PATCH", SPACE, Role.WRITE, SpaceInfo)
 class PatchSpace(Accountable, kw_only=True):
-    """Changes a space's policy: what is left out stays as it is."""
+    """Changes a space's policy; settings that are left out keep their values."""
 
     space: SpaceName
     policy: Policy
@@ -187,10 +187,10 @@ class ListedSpace(Struct, frozen=True):
 
 
 class SpacesFound(Struct, frozen=True):
-    """Some spaces out of all that were looked for.
+    """One page of the spaces that match a search.
 
     count: How many there are.
-    spaces: Those that were asked for, in their order.
+    spaces: The requested page, sorted.
 
     >>> written = await room.write(0, b"new")
     >>> found = await store.browse(sort="changed", limit=1)
@@ -206,10 +206,10 @@ class SpacesFound(Struct, frozen=True):
 class BrowseSpaces(Question, kw_only=True):
     """Lists spaces in an order of your choice, and tells how many there are.
 
-    By size or change it knows the first 1,000. Of many spaces the order may be some seconds old.
+    Sorted by size or change, only the first 1,000 are available. With many spaces the order may be a few seconds old.
 
     contains: Return only spaces whose names have this in them.
-    sort: By `name`; or the largest first (`size`), or what was changed last (`changed`).
+    sort: By `name`; or the largest first (`size`), or the most recently changed first (`changed`).
     from: Place of the first one.
     """
 
@@ -225,8 +225,8 @@ class DeletedSpace(Struct, frozen=True):
     name: Name that the space had.
     size: Length of its content in bytes.
     deleted: When it was deleted (RFC 3339).
-    until: When it goes for good at the latest (RFC 3339): earlier where the room is needed.
-    update: Id of the update whose end deleted it, null if somebody asked for it.
+    until: When it is removed for good (RFC 3339); earlier if the disk space is needed.
+    update: Id of the update whose end deleted it, null if a client deleted it.
     held_by: Id of the open update that brings it back unless it is confirmed, null if there is none.
 
     >>> await room.delete()
@@ -274,8 +274,8 @@ class RestoreSpace(Accountable, kw_only=True):
 class GetSpace(SpaceQuestion, kw_only=True):
     """Returns the size, version, settings and state of a space.
 
-    holder: Who asks. While the space is under an update of another holder, the answer waits until that one has shown
-        that it lives, or the update has ended: so what a process that died left behind is never taken for the state.
+    holder: Holder id of the caller. If another holder has an update open on the space, the answer waits until that
+        holder proves to be alive or the update ends. So the caller never loads the writes of a dead process.
     """
 
     holder: Holder | None = None
@@ -292,7 +292,7 @@ class DeleteSpace(Accountable, kw_only=True):
 class Owned(Struct, frozen=True):
     """Owner of a space: its only writer from `epoch` on.
 
-    owner: Number of the owner, which each of its writes names; null where anybody may write.
+    owner: Number of the owner, which each of its writes names; null if the space has no owner.
 
     >>> mine = await room.take_over()
     >>> mine.owner == mine.epoch == room.epoch
@@ -310,11 +310,11 @@ class Owned(Struct, frozen=True):
 
 @operation("POST", f"{SPACE}/owner", Role.WRITE, Owned)
 class TakeOver(Accountable, kw_only=True):
-    """Makes the caller the owner of a space: writes that don't name its number are refused, whatever was there before.
+    """Makes the caller the owner of a space: writes without the new owner's number are refused.
 
     The space gets a new epoch. A rollback leaves the owner as it is.
 
-    leave: The space has no owner then, and anybody may write.
+    leave: Remove the owner instead, so that any client may write.
     """
 
     space: SpaceName
@@ -326,7 +326,7 @@ class TakeOver(Accountable, kw_only=True):
 
 
 class SpaceVersion(Struct, frozen=True):
-    """Which version of a space there is.
+    """The present version of a space.
 
     name: Name of the space.
     state: `updating` while an update waits for its confirmation, `deleted` where there is no such space; else `active`.
@@ -348,8 +348,8 @@ class SpaceVersion(Struct, frozen=True):
 class SpacesWatched(Struct, frozen=True):
     """Spaces that have changed.
 
-    index: Give it back to wait for the next change.
-    spaces: Those that have changed since the given `index`. Null where that is not known any more: look at all.
+    index: Send it back to wait for the next change.
+    spaces: Spaces that have changed since the given `index`. Null if that is no longer known: list all spaces then.
 
     >>> now = await store.watched(room.name)
     >>> written = await room.write(0, b"new")
@@ -363,9 +363,9 @@ class SpacesWatched(Struct, frozen=True):
 
 @operation("GET", "/v1/watch", Role.READ, SpacesWatched, "rate_limited")
 class WatchSpaces(Question, kw_only=True):
-    """Tells which spaces have changed; with `index`, not before one of them has.
+    """Tells which spaces have changed; with `index`, waits until one has.
 
-    Of a space that changes often it tells the newest version, not each.
+    If a space changes often, only its newest version is reported.
 
     space: The one space to watch.
     prefix: Watch all spaces whose names begin with this.
@@ -440,7 +440,7 @@ class PostTx(Seated, kw_only=True):
     writes: The ranges to write.
     size: Make the content this long, after the writes.
     tx_id: A name for the transaction, which the undo log shows.
-    turn: Name of a holder as for `takeTurn`: write in his turn, or nothing if it is somebody else's.
+    turn: Name of a holder as for `takeTurn`: write under its write lease, or refuse if another holder has the lease.
     """
 
     space: SpaceName
@@ -455,7 +455,7 @@ class PostTx(Seated, kw_only=True):
 
 
 class Read(Struct, frozen=True):
-    """Bytes of one version. `size` is the space's (None if the door did not say); `data` ends where it does.
+    """Bytes of one version. `size` is the space's (None if the answer lacks it); `data` ends where it does.
 
     >>> written = await room.write(0, b"0123456789")
     >>> got = await room.read_version(2, 3)
@@ -501,7 +501,7 @@ class Then(Struct, frozen=True):
     tx_id: Name of the transaction that made it, null for a rollback, or if it is not known any more.
     by: Name of the token that it was made with, null if there was none or it is not known any more.
     program: Name of the program that made it, null if it is not known any more.
-    address: Where that ran, null if it is not known any more.
+    address: Address of that program, null if it is not known any more.
 
     >>> saved = await room.save({"gold": 17})
     >>> (await room.moment(f"lvc:{saved.lvc}")).lvc == saved.lvc
@@ -530,7 +530,7 @@ class GetMoment(SpaceQuestion, kw_only=True):
 
 
 class Reach(Struct, frozen=True):
-    """Since when a space can be brought back, by how finely (RFC 3339); null where nothing is kept.
+    """The oldest time that a space can go back to, at each resolution (RFC 3339); null where nothing is kept.
 
     change: As it was after each change.
     second: As it was at each second.
@@ -597,7 +597,7 @@ class WalRecord(Struct, frozen=True):
     snapshot: Id of the snapshot that a rollback went back to, null if a version was named.
     by: Name of the token that it was made with, null if there was none or it is not known any more.
     program: Name of the program that made it, null if it is not known any more.
-    address: Where that ran, null if it is not known any more.
+    address: Address of that program, null if it is not known any more.
 
     >>> first, second = await room.write(0, b"one"), await room.write(0, b"two")
     >>> [(record.log_seq, record.offset, record.before) async for record in room.wal()]
@@ -648,7 +648,7 @@ class Version(Struct, frozen=True):
     snapshot: Id of the snapshot that a rollback went back to, else null.
     by: Name of the token that it was made with, null if there was none or it is not known any more.
     program: Name of the program that made it, null if it is not known any more.
-    address: Where that ran, null if it is not known any more.
+    address: Address of that program, null if it is not known any more.
     """
 
     lvc: int
@@ -670,7 +670,7 @@ class ListVersions(SpaceQuestion, kw_only=True):
     """Lists the versions that the undo log can bring back, newest first, without their bytes.
 
     before: Return only versions below this one.
-    step: Return only every so-many-th version, for an overview of a long time.
+    step: Return only every nth version, for an overview of a long time.
     """
 
     limit: Limit = 100
@@ -679,9 +679,9 @@ class ListVersions(SpaceQuestion, kw_only=True):
 
 
 class Turn(Struct, frozen=True):
-    """Whether it is somebody's turn to write to a space, and the version that the space is of.
+    """Whether the caller has the write lease of a space, and the space's present version.
 
-    taken: It is his turn, until the space has another version or he is not heard of for most of a second.
+    taken: The caller has the lease, until the space gets a new version or the caller is silent for most of a second.
     """
 
     taken: bool
@@ -693,12 +693,12 @@ class Turn(Struct, frozen=True):
 
 @operation("POST", f"{SPACE}/turn", Role.WRITE, Turn, "rate_limited", "no_leader")
 class TakeTurn(Request, kw_only=True):
-    """Waits for one's turn to write to a space, which SQL transactions take; others may write all the same.
+    """Waits for the write lease of a space, which orders SQL transactions; other writers are not blocked.
 
-    holder: Who asks. Draw a name for each transaction.
-    state: `writing` says that the turn goes on, several times a second; `ended` that it is over or not wanted.
-    wait_s: Seconds after which the answer comes at the latest; it may come earlier, and one asks again.
-    waited_s: Seconds since the holder first asked, by which a new leader finds his place.
+    holder: Name of the caller. Use a new random one for each transaction.
+    state: `writing` renews the lease; send it several times a second. `ended` releases the lease, or leaves the queue.
+    wait_s: Seconds after which the answer comes at the latest; if it comes earlier without the lease, ask again.
+    waited_s: Seconds since the holder first asked, from which a new leader restores its place in the queue.
     """
 
     space: SpaceName

@@ -129,7 +129,7 @@ class Changes(Struct, frozen=True):
     changed: Number of spaces that were changed, deleted or restored.
     seen: Number of spaces that were looked at.
     spaces: The first 1,000 of those: deleted ones first, then the one with most changes.
-    authors: Who made the changes in the first 10,000 of these spaces, the one with most changes first.
+    authors: Authors of the changes in the first 10,000 of these spaces, the most active first.
     deleted: Number of spaces that were deleted, as far as they can still be restored.
     """
 
@@ -166,7 +166,7 @@ class FieldValue(Struct, frozen=True):
     tx_id: Name of the transaction, null if it is not known any more, or if the space was rolled back.
     by: Name of the token that it was made with, null if there was none or it is not known any more.
     program: Name of the program that made it, null if it is not known any more.
-    address: Where that ran, null if it is not known any more.
+    address: Address of that program, null if it is not known any more.
 
     >>> first, second = await room.save({"gold": 17}), await room.save({"gold": -1})
     >>> [one.value async for one in room.log("gold")]
@@ -234,7 +234,7 @@ class Rows(Struct, frozen=True):
 class PostSql(SpaceQuestion, kw_only=True):
     """Runs one read-only SQL statement on the SQLite database in a space.
 
-    query: The statement, at most 10 s and 512 MiB of memory long.
+    query: The statement. It may take 10 s and 512 MiB of memory.
     params: Values for its parameters: a list, or an object for named ones.
     at: The moment: a time (RFC 3339), a snapshot's id, `@label`, `lvc:N` or `update:LABEL`; without it, now.
     limit: The most rows to return; an answer has at most 8 MiB.

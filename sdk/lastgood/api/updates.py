@@ -27,15 +27,16 @@ from lastgood.api.snapshots import RolledBack, Writer
 from lastgood.api.spaces import SPACE
 
 DeadlineS = Annotated[float, Meta(ge=0.01, le=604_800)]  # node/updater.py has the bounds that decide
-LostS = Annotated[float, Meta(ge=0.5, le=3_600)]  # below, a busy machine would count as a dead one
+LostS = Annotated[float, Meta(ge=0.5, le=3_600)]  # with less, a busy machine would count as dead
 
 
 class UpdateHolder(Struct, frozen=True, forbid_unknown_fields=True):
-    """The process that an update lives with: once nothing was heard of it for `lost_s`, the update is aborted.
+    """The process that keeps an update open. If it is silent for `lost_s`, the update is aborted.
 
-    It is heard by `POST …/hold`, and as long as a stream is open that began with the header `Lastgood-Holder: <id>`.
+    It shows that it is alive by `POST …/hold`, or by keeping a stream open that it began with the header
+    `Lastgood-Holder: <id>`.
 
-    id: Name of the process. Draw another one at each start.
+    id: Name of the process. Use a new random one at each start.
     lost_s: Seconds of silence after which the update is rolled back.
     """
 
@@ -76,12 +77,13 @@ class Update(Struct, frozen=True):
     ended: When it was confirmed or taken back (RFC 3339), null while it is open.
     keys: Keys that begin with this go back with the spaces; null if none do.
     prefix: All spaces whose names begin with this belong to it. Absent where they were named.
-    count: How many spaces it is over, where they are more than 1,024: then `spaces` is empty.
+    count: Number of its spaces, if there are more than 1,024. Then `spaces` is empty.
     touched: How many of its spaces have been changed since it was opened. Absent where they were named.
     made: How many spaces below `prefix` were made since. Unless it is confirmed, they are deleted at its end.
     epoch: Epoch that its spaces have since they went back, where `spaces` is empty.
     reason: Why it was taken back.
-    writers: Of an aborted update: who is still connected and has written to its spaces lately. Absent if nobody is.
+    writers: For an aborted update, the connected clients that have written to its spaces lately. Absent if there are
+        none.
 
     >>> update = await store.updates.open([room.name], label="v2", deadline_s=60)
     >>> update.state, (await store.updates.confirm(update)).state
@@ -183,14 +185,14 @@ class GetSpaceUpdate(GetUpdate, kw_only=True):
 
 @operation("POST", "/v1/updates/{id}/extend", Role.WRITE, Update, "not_found", "conflict", "update_in_progress")
 class ExtendUpdate(Accountable, kw_only=True):
-    """Takes more spaces into an open update, and moves its deadline.
+    """Adds spaces to an open update, and moves its deadline.
 
-    spaces: Spaces to take in; those that the update is over already are passed by.
-    deadline_s: Seconds from now until the cluster takes the update back; an earlier end than before is no change.
-    prefix: Instead of `spaces`: take in that share of all spaces whose names begin with this, always with new epochs.
-    percent: The share, which holds those that were in a smaller one.
-    fence: Give these spaces new epochs, so that whoever still writes with the old one is refused.
-    steps: Changes of keys that happen in the same moment, or nothing does.
+    spaces: Spaces to add. Those that the update covers already are skipped.
+    deadline_s: Seconds from now until the cluster takes the update back; the deadline never moves earlier.
+    prefix: Instead of `spaces`: add `percent` of all spaces whose names begin with this, always with new epochs.
+    percent: The share. A larger share includes all spaces of a smaller one.
+    fence: Give these spaces new epochs, so that writes with the old ones are refused.
+    steps: Changes of keys, applied atomically with the extension.
     """
 
     id: Positive
@@ -220,14 +222,14 @@ class ConfirmSpaceUpdate(ConfirmUpdate, kw_only=True):
 
 @operation("POST", "/v1/updates/{id}/hold", Role.WRITE, Update, "not_found", "conflict", "no_leader")
 class HoldUpdate(Request, kw_only=True):
-    """Says that the holder of an open update lives; more often than every `lost_s`."""
+    """Reports that the holder of an open update is alive; call it more often than every `lost_s`."""
 
     id: Positive
 
 
 @operation("POST", f"{SPACE}/updates/{{id}}/hold", Role.WRITE, Update, "conflict", "no_leader")
 class HoldSpaceUpdate(HoldUpdate, kw_only=True):
-    """Says that the holder of an open update lives, which is named by one of its spaces."""
+    """Reports that the holder of an open update is alive; the update is named by one of its spaces."""
 
     space: SpaceName
 

@@ -51,7 +51,7 @@ class Arena(LinkedArena):
 
         Up to 64 MiB are one atomic transaction, more become several. `wait=False` returns at once: the present content
         is sent in the background, with at most one more commit waiting, and the next call raises any error. Raises
-        Conflict if somebody else wrote to the space, StaleEpoch if somebody rolled it back (nothing happened; call
+        Conflict if another client wrote to the space, StaleEpoch if it was rolled back (nothing happened; call
         `load()`), UnknownOutcome (the next commit finds out by itself), ArenaFull.
         """
         return await self._linked().commit(wait)

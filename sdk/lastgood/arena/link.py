@@ -1,8 +1,8 @@
 """Copies an arena to its space in the cluster (commit), and back (load).
 
-Only one arena may write to a space at a time. Each transaction requires the version that the one before left. So if
-somebody else writes there is a Conflict, after a rollback a StaleEpoch, but never a mixture. After either, `load()`
-copies the content of the space into the arena.
+Only one arena may write to a space at a time. Each transaction requires the version that the one before left. So
+another client's write causes a Conflict, and a rollback a StaleEpoch; the space never holds a mixture of two states.
+After either, `load()` copies the content of the space into the arena.
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ class MemorySync(StateSync):
         return position
 
     async def _get(self) -> Any:
-        """Loads the state of the space into the arena, if that has not a newer one from a process that was killed."""
+        """Loads the state of the space into the arena, unless the arena has a newer state from a killed process."""
 
         async def get() -> int:
             now, known = await self.room.store.settled(self.room.name), self._arena.position

@@ -280,7 +280,8 @@ def _inside(kind: type, ours: list[Any], theirs: list[Any]) -> Iterator[Columns]
 def moment(value: datetime | time) -> timedelta | str:
     """Returns a value that is equal only for the same moment.
 
-    `==` does not do: it takes the two times that a clock shows twice for one, or neither of them for any.
+    `==` is not enough for the repeated hour after daylight saving time: it treats both occurrences as equal, or either
+    as equal to nothing.
     """
     if isinstance(value, datetime) and value.utcoffset() is not None:
         return value - EPOCH

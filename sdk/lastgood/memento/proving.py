@@ -58,7 +58,7 @@ ROWS: Final[dict[type, type]] = {
 
 
 def proof_of(node: inspect.Type, known: dict[type, Proof] | None = None) -> Proof | None:
-    """Returns None for a type of which only decoding tells. `known`: proofs of the classes around it."""
+    """Returns None for a type that only decoding can check. `known`: proofs of the classes around it."""
     known = {} if known is None else known
     if isinstance(node, inspect.UnionType):
         return _of_union([proof_of(one, known) for one in node.types])
@@ -84,7 +84,7 @@ def proof_of(node: inspect.Type, known: dict[type, Proof] | None = None) -> Proo
 
 
 def _of_union(proofs: list[Proof | None]) -> Proof | None:
-    """At most one of them may have anything inside, which all but None are taken for."""
+    """At most one type of the union may contain other values. Every value but None is then checked as that type."""
     if None in proofs:
         return None
     made = Proof(*chain.from_iterable(one.kinds for one in proofs if one is not None))
@@ -176,13 +176,13 @@ def prove(value: Any, proof: Proof) -> Iterator[bool | None]:
 
 
 def _are_floats(column: Column, kinds: set[type], proof: Proof) -> bool:
-    """Whether there are only integers beside what is declared, and each of them is a float."""
+    """Whether all values of an undeclared type are integers that a float holds exactly."""
     if float not in proof.kinds or not kinds <= proof.kinds | {int}:
         return False
     return all(-FLOAT_INT_MAX <= each <= FLOAT_INT_MAX for each in column if type(each) is int)
 
 
 def _are_plain(column: Column) -> bool:
-    """Whether msgpack says all of these times: it has no `fold`, and no seconds of an offset."""
+    """Whether msgpack can store all these times exactly. It lacks `fold`, and offsets with seconds."""
     times = [each for each in column if type(each) is datetime]
     return all(each.tzinfo in (None, UTC) and not each.fold for each in times)

@@ -21,8 +21,8 @@ def render(
 ) -> str:
     """Returns text for the `http` block. It sets `$SERVICE_version`, and `$SERVICE_url` if the rules have URLs.
 
-    `user` and `attrs` name the NGINX variables with the user's id and his attributes. An attribute that is not in
-    `attrs` is read from `$cookie_<attribute>`. `spaces`: see `Router`. Raises ValueError for an invalid variable.
+    `user` and `attrs` name the NGINX variables with the user's id and attributes. An attribute that is not in `attrs`
+    is read from `$cookie_<attribute>`. `spaces`: see `Router`. Raises ValueError for an invalid variable.
     """
     name = re.sub(r"[^A-Za-z0-9_]", "_", service)
     attrs = attrs or {}

@@ -171,7 +171,7 @@ class Connection(apsw.Connection):
                     patience.transaction += 1
 
     def blob_open(self, database: str, table: str, column: str, rowid: int, writeable: bool) -> apsw.Blob:
-        """See apsw. Who opens a value to write knows the database, as with a statement that changes it."""
+        """See apsw. Opening a blob for writing counts as a change, for the checks after a rollback."""
         opening = "update" if writeable else "select from"
         return self._run(opening, lambda: super(Connection, self).blob_open(database, table, column, rowid, writeable))
 
@@ -239,9 +239,9 @@ def connect(
     needs no node. By default it reads the latest, and always its own commits. `follow`: False for a migration of
     several transactions: after a rollback of the space it can't write any more.
 
-    Errors are those of apsw, with the cluster's error as cause. BusyError: somebody else has written meanwhile; repeat
-    the transaction. ReadOnlyError: the space was rolled back during the transaction. FullError: more than 64 MiB.
-    IOError: there is no leader, or it is unknown whether the transaction was committed.
+    Errors are those of apsw, with the cluster's error as cause. BusyError: another connection has written meanwhile;
+    repeat the transaction. ReadOnlyError: the space was rolled back during the transaction. FullError: the transaction
+    changes more than 1 GiB. IOError: there is no leader, or it is unknown whether the transaction was committed.
     """
     if isinstance(store, SyncStore) and options:
         raise TypeError(f"connect() got an unexpected keyword argument {next(iter(options))!r}: the store has its own")

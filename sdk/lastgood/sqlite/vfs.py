@@ -208,7 +208,7 @@ class LiveFile(PagesFile):
             self._check_known()
 
     def _check_known(self) -> None:
-        """Raises if the program has read nothing since somebody else's rollback."""
+        """Raises if the program has read nothing since another client's rollback."""
         if self._version[0] not in (self._memory.epoch, self.space._twin._taken_back):
             self._went_back(self._memory.epoch, self._version[0])
 
@@ -615,7 +615,7 @@ _NUMBERS: Final = count(1)
 
 
 class MemoryFile(PagesFile):
-    """Journal in memory. SQLite needs it for rollbacks within a transaction; after a crash nobody does."""
+    """Journal in memory. SQLite needs it for rollbacks within a transaction; it is never needed after a crash."""
 
     xDeviceCharacteristics = LiveFile.xDeviceCharacteristics  # noqa: N815
 
