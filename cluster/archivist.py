@@ -364,12 +364,13 @@ class Archivist:
             until_ms = recorded_ms if known is not None and known.lvc == before.lvc and left is None else 0
             before = before._replace(until_ms=max(before.made_ms, until_ms, pasts.taken_ms(space, before.lvc)))
             after = after or Place(found.lvc_max, 0, 0)
-        lvc = pasts.nearest(name, at_ms, before, after)
+        taken = [] if space is None else [one.facts for one in space.snapshots.values()]
+        lvc = pasts.nearest(name, at_ms, before, after, taken)
         if isinstance(lvc, Refusal) and not self._archive.is_open:
             return Refusal(lvc.code, f"{lvc.detail}: node {self._member} has no archive, for lack of {self._lack()}")
         if isinstance(lvc, int) and space is not None and lvc != space.lvc and await self.pin(name, lvc) is None:
             # The archive no longer has all differences to that state.
-            return pasts.nearest(name, at_ms, *await self.beside(name, lvc))
+            return pasts.nearest(name, at_ms, *await self.beside(name, lvc), taken)
         return lvc
 
     async def changed_since(self, unsure: list[tuple[str, int, int]], at_ms: int) -> list[str]:

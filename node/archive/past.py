@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
+from msgspec import UNSET
+
 from lastgood_server.node.archive.archive import Past
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.store import Place
@@ -195,13 +197,15 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
     yield low - 1 if low > window.first_lvc or is_whole(space.log_seq, window) else Unwritten(space.uid, low - 1)
 
 
-def nearest(space: str, at_ms: int, before: Place | None, after: Place | None) -> int | Refusal:
+def nearest(
+    space: str, at_ms: int, before: Place | None, after: Place | None, taken: Iterable[SnapshotInfo] = ()
+) -> int | Refusal:
     """Returns the LVC of a state that was current at that time, to the second, or a refusal that names the nearest
-    ones."""
+    ones. `taken`: the snapshots of the space, oldest first."""
     for place in (before, after):
         if place is not None and place.made_ms - NEAR_MS <= at_ms <= place.until_ms + NEAR_MS:
             return place.lvc
-    told = []
+    told, before = [], _last_before(at_ms, before, taken)
     if before is not None:
         told.append(_moment(before.until_ms, before.lvc))
     if after is not None:
@@ -210,6 +214,16 @@ def nearest(space: str, at_ms: int, before: Place | None, after: Place | None) -
         return Refusal("outside_window", f"nothing is kept of space {space!r} at {shown(at_ms)}")
     detail = f"space {space!r} is kept less finely at {shown(at_ms)}: the nearest moments are {' and '.join(told)}"
     return Refusal("outside_window", detail, dict(_near(before, after)))
+
+
+def _last_before(at_ms: int, recorded: Place | None, taken: Iterable[SnapshotInfo]) -> Place | None:
+    """Returns the last known state before that time. A snapshot may be nearer than the `recorded` one, and if a
+    rollback left that snapshot, the state that came back counts: `or_before` must not undo that rollback."""
+    found = recorded
+    for facts in taken:
+        if facts.reason != MOMENT and facts.created_ms <= at_ms and (recorded is None or facts.lvc >= recorded.lvc):
+            found = Place(facts.lvc if facts.led_to is UNSET else facts.led_to, facts.created_ms, facts.created_ms)
+    return found
 
 
 def _moment(at_ms: int, lvc: int) -> str:

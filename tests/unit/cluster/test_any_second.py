@@ -19,8 +19,11 @@ from lastgood_server.node.archive.archive import Archive
 from lastgood_server.node.archive.past import nearest
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.commands import (
+    AbortUpdateOp,
     Authored,
+    ConfirmUpdateOp,
     CreateSpaceOp,
+    OpenUpdateOp,
     RaiseLevel,
     RollbackOp,
     RollbackSpacesOp,
@@ -32,6 +35,7 @@ from lastgood_server.node.results import Refusal
 from lastgood_server.node.settings import StateLimits
 from lastgood_server.node.slices import at_once
 from lastgood_server.wal.disk import RealDisk
+from tests.effort import first
 from tests.unit.node.rig import Rig
 from tests.unit.node.test_trail import followed
 
@@ -251,6 +255,60 @@ async def test_who_takes_most_gives_way_first_its_seconds_before_its_minutes(tmp
     assert all([await world.check("busy", start_ms + minute * 60_000) for minute in range(1, 10)]), "minutes stay"
     thinned = await world.at("busy", start_ms + 90_000)
     assert "the nearest moments are" in thinned.detail
+    world.archivist.stop()
+
+
+@pytest.mark.parametrize("failed", [False, True])
+async def test_the_nearest_state_before_a_thinned_second(tmp_path, monkeypatch, failed):
+    """`or_before` goes there. It is no state of an update that had failed by then, and not older than a snapshot."""
+    monkeypatch.setattr(archives, "LEAST_BYTES", 1 << 10)
+    world, rng = World(tmp_path, total_bytes=20 << 20), random.Random(5)
+    world.rig.one(RaiseLevel(Build(LEVEL, "")))
+    world.create("room")
+    start_ms = world.wall_ms
+    for second in range(300):
+        if second == 50:  # the archive keeps the end of this minute
+            good = world.rig.bytes_of("room")
+            world.rig.one(OpenUpdateOp("v2", 60_000, ["room"]))
+        if second == 70 and failed:
+            world.change("room", AbortUpdateOp(1))
+        elif second == 70:
+            good = world.rig.bytes_of("room")
+            world.rig.apply(ConfirmUpdateOp(1), TakeSnapshotsOp(["room"], label="good"))
+        world.write("room", 0, rng.randbytes(12_000))
+        await world.go_on()
+    refused = await world.at("room", start_ms + 90_000)
+    pinned = await world.archivist.pin("room", refused.extra["before_lvc"])
+    assert digest(pinned.read(0, pinned.size)) == digest(good)
+    world.archivist.stop()
+
+
+@pytest.mark.parametrize("seed", first(2, range(12)))
+async def test_power_fails_while_the_archive_commits(tmp_path, seed):
+    """The end of the commit is missing, or one sector of it. Only its own minute is kept less finely then."""
+    rng, log = random.Random(seed), tmp_path / "archive-wal"
+    world = World(tmp_path, undo_bytes=1 << 20)
+    world.create("room")
+    start_ms, sizes = world.wall_ms, [0]
+
+    async def play() -> None:
+        world.write("room", rng.randrange(9_000), rng.randbytes(600))
+        await world.go_on(2)
+
+    while world.wall_ms < start_ms + 150_000 or sizes[-1] == sizes[-2]:
+        await play()
+        sizes.append(log.stat().st_size)
+    stored, logged, cut_ms = (tmp_path / "archive").read_bytes(), log.read_bytes(), world.wall_ms
+    world.archive.close()
+    cut = rng.randrange(sizes[-2], sizes[-1])
+    (tmp_path / "archive").write_bytes(stored)
+    log.write_bytes(logged[:cut] + (rng.randbytes(512) + logged[cut + 512 :] if seed % 2 else b""))
+    world.open()
+    for _ in range(10):
+        await play()
+    world.change("room", *(Tx("room", [(20_000, bytes([part]) * 400_000)]) for part in range(4)))  # fills the window
+    lost = [at_ms for at_ms in range(start_ms + 5_000, cut_ms + 15_000, 3_000) if not await world.check("room", at_ms)]
+    assert cut_ms - 70_000 < min(lost) <= max(lost) < cut_ms and not world.archive.losses
     world.archivist.stop()
 
 
