@@ -157,8 +157,13 @@ class StateReader:
             return unknown_space(name)
         return updates.newest(updates.over(space.name, space.uid), before=before, limit=limit)
 
-    def deleted_spaces(self, prefix: str, *, start: int = 0, limit: int = 100) -> list[SpaceState]:
-        """Returns the deleted spaces that can still be restored, newest first."""
+    def deleted_spaces(
+        self, prefix: str, *, start: int = 0, limit: int = 100, only: int | None = None
+    ) -> list[SpaceState]:
+        """Returns the deleted spaces that can still be restored, newest first; or `only` the one with that uid."""
+        if only is not None:
+            space = self.registry.by_uid.get(only)
+            return [space][start:] if space is not None and space.gone and space.name.startswith(prefix) else []
         gone = (uid for _, uid, name in reversed(self.registry.gone) if name.startswith(prefix))
         return [self.registry.by_uid[uid] for uid in islice(gone, start, start + limit)]
 

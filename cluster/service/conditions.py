@@ -25,6 +25,7 @@ from lastgood_server.cluster.api.answer import About, Answer, ProblemError, prob
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import check_routes
 from lastgood_server.node import commands as ops
+from lastgood_server.node.bulk import BulkSnapshot
 from lastgood_server.node.follow import find
 from lastgood_server.node.image import Gone
 from lastgood_server.node.policy import LABELLED_DEFAULT
@@ -368,11 +369,15 @@ def listed_answer(one: Glance) -> answers.ListedSpace:
     )
 
 
-def deleted_answer(space: SpaceState) -> answers.DeletedSpace:
+def deleted_answer(registry: Registry, space: SpaceState) -> answers.DeletedSpace:
     gone = space.gone or Gone(0, 0, 0)
     deleted, until = rfc3339(gone.at_ms) or "", rfc3339(gone.at_ms + GONE_MS) or ""
+    last = registry.bulk.operations.get(gone.followed)  # a rollback deletes right after it has taken its snapshots
+    undo = None
+    if isinstance(last, BulkSnapshot) and last.reason == "rollback" and last.label and last.now_ms == gone.now_ms:
+        undo = f"@{last.label}"
     return answers.DeletedSpace(
-        space.name, space.uid, space.size, deleted, until, gone.update or None, gone.covered_by or None
+        space.name, space.uid, space.size, deleted, until, gone.update or None, gone.covered_by or None, undo
     )
 
 

@@ -447,9 +447,11 @@ class Reads:
 
     @behind_barrier
     def list_deleted_spaces(self, args: requests.ListDeletedSpaces) -> Answer:
-        found = self._host.machine.deleted_spaces(args.prefix, start=args.from_, limit=args.limit + 1)
+        machine = self._host.machine
+        found = machine.deleted_spaces(args.prefix, start=args.from_, limit=args.limit + 1, only=args.uid)
         following = f"from={args.from_ + args.limit}" if len(found) > args.limit else None
-        return Answer(200, [conditions.deleted_answer(space) for space in found[: args.limit]], next=following)
+        body = [conditions.deleted_answer(machine.registry, space) for space in found[: args.limit]]
+        return Answer(200, body, next=following)
 
     @behind_barrier
     def get_pages(self, args: requests.GetPages) -> Answer:

@@ -16,8 +16,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from lastgood.errors import Refused, Unavailable
-from lastgood.requests import ListVersions
+from lastgood.errors import BadRequest, Refused, Unavailable
+from lastgood.requests import ListDeletedSpaces, ListVersions
 
 if TYPE_CHECKING:
     from lastgood.answers import Written
@@ -32,12 +32,25 @@ child inherits them with the states."""
 def known_of(space: Space) -> tuple[int, int, int] | None:
     """Returns what the program knows of the space.
 
-    The name may now refer to another space. If that one was created empty, the program starts afresh with it. If it
-    came from a backup or another program, the state in memory is outdated. The same holds if a rollback has brought
-    back an earlier space of that name.
+    The name may now refer to another space. If that one was created empty, the program starts afresh with it, unless a
+    rollback deleted the one before. If it came from a backup or another program, the state in memory is outdated. The
+    same holds if a rollback has brought back an earlier space of that name.
     """
     known = _known.get(space._key)
-    return known if known is not None and (known[0] >= space.uid or space._had_content) else None
+    return known if known is not None and (known[0] >= space.uid or not space._afresh) else None
+
+
+async def follows_undone(space: Space) -> bool:
+    """Tells whether a space is the empty successor of one that the program knows, and that a rollback or a failed
+    update has deleted."""
+    known = _known.get(space._key)
+    if known is None or known_of(space) is not None:
+        return False
+    try:
+        found = await space._ask(ListDeletedSpaces(uid=known[0]))
+    except BadRequest:  # nodes of an older release
+        return False
+    return any(one.update or one.undo for one in found)
 
 
 class Memory:

@@ -127,13 +127,13 @@ class Space:
     200
     """
 
-    def __init__(self, store: Store, opened: SpaceInfo) -> None:
+    def __init__(self, store: Store, opened: SpaceInfo, *, _undone: bool = False) -> None:
         self.store = store
         self.name = opened.name
         self.uid = opened.uid
         self.page_size = opened.page_size
         self.epoch = self._opened = opened.epoch
-        self._had_content = opened.size > 0  # when it was opened
+        self._afresh = not opened.size and not _undone  # see `known_of`
         self._key = store.stream.cluster or opened.created, opened.name  # one of an older release has no identity
         self._resynced = 0  # the epoch in which the program last called `resync`
         self._taken_back = 0  # the epoch that the last rollback by this handle began

@@ -48,6 +48,7 @@ from lastgood.events import follow
 from lastgood.forks import open_socket, own
 from lastgood.http_client import HttpClient, agent
 from lastgood.keys import Keys, SyncKeys
+from lastgood.memory import follows_undone
 from lastgood.names import ago_of, check_seconds, is_snapshot_text, moment_text, several, time_of
 from lastgood.releases import release
 from lastgood.routes.state import service_prefix
@@ -368,7 +369,7 @@ class Store:
         handle = Space(store, found)
         if await block_that_went_back(handle) is not None:
             return Space(store, msgspec.structs.replace(found, epoch=found.epoch - 1))  # it can read, and load later
-        return handle
+        return Space(store, found, _undone=True) if await follows_undone(handle) else handle
 
     async def settled(self, name: str) -> SpaceInfo:
         """Returns the present version of a space. Waits first if a guard whose process died is being rolled back."""

@@ -329,3 +329,24 @@ def test_a_room_that_came_back_is_not_its_successor(running, store) -> None:
     Saver(store, url, name, -1).write()  # one that was made since is new
     store.rollback(name, to="@good")
     anew(Saver(store, url, name, -2), url, go_on)
+
+
+@pytest.mark.parametrize(("kind", "update"), [(Saver, False), (Keeper, True)], ids=["rollback", "abort"])
+def test_a_space_that_an_undo_deleted_is_not_made_anew_from_memory(running, store, kind, update) -> None:
+    url, prefix = running.endpoints[0], f"{kind.__name__}-unmade-"
+    store.space(f"{prefix}old", create=True)
+    store.snapshot_many(prefix=prefix, label="good")
+    if update:
+        update = json.loads(ask(url, "/v1/updates", {"prefix": prefix, "label": "v2", "deadline_s": 600}))["id"]
+    kind(store, url, f"{prefix}new", -1).write()
+    if update:
+        ask(url, f"/v1/updates/{update}/abort", {})
+    else:
+        store.rollback(prefix, to="@good")
+    for _ in range(2):  # the first one has made the space again
+        with pytest.raises(lastgood.StaleEpoch):
+            kind(store, url, f"{prefix}new", -2).write()
+    assert store.space(f"{prefix}new").load(default=None) is None
+    writer = kind(store, url, f"{prefix}new", GOOD)
+    writer.write()
+    assert writer.there() == GOOD

@@ -228,6 +228,7 @@ class DeletedSpace(Struct, frozen=True):
     until: When it is removed for good (RFC 3339); earlier if the disk space is needed.
     update: Id of the update whose end deleted it, null if a client deleted it.
     held_by: Id of the open update that brings it back unless it is confirmed, null if there is none.
+    undo: If a rollback of many spaces deleted it, the label that undoes that one, as long as it is kept.
 
     >>> await room.delete()
     >>> [one.name == room.name async for one in store.deleted_spaces(room.name)]
@@ -244,6 +245,7 @@ class DeletedSpace(Struct, frozen=True):
     until: str
     update: int | None = None
     held_by: int | None = None
+    undo: str | None = None
 
 
 @operation("GET", "/v1/deleted", Role.READ, list[DeletedSpace])
@@ -252,11 +254,13 @@ class ListDeletedSpaces(Question, kw_only=True):
 
     prefix: Return only spaces whose names begin with this.
     from: Place of the first one.
+    uid: Return only the space with this uid.
     """
 
     limit: Limit = 100
     from_: Natural = msgspec.field(name="from", default=0)
     prefix: str = ""
+    uid: Natural | None = None
 
 
 @operation("POST", f"{SPACE}/restore", Role.WRITE, SpaceInfo, "conflict")
