@@ -163,7 +163,7 @@ class Space:
                     f"and this handle is on {self.name} (uid {self.uid})"
                 )
             return str(target.id)
-        return snapshot_text(target)
+        return self.store._own_label(snapshot_text(target))
 
     async def _moment(self, at: MomentLike) -> str:
         """Returns the text that names a moment to a node."""
@@ -577,7 +577,7 @@ class Space:
         """
         args = await self._rollback_args(to, lvc, update)
         args.if_, args.reason = None if if_lvc is None else requests.RollbackIf(lvc=if_lvc), reason
-        done: RolledBack = await self._ask(args)
+        done: RolledBack = await self.store.ask(args)
         self.epoch = self._taken_back = done.epoch
         return done
 
@@ -602,7 +602,7 @@ class Space:
         elif ref is not None:
             args.at = ref
         if update is not None:
-            args.update = update
+            args.update = await self.store._own_update(update)
         return args
 
     # ------------------------------------------------------------ updates

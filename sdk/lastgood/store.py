@@ -348,7 +348,9 @@ class Store:
             page_size=size,
             max_pages=max_pages,
             policy=rules,
-            from_=requests.Fork(space=fork[0], snapshot=await self.moment_text(fork[1]) if fork[1] else "live")
+            from_=requests.Fork(
+                space=fork[0], snapshot=await (await self.home(fork[0])).moment_text(fork[1]) if fork[1] else "live"
+            )
             if fork
             else None,
             label=label,
@@ -625,6 +627,14 @@ class Store:
     async def moment_text(self, moment: int | str | datetime | timedelta) -> str:
         """Returns the text that names a moment to nodes, for requests that this client has no method for."""
         return moment_text(moment, await self._now(moment))
+
+    async def _own_update(self, update: int | str) -> int | str:
+        """Returns the label or id by which the nodes know an update. Clusters of a fleet have ids of their own."""
+        return update
+
+    def _own_label(self, label: str) -> str:
+        """Returns a `@label` as the nodes know it. A fleet adds the cluster's name to that of an undo."""
+        return label
 
     async def _now(self, moment: object) -> datetime:
         """Returns the present time by the cluster's clock.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 
@@ -28,16 +29,11 @@ def run(*words: str, code: int = 0) -> str:
 def clusters(tmp_path_factory):
     """Three clusters: the first has three nodes, the others one."""
     root = tmp_path_factory.mktemp("fleet")
-    made = {name: LocalCluster.create(root / name, nodes=nodes) for name, nodes in (("a", 3), ("b", 1), ("c", 1))}
-    try:
-        for cluster in made.values():
-            cluster.start()
-        for cluster in made.values():
-            cluster.wait_ready()
-        yield made
-    finally:
-        for cluster in made.values():
-            cluster.stop()
+    with ExitStack() as stack:  # one after the other: ports count as free until their node runs
+        yield {
+            name: stack.enter_context(LocalCluster.create(root / name, nodes=nodes).up())
+            for name, nodes in (("a", 3), ("b", 1), ("c", 1))
+        }
 
 
 @pytest.fixture(scope="module")
@@ -251,6 +247,38 @@ async def test_an_update_is_one_whichever_space_or_id_names_it(fleet):
         assert sorted([one.space async for one in store.updates.spaces(ids[0])]) == sorted(ROOMS)
         await asyncio.to_thread(run, "rollback", "--update", ids[0], *endpoints)
         assert await states(store) == {b"good"}
+
+
+async def test_the_fleet_s_names_of_updates_and_undos_hold_for_single_spaces(fleet):
+    async def told(*words: object, code: int = 0) -> str:
+        return await asyncio.to_thread(run, *words, "--endpoints", fleet["a"].endpoints[0], code=code)
+
+    async with lastgood.connect(fleet["a"].endpoints) as store:
+        pubs = [await store.space(f"pub-{number}", create=True) for number in range(9)]
+        far = next(pub for pub in pubs if pub.store.name == "b")
+        await far.save(1)
+        async with far.guard("one", deadline_s=60) as one:
+            assert (await store.updates.get(one.id)).space == far.name
+            with pytest.raises(lastgood.UpdateInProgress, match=f"update {one.id} "):
+                await far.rollback(lvc=1)
+            await far.save(2)
+        with pytest.raises(lastgood.Conflict, match=f"update {one.id} "):
+            await store.updates.abort(one.id)
+        async with store.guard(prefix="pub-", label="all", deadline_s=60) as whole:
+            await far.save(3)
+        async with far.guard("last", deadline_s=60) as last:
+            await far.save(4)
+        assert [await far.load(at=f"update:{name}") for name in (one.id, whole.id, "last")] == [1, 2, 3]
+        assert [one.id for one in await store.updates.list(limit=2, before=last.id)] == [whole.id, one.id]
+        assert [one.id for one in await far.store.updates.list(limit=2, before=last.id)] == [whole.id, one.id]
+        assert "4 → 2" in await told("rollback", far.name, "--update", whole.id, "--dry-run")
+        await told("rollback", "--update", whole.id, "--cluster", "b")
+        undo = (await store.rollback(update=one.id)).undo
+        assert undo.startswith("@before-rollback-b") and await far.load() == 1
+        assert await told("state", "show", f"{far.name}{undo}") == "2\n"
+        assert await far.read(snapshot=undo) == await far.read(at=undo)
+        await far.rollback(undo)
+        assert await far.load() == 2
 
 
 async def serving(store: lastgood.Store, version: str) -> list[lastgood.Space]:

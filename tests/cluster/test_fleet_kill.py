@@ -12,7 +12,7 @@ import signal
 import sys
 import tempfile
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -220,20 +220,13 @@ class World:
 
 
 async def story(folder: Path, rounds: int, seed: int = 1, releases: int = 0) -> World:
-    clusters = {name: LocalCluster.create(folder / name, nodes=1) for name in "abc"}
-    world = World(clusters, seed)
-    try:
-        for cluster in clusters.values():
-            await asyncio.to_thread(cluster.start)
-        for cluster in clusters.values():
-            await asyncio.to_thread(cluster.wait_ready)
+    with ExitStack() as stack:  # one after the other: ports count as free until their node runs
+        clusters = {name: stack.enter_context(LocalCluster.create(folder / name, nodes=1).up()) for name in "abc"}
+        world = World(clusters, seed)
         urls = {name: cluster.endpoints[0] for name, cluster in clusters.items()}
         await make_fleet(Client([*urls.values()], None, None, 30, Output(as_json=False)), urls)
         await world.play(rounds)
         await world.release(releases)
-    finally:
-        for cluster in clusters.values():
-            await asyncio.to_thread(cluster.stop)
     return world
 
 

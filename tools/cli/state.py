@@ -42,9 +42,10 @@ def show(client: Client, space: tuple[str, str | None], path: str) -> None:
     params = {"path": pointer(path)}
 
     async def ask(store: lastgood.Store) -> bytes:
+        home = await store.home(name)
         if ref is not None:
-            params["at"] = await store.moment_text(ref)
-        return (await (await store.home(name)).door.request("GET", f"{_path(name)}", params=params)).body
+            params["at"] = await home.moment_text(ref)
+        return (await home.door.request("GET", f"{_path(name)}", params=params)).body
 
     found = client.run(ask)
     client.out.line(msgspec.Raw(found), msgspec.json.format(found, indent=2).decode())
@@ -196,10 +197,11 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
 
 async def difference(store: lastgood.Store, space: str, first: str, second: str) -> StateDiff:
     """Compares two states. Raises Refused if the space has no saved state."""
-    moments = [moment if moment == "live" else await store.moment_text(moment) for moment in (first, second)]
+    home = await store.home(space)
+    moments = [moment if moment == "live" else await home.moment_text(moment) for moment in (first, second)]
     params = {"from": moments[0], "to": moments[1], "limit": str(CHANGES_MAX)}
-    door = (await store.home(space)).door
-    return msgspec.json.decode((await door.request("GET", f"{_path(space)}/diff", params=params)).body, type=StateDiff)
+    reply = await home.door.request("GET", f"{_path(space)}/diff", params=params)
+    return msgspec.json.decode(reply.body, type=StateDiff)
 
 
 def tell(out: Output, found: StateDiff) -> None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
+from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final
+from operator import attrgetter
+from typing import Any, Final, cast
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -23,13 +26,14 @@ from lastgood.answers import (
     UpdateHolder,
 )
 from lastgood.api.operation import FLEET_KEYS, FLEET_MAP
-from lastgood.calls import PAGE, if_there
+from lastgood.calls import PAGE, if_there, listed
 from lastgood.endpoints import Endpoints, parse_endpoints
-from lastgood.errors import BadRequest, NoAnswer, NoLeader, NotFound, Unavailable, UpdateInProgress
+from lastgood.errors import BadRequest, Conflict, NoAnswer, NoLeader, NotFound, Refused, Unavailable, UpdateInProgress
 from lastgood.fleet import history
 from lastgood.fleet.map import Map, read_map
 from lastgood.fleet.steps import UNDO, Steps, Taken, chooses, joined, newest, undo_in, whole_of
 from lastgood.store import Store
+from lastgood.updates import Updates
 
 DOWN: Final = (Unavailable, NoAnswer, NoLeader)
 IDS: Final = 10**9  # updates of cluster `b` are 2,000,000,001 and so on; the first cluster keeps its own ids
@@ -50,6 +54,16 @@ _OF_AN_UPDATE: Final = (
     requests.AbortUpdate,
     requests.ExtendUpdate,
 )
+_WITH_IDS: Final = (
+    *_OF_AN_UPDATE,
+    requests.OpenUpdate,
+    requests.OpenUpdates,
+    requests.ListUpdates,
+    requests.PostRollback,
+    requests.PostRollbacks,
+)
+"""Requests that name updates, or whose answers or refusals do."""
+_UPDATE: Final = "update:"
 
 
 async def join(store: Store) -> Fleet | None:
@@ -67,7 +81,7 @@ async def join(store: Store) -> Fleet | None:
 
 class Member(Store):
     """Client of one cluster of a fleet. It uses that cluster alone, but finds every space by its name. Hidden spaces
-    are beside those that they belong to."""
+    are beside those that they belong to. Updates and undos have the names that the fleet gives them."""
 
     _is_member = True
 
@@ -81,16 +95,48 @@ class Member(Store):
             cafile=like._trust.cafile,
             program=like._program,
         )
-        self._fleet, self.name = fleet, name
+        self._fleet = self._whole = fleet  # `_whole` stays while the client closes: guards may still end
+        self.name = name
 
     def ask(self, args: requests.Request, *, size: int = 1024, timeout_s: float | None = None) -> asyncio.Future[Any]:
-        if isinstance(args, requests.PostRollbacks) and self._fleet is not None:
-            return asyncio.ensure_future(self._fleet.ask_one(self, args, size=size, timeout_s=timeout_s))
         space = getattr(args, "space", None)
         store = self if space is None else self.beside(space)
+        if isinstance(args, _WITH_IDS):
+            return asyncio.ensure_future(store._ask_by_ids(args, size=size, timeout_s=timeout_s))
         return store.stream.ask(args, size=size, timeout_s=timeout_s)
 
-    def beside(self, space: str) -> Store:
+    async def _ask_by_ids(self, args: Any, **how: Any) -> Any:
+        member = "update" if isinstance(args, requests.PostRollbacks) else "id" if hasattr(args, "id") else "before"
+        if update := getattr(args, member, None):
+            args = replace(args, **{member: await self._own_update(update)})
+        return await self._whole.ask_one(self, args, **how)
+
+    @property
+    def own(self) -> Updates:
+        """Updates as the nodes of this cluster tell them, by their own ids."""
+        return Updates(cast(Store, self.stream))
+
+    async def _own_update(self, update: int | str) -> int | str:
+        if isinstance(update, str) and not update.isdigit():
+            return update
+        member, own = self._whole.known(int(update))
+        if member is self:
+            return own
+        if member is not self._whole.first:
+            raise NotFound(f"update {update} is of cluster {member.name}, not of cluster {self.name}")
+        return (await self._whole.steps.part(self, own)).id
+
+    async def moment_text(self, moment: int | str | datetime | timedelta) -> str:
+        text = await super().moment_text(moment)
+        if text.startswith(_UPDATE):
+            return f"{_UPDATE}{await self._own_update(text.removeprefix(_UPDATE))}"
+        return self._own_label(text)
+
+    def _own_label(self, label: str) -> str:
+        undo = UNDO.fullmatch(label)
+        return label if undo is None else undo[1] + undo[2].removeprefix(self.name) + undo[3]
+
+    def beside(self, space: str) -> Member:
         return self if space.startswith(".") or self._fleet is None else self._fleet.home(space)
 
     async def fleet(self) -> None:
@@ -172,8 +218,8 @@ class Fleet:
                 return await self.ask_one(self.only(undo[2]), args, **how)
             if all(one.undo != args.to for one in await self._history(requests.ListHistory(limit=PAGE))):
                 raise BadRequest(f"each cluster of the fleet may have its own {args.to}: name one with --cluster")
-        if (args.at or "").startswith("update:"):
-            args = replace(args, at=UNSET, update=str(args.at).removeprefix("update:"))
+        if (args.at or "").startswith(_UPDATE):
+            args = replace(args, at=UNSET, update=str(args.at).removeprefix(_UPDATE))
         # With where, only and so on, each space goes back to its own update of that label.
         if args.update is not UNSET and (str(args.update).isdigit() or not chooses(args)):
             member, update = await self._update_named(args.update)
@@ -187,14 +233,13 @@ class Fleet:
 
     async def _update_named(self, text: int | str) -> tuple[Member, Update]:
         """Returns the newest update with that label or id as its cluster has it. Raises NotFound."""
-        if isinstance(text, str):
+        if isinstance(text, str) and not text.isdigit():
             found = await self.all(lambda member: newest(member, lambda one: one.label == text))
             if labelled := [(self.members[name], one) for name, one in found.items() if one is not None]:
                 return max(labelled, key=lambda pair: pair[1].opened)
-            if not text.isdigit():
-                raise NotFound(f"there is no update {text!r}, or it ended long ago")
-        member, update = self._known(int(text))
-        return member, await member.updates.get(update)
+            raise NotFound(f"there is no update {text!r}, or it ended long ago")
+        member, update = self.known(int(text))
+        return member, await member.own.get(update)
 
     async def _step(self, args: Any, **how: Any) -> Any:
         """Does a step in the clusters that it is about."""
@@ -217,13 +262,13 @@ class Fleet:
 
     async def _ask_update(self, args: Any, **how: Any) -> Any:
         """Asks about an update by the id that the fleet gave it."""
-        member, update = self._known(args.id)
+        member, update = self.known(args.id)
         args = replace(args, id=update)
         if isinstance(args, requests.ExtendUpdate):
             if member is self.first and await self.steps.record(update) is not None:
                 return await self._step(args)
             if args.prefix is not UNSET or any(self.home(name) is not member for name in args.spaces):
-                found = await member.updates.get(update)
+                found = await member.own.get(update)
                 if found.state == "open":
                     raise BadRequest(f"the update is in cluster {member.name} alone, and can't take spaces of others")
         elif member is self.first:
@@ -232,10 +277,10 @@ class Fleet:
             if isinstance(args, requests.GetUpdate):
                 return await self.steps.get(await member.stream.ask(args, **how))
             if isinstance(args, requests.ListUpdateSpaces):
-                parts = await self.steps.parts(await member.updates.get(update))
+                parts = await self.steps.parts(await member.own.get(update))
                 upto, rows = args.from_ + args.limit, list[Any]()
                 for name, part in parts.items():
-                    rows += await _head(self.members[name].updates.spaces(part), upto - len(rows))
+                    rows += await _head(self.members[name].own.spaces(part), upto - len(rows))
                 return rows[args.from_ :]
         return await self.ask_one(member, args, **how)
 
@@ -247,36 +292,39 @@ class Fleet:
             args = replace(args, holder=member.holder)
         elif isinstance(holder, UpdateHolder):
             args = replace(args, holder=UpdateHolder(member.holder, holder.lost_s))
-        if isinstance(args, requests.PostRollbacks) and (undo := UNDO.fullmatch(args.to or "")):
-            args = replace(args, to=undo[1] + undo[2].removeprefix(member.name) + undo[3])
+        if isinstance(args, requests.PostRollbacks) and args.to:
+            args = replace(args, to=member._own_label(args.to))
         try:
             found = await member.stream.ask(args, **how)
             waits = isinstance(args, requests.GetSpace) and holder and member is not self.first
             if waits and found.state == "updating":
                 await self.steps.settle(args.space)
                 found = await member.stream.ask(replace(args), **how)
-        except UpdateInProgress as error:
-            raise await self.shown_error(member, error) from None
+        except Refused as error:
+            raise await self.shown_error(member, error, getattr(args, "id", None)) from None
         if isinstance(found, SpacesRolledBack):
             return replace(found, undo=undo_in(member.name, found.undo))
         if isinstance(found, list) and found and isinstance(found[0], Update):
             return [self._shown(member, one) for one in found]
         return self._shown(member, found) if isinstance(found, Update) else found
 
-    async def shown_error(self, member: Member, error: BaseException) -> BaseException:
-        """Returns an error of one cluster, with the id that the fleet knows for the update that it names."""
-        if not isinstance(error, UpdateInProgress) or "update" not in error.extra or member is self.first:
+    async def shown_error(self, member: Member, error: BaseException, asked: int | None = None) -> BaseException:
+        """Returns an error of one cluster, with the id that the fleet knows for the update that it names. `asked`: the
+        update that the request was about."""
+        if not isinstance(error, UpdateInProgress | Conflict) or member is self.first:
             return error
-        own = error.extra["update"]
-        shown = self._shown(member, await member.updates.get(own)).id
-        return UpdateInProgress(error.detail.replace(f"update {own}", f"update {shown}"), extra={"update": shown})
+        if (own := error.extra.get("update", asked)) is None:
+            return error
+        shown = self._shown(member, await member.own.get(own)).id
+        detail = re.sub(rf"\bupdate {own}\b", f"update {shown}", error.detail)
+        return type(error)(detail, extra=error.extra | ({"update": shown} if "update" in error.extra else {}))
 
     def _shown(self, member: Member, update: Update) -> Update:
         """Returns an update of one cluster with the id that the fleet knows. A part has that of the whole."""
         place = 0 if member is self.first or update.id <= self.map.copied else ord(member.name) - ord("a") + 1
         return replace(joined(update, ()), id=whole_of(update) or place * IDS + update.id)
 
-    def _known(self, update: int) -> tuple[Member, int]:
+    def known(self, update: int) -> tuple[Member, int]:
         """Returns the cluster of an update, and its id there."""
         place = update % RECOVERED // IDS
         return self.only(chr(ord("a") + place - 1)) if place else self.first, update - place * IDS
@@ -340,7 +388,9 @@ class Fleet:
         some = [one for one in found if one is not None]
         if not some:
             raise NotFound(f"no space begins with {args.prefix!r}")
-        spaces = sorted((one for part in some for one in part.spaces), key=lambda one: (-one.deleted, -one.count))
+        spaces = sorted(
+            (one for part in some for one in part.spaces), key=lambda one: (-one.deleted, -one.count, one.space)
+        )
         merged: dict[tuple[str | None, str | None], ChangedBy] = {}
         for one in sorted((one for part in some for one in part.authors), key=lambda one: one.count, reverse=True):
             known = merged.get((one.by, one.program), replace(one, count=0, spaces=0))
@@ -356,13 +406,24 @@ class Fleet:
         return history.merged(found, self.map.copied)[: args.limit]
 
     async def _updates(self, args: requests.ListUpdates) -> list[Update]:
-        found = await self.all(lambda one: self.ask_one(one, replace(args, before=None)))
+        upto: tuple[str, int] | None = None
+        if args.before is not None:  # ids of two clusters don't tell which is older
+            member, own = self.known(args.before)
+            upto = (await member.own.get(own)).opened, args.before
+
+        async def older(member: Member) -> AsyncIterator[Update]:
+            async for own in listed(member.stream.ask, replace(args, before=None), "before", attrgetter("id")):
+                one = self._shown(member, own)
+                if upto is None or (one.opened, one.id) < upto:
+                    yield one
+
+        found = await self.all(lambda one: _head(older(one), args.limit))
         parts: dict[int, list[Update]] = {}
         for name in sorted(found):  # that of the first cluster stands for all
             for one in found[name]:
                 parts.setdefault(one.id, []).append(one)
         rows = [joined(some[0], some if some[0].id > self.map.copied else ()) for some in parts.values()]
-        return sorted(rows, key=lambda one: one.opened, reverse=True)[: args.limit]
+        return sorted(rows, key=lambda one: (one.opened, one.id), reverse=True)[: args.limit]
 
     async def _watch(self, args: requests.WatchSpaces) -> SpacesWatched:
         """Waits until spaces of one cluster have changed. `index` stands for one of each cluster."""

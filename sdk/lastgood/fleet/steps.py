@@ -284,7 +284,7 @@ class Steps:
                 raise
             if step.kind == "extend":  # the first cluster has done it, so only going back is the same in all
                 with suppress(Conflict, NotFound):
-                    await self._first.updates.abort(args.id, f"cluster {member.name}: {error}"[:1_000])
+                    await self._first.own.abort(args.id, f"cluster {member.name}: {error}"[:1_000])
             found = error
         if step.kind == "rollback" and not getattr(found, "undo", None):
             # An empty snapshot with the undo's label: a cluster that lacks the label has lost it.
@@ -420,7 +420,7 @@ class Steps:
             args = replace(args, holder=UpdateHolder(self._first.holder, args.holder.lost_s))
         for other in await self.records() if args.keys else ():  # also while a cluster is down: it can be aborted then
             own = other.ids[self._first.name]
-            if other.keys == args.keys and (await self._first.updates.get(own)).state == "open":
+            if other.keys == args.keys and (await self._first.own.get(own)).state == "open":
                 raise UpdateInProgress(f"update {own} is open over the keys below {args.keys!r}", extra={"update": own})
         async with self._lock("open", args) as held:
             await self._need_all(args.spaces, args.prefix)
@@ -487,16 +487,16 @@ class Steps:
             below = args.prefix is not UNSET and name.startswith(args.prefix)
             return name in args.spaces or (below and hash_of(name) < args.percent / 100 * (1 << 32))
 
-        for one in await member.updates.list(limit=PAGE):
+        for one in await member.own.list(limit=PAGE):
             if one.state == "open" and one.id != own and any(added(part.space) for part in one.spaces):
                 raise UpdateInProgress(f"update {one.label!r} is open over spaces of cluster {member.name}")
 
     async def part(self, member: Member, update: int) -> Update:
         """Returns the part that another cluster has of an update of the first one. Raises NotFound."""
         if update <= self._fleet.map.copied:
-            return await member.updates.get(update)
+            return await member.own.get(update)
         if (record := await self.record(update)) is not None:
-            return await member.updates.get(record.ids[member.name])
+            return await member.own.get(record.ids[member.name])
         if (found := await newest(member, lambda one: whole_of(one) == update)) is None:
             raise NotFound(f"there is no part of update {update}, or it ended long ago")
         return found
@@ -523,7 +523,7 @@ class Steps:
         opened = await self._each(held.step, self._open)
 
         async def promise(name: str, update: int) -> str:
-            updates = self._fleet.members[name].updates
+            updates = self._fleet.members[name].own
             try:
                 return (await updates.extend(update, deadline_s=PROMISED_S)).state
             except Conflict:
@@ -535,14 +535,14 @@ class Steps:
         step = replace(held.step, kept=sure or "confirmed" in states)
         if isinstance(first := opened.get(self._first.name), Update):  # its holder's death may end it at any moment
             await self._let_go(self._first, step)
-            step = replace(step, kept=(await self._first.updates.get(first)).state == "confirmed")
+            step = replace(step, kept=(await self._first.own.get(first)).state == "confirmed")
         await held.free(*self._later(step, await self._each(step, self._let_go)))
 
     async def _let_go(self, member: Member, step: Step) -> None:
         """Ends an update that a cluster may have opened for a block that never ran."""
         try:
             opened = await self._open(member, step)
-            await (member.updates.confirm(opened) if step.kept else member.updates.abort(opened, "it was not opened"))
+            await (member.own.confirm(opened) if step.kept else member.own.abort(opened, "it was not opened"))
         except Refused as error:
             if _is_late(error) and not isinstance(error, UpdateInProgress):
                 raise
@@ -568,9 +568,9 @@ class Steps:
             if refusal is None:
                 ended = await self._first.stream.ask(args)
             else:
-                ended = await self._first.updates.abort(args.id, refusal)
+                ended = await self._first.own.abort(args.id, refusal)
         except Conflict:
-            await self.tell(record, await self._first.updates.get(args.id))
+            await self.tell(record, await self._first.own.get(args.id))
             raise
         told = await self.tell(record, ended)
         if refusal is not None:
@@ -583,7 +583,7 @@ class Steps:
         async def promise(name: str, update: int) -> None:
             async with asyncio.timeout(VOTE_S):
                 await self.catch_up(self._fleet.members[name])  # it may still have to add spaces
-                await self._fleet.members[name].updates.extend(update, deadline_s=PROMISED_S)
+                await self._fleet.members[name].own.extend(update, deadline_s=PROMISED_S)
 
         others = {name: update for name, update in record.ids.items() if name != self._first.name}
         found = await asyncio.gather(*(promise(*one) for one in others.items()), return_exceptions=True)
@@ -594,7 +594,7 @@ class Steps:
         """Ends an update in the other clusters as it has ended in the first one."""
 
         async def end(name: str, update: int) -> Update:
-            updates = self._fleet.members[name].updates
+            updates = self._fleet.members[name].own
             try:
                 if ended.state == "confirmed":
                     return await updates.confirm(update)
@@ -614,11 +614,11 @@ class Steps:
             below = record.prefix is not None and space.startswith(record.prefix)
             if not below and space not in (record.spaces or ()):
                 continue
-            update = await self._first.updates.get(record.ids[self._first.name])
+            update = await self._first.own.get(record.ids[self._first.name])
             asked = requests.ListSpaces(prefix=record.prefix, limit=1)
             if update.state == "open" and record.prefix is not None and (there := await self._first.stream.ask(asked)):
                 await self._first.stream.ask(requests.GetSpace(space=there[0].name, holder=self._first.holder))
-                update = await self._first.updates.get(update)
+                update = await self._first.own.get(update)
             if update.state != "open":
                 await self.tell(record, update)
 
@@ -630,9 +630,9 @@ class Steps:
             elif entry.key.startswith(UPDATES):
                 record = msgspec.json.decode(entry.value, type=OpenUpdate)
                 if record.keys == keys:
-                    update = await self._first.updates.get(record.ids[self._first.name])
+                    update = await self._first.own.get(record.ids[self._first.name])
                     if update.state in ("aborted", "expired"):
-                        await member.updates.abort(record.ids[member.name], update.reason)
+                        await member.own.abort(record.ids[member.name], update.reason)
 
     # ------------------------------------------------------------ steps of others
 
@@ -647,7 +647,7 @@ class Steps:
                     step = msgspec.json.decode(entry.value, type=Step)
                     work.append(f"cluster {entry.key[len(LATER)]} still has to do step {step.number}: {step.kind}")
                 elif entry.key.startswith(UPDATES):
-                    update = await self._first.updates.get(int(entry.key.removeprefix(UPDATES)))
+                    update = await self._first.own.get(int(entry.key.removeprefix(UPDATES)))
                     if update.state == "open":
                         updates.append(f"update {update.id} is open over all clusters")
                     else:
@@ -673,7 +673,7 @@ class Steps:
                             await self.finish(entry)
                     elif entry.key.startswith(UPDATES):
                         record = msgspec.json.decode(entry.value, type=OpenUpdate)
-                        update = await self._first.updates.get(record.ids[self._first.name])
+                        update = await self._first.own.get(record.ids[self._first.name])
                         if update.state != "open":
                             await self.tell(record, update)
                 for name in {entry.key.removeprefix(LATER).partition("/")[0] for entry in work if LATER in entry.key}:
@@ -767,5 +767,7 @@ def _sum_up(found: dict[str, SpacesRolledBack]) -> SpacesRolledBack:
         sums[name] = [each for some in lists for each in some] if lists else UNSET
     if sums["spaces"]:
         sums["spaces"].sort(key=lambda one: one.space)
+    if sums["without"]:
+        sums["without"].sort(key=lambda told: told.partition(":")[0])
     times = [one.took_ms for one in parts if one.took_ms is not None]
     return replace(parts[0], took_ms=max(times, default=None), **sums)
