@@ -390,6 +390,10 @@ async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path):
             await store.updates.open(prefix="room-", label="v6", deadline_s=60)
         there = [one.name async for one in store.spaces("room-")]
         assert 0 < len(there) < len(ROOMS)
+        away = min(set(ROOMS) - set(there), key=lambda name: -len(name))  # no other name begins with it
+        asked = store.rollback(away, where="gold < 0"), store.rollback(to="@cut", names=[away])
+        for error in await asyncio.gather(*asked, store.changed(away, since="1m ago"), return_exceptions=True):
+            assert isinstance(error, lastgood.Unavailable) and "cluster c is down" in str(error)
         quick = "--timeout", "2", "--endpoints", fleet["a"].endpoints[0]
         for words, shown in ((("space", "list"), there[0]), (("history",), "b: "), (("status",), "ready")):
             told = await asyncio.to_thread(run, *words, *quick)

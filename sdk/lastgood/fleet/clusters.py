@@ -31,7 +31,7 @@ from lastgood.endpoints import Endpoints, parse_endpoints
 from lastgood.errors import BadRequest, Conflict, NoAnswer, NoLeader, NotFound, Refused, Unavailable, UpdateInProgress
 from lastgood.fleet import history
 from lastgood.fleet.map import Map, read_map
-from lastgood.fleet.steps import UNDO, Steps, Taken, chooses, joined, newest, undo_in, whole_of
+from lastgood.fleet.steps import UNDO, Steps, Taken, chooses, joined, needing, newest, undo_in, whole_of
 from lastgood.store import Store
 from lastgood.updates import Updates
 
@@ -215,7 +215,8 @@ class Fleet:
         """Rolls back in the clusters that the moment belongs to."""
         if undo := UNDO.fullmatch(args.to or ""):
             if undo[2]:
-                return await self.ask_one(self.only(undo[2]), args, **how)
+                with needing(member := self.only(undo[2])):
+                    return await self.ask_one(member, args, **how)
             if all(one.undo != args.to for one in await self._history(requests.ListHistory(limit=PAGE))):
                 raise BadRequest(f"each cluster of the fleet may have its own {args.to}: name one with --cluster")
         if (args.at or "").startswith(_UPDATE):
@@ -237,7 +238,7 @@ class Fleet:
             found = await self.all(lambda member: newest(member, lambda one: one.label == text))
             if labelled := [(self.members[name], one) for name, one in found.items() if one is not None]:
                 return max(labelled, key=lambda pair: pair[1].opened)
-            raise NotFound(f"there is no update {text!r}, or it ended long ago")
+            raise self.not_found(f"there is no update {text!r}, or it ended long ago")
         member, update = self.known(int(text))
         return member, await member.own.get(update)
 
@@ -253,7 +254,8 @@ class Fleet:
         homes = {self.home(name) for name in names or ()}
         alone = not (getattr(args, "keys", None) or getattr(args, "update", None) or getattr(args, "id", None))
         if len(homes) == 1 and alone:
-            return await self.ask_one(homes.pop(), args, **how)
+            with needing(home := homes.pop()):
+                return await self.ask_one(home, args, **how)
         while True:
             try:
                 return await do[type(args)](args)
@@ -351,6 +353,11 @@ class Fleet:
             raise Unavailable("; ".join(f"cluster {name}: {answer}" for name, answer in found.items()))
         return answers
 
+    def not_found(self, detail: str) -> NotFound | Unavailable:
+        """Returns the error for something that no answer of `all` had. A cluster that is down may have it."""
+        down = "".join(f"; but cluster {name} is down: {why}" for name, why in self.down.items())
+        return Unavailable(detail + down) if down else NotFound(detail)
+
     async def _spaces(self, args: requests.ListSpaces) -> list[Any]:
         found = await self.all(lambda one: one.stream.ask(replace(args)))
         return sorted((space for some in found.values() for space in some), key=lambda one: one.name)[: args.limit]
@@ -387,7 +394,7 @@ class Fleet:
         found = (await self.all(lambda one: if_there(one.stream.ask(replace(args), timeout_s=1_800.0)))).values()
         some = [one for one in found if one is not None]
         if not some:
-            raise NotFound(f"no space begins with {args.prefix!r}")
+            raise self.not_found(f"no space begins with {args.prefix!r}")
         spaces = sorted(
             (one for part in some for one in part.spaces), key=lambda one: (-one.deleted, -one.count, one.space)
         )

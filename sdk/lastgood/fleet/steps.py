@@ -171,7 +171,8 @@ class Steps:
     @asynccontextmanager
     async def _lock(self, kind: str, args: Args) -> AsyncIterator[Held]:
         """Takes the lock. It is freed at the end of the block, unless that failed after the step was decided."""
-        held = await self._take(Step(kind, msgspec.Raw(msgspec.json.encode(args))))
+        with needing(self._first):
+            held = await self._take(Step(kind, msgspec.Raw(msgspec.json.encode(args))))
         try:
             with held.kept():
                 yield held
@@ -389,7 +390,9 @@ class Steps:
                 raise error
         if nothing.keys() == answered.keys():
             why = min((one.detail for one in nothing.values()), key=lambda detail: _NONE in detail)
-            raise NotFound(re.sub("^none of [0-9]+ spaces", "no space", why))  # the number is that of one cluster
+            raise self._fleet.not_found(
+                re.sub("^none of [0-9]+ spaces", "no space", why)
+            )  # the number is that of one cluster
         found = {name: one for name, one in answered.items() if one is not None}
         return found, [name for name in self._fleet.members if name not in answered]
 
@@ -683,6 +686,15 @@ class Steps:
                 index = None
             if index is None:
                 await asyncio.sleep(0.5 + random())  # not all clients at once
+
+
+@contextmanager
+def needing(member: Member) -> Iterator[None]:
+    """Names the cluster if the block can't reach it."""
+    try:
+        yield
+    except Unavailable as error:
+        raise Unavailable(f"cluster {member.name} is down: {error}") from None
 
 
 def _is_late(found: Any) -> bool:
