@@ -1,4 +1,4 @@
-"""Durable writes of 256 B to clusters of one node: one without a map, one cluster of a fleet, and all three of it.
+"""Durable writes of 256 B to one and to three clusters of one node: chosen by hand without a map, and as a fleet.
 
 Bursts of the cases take turns, so that whatever else the machine does meets them alike: compare the ratios.
 """
@@ -15,6 +15,7 @@ import uvloop
 
 import lastgood
 from benchmarks.harness import PAGE, VALUE_BYTES, Report, local_cluster, processor_s, timed
+from lastgood.fleet import new_map
 from lastgood_server.tools.cli.client import make_client
 from lastgood_server.tools.cli.fleet import make_fleet
 from lastgood_server.tools.local import LocalCluster
@@ -25,24 +26,27 @@ ROOMS = 24
 
 def run(report: Report, folder: str | None, *, full: bool) -> None:
     with ExitStack() as stack:
-        found = {name: stack.enter_context(local_cluster(folder, nodes=1)) for name in ("alone", "a", "b", "c")}
+        found = {name: stack.enter_context(local_cluster(folder, nodes=1)) for name in "abc"}
         uvloop.run(_measure(report, found))
 
 
 async def _measure(report: Report, found: dict[str, LocalCluster]) -> None:
-    members = {name: cluster.endpoints[0] for name, cluster in found.items() if name != "alone"}
-    await make_fleet(make_client(",".join(members.values()), None, None, 30.0, False), members)
+    urls = {name: cluster.endpoints[0] for name, cluster in found.items()}
+    names, home = [f"room-{number}" for number in range(ROOMS)], new_map(urls).home
     async with AsyncExitStack() as stack:
-        alone = await stack.enter_async_context(lastgood.connect(found["alone"].endpoints))
-        fleet = await stack.enter_async_context(lastgood.connect(found["a"].endpoints))
-        names = [f"room-{number}" for number in range(ROOMS)]
-        spread = [await fleet.space(name, create=True) for name in names]
+        # These clients connect before there is a map, and never learn of it.
+        stores = {name: await stack.enter_async_context(lastgood.connect(url)) for name, url in urls.items()}
+        by_hand = [await stores[home(name)].space(name, create=True) for name in names]
+        await make_fleet(make_client(",".join(urls.values()), None, None, 30.0, False), urls)
+        fleet = await stack.enter_async_context(lastgood.connect(urls["a"]))
+        by_map = [await fleet.space(name) for name in names]
         rooms = {
-            "no_map": [await alone.space(name, create=True) for name in names],
-            "fleet_1_cluster": [room for room in spread if room.store is spread[0].store],
-            "fleet_3_clusters": spread,
+            "by_hand_1_cluster": [room for room in by_hand if home(room.name) == "a"],
+            "fleet_1_cluster": [room for room in by_map if home(room.name) == "a"],
+            "by_hand_3_clusters": by_hand,
+            "fleet_3_clusters": by_map,
         }
-        for in_flight in (1, 64):
+        for in_flight in (1, 64, 3 * 64):
             await _compare(report, rooms, in_flight, list(found.values()))
 
 
