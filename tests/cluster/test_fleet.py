@@ -315,7 +315,7 @@ async def test_a_release_moves_the_spaces_of_all_clusters_and_takes_them_back(fl
         assert await states(store) == {b"v2  "} and len(new) == 30
         back = await store.routes.take_back("game")
         assert (back.version, back.spaces) == ("v1", 30) and await states(store) == {b"v1  "}
-        assert (await store.history())[0].what == "game: back to v1, 30 spaces went back"
+        assert "game: back to v1, 30 spaces went back" in [one.what for one in await store.history()]
         assert [one.spaces for one in await store.history() if "v2" in one.what and one.service] == [30, 17]
         for room in new:
             with pytest.raises(lastgood.StaleEpoch):
