@@ -235,9 +235,12 @@ class Packed(msgspec.Struct, eq=False, gc=False):
         return leaves
 
     def window(self) -> UndoWindow:
-        """Returns the undo window, for readers, without the pages that its records retain."""
+        """Returns the undo window, for readers. It tells which records retain pages, but does not have these pages."""
         raw, row = self.raw, self.row
-        return UndoWindow(row.uid, row.first_lvc, raw[slots_at(row) + 4 * row.live : lasting_at(row)], row.counted)
+        window = UndoWindow(row.uid, row.first_lvc, raw[slots_at(row) + 4 * row.live : lasting_at(row)], row.counted)
+        for lvc, _ in _rest_of(raw, row).retained if row.retains else ():
+            window.retain(lvc, {})
+        return window
 
     def due(self) -> Due:
         """Returns what is due for the space: its next snapshot, snapshots that expire, its removal."""

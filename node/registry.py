@@ -426,7 +426,7 @@ class Registry:
     def window_of(self, uid: int) -> UndoWindow:
         """Returns the undo window of an existing space, for reading it in this slice."""
         packed = self.spaces.packed(uid)
-        return packed.window() if packed is not None and not packed.row.retains else self.by_uid[uid].window
+        return self.by_uid[uid].window if packed is None else packed.window()
 
     def update_over(self, space: SpaceState) -> int:
         """Returns the id of the open update that covers the space, 0 if there is none. A space that was made since the

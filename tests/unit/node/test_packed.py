@@ -17,11 +17,14 @@ from lastgood_server.node.commands import (
     CreateSpaceOp,
     OpenUpdateOp,
     RaiseLevel,
+    RollbackOp,
     Tick,
     Tx,
 )
 from lastgood_server.node.levels import PACKED, Build
 from lastgood_server.node.packed import small_digest
+from lastgood_server.node.pinned import pin_live
+from lastgood_server.node.slices import few_back
 from lastgood_server.node.spaces import UNPACKED_MAX
 from tests.effort import first
 from tests.unit.node.durable import DurableNode, Story, everything
@@ -162,3 +165,17 @@ def test_the_collector_looks_at_what_is_young_while_spaces_come_and_go(tmp_path,
     monkeypatch.setattr("gc.collect", looks.append)
     node.apply(*[Tx(name, [(0, b"x")]) for name in names], now_ms=1)
     assert set(looks) == {1}
+
+
+def test_the_past_of_a_space_is_read_without_unpacking_it_also_after_a_rollback(tmp_path):
+    node = packs(DurableNode(str(tmp_path / "n"), []))
+    node.apply(RaiseLevel(THIRD), now_ms=1)
+    node.apply(CreateSpaceOp("a"), Tx("a", [(0, b"1")]), Tx("a", [(0, b"2")]), now_ms=1)
+    node.apply(RollbackOp("a", snapshot=None, to_lvc=1), now_ms=1)
+    node.apply(Tx("a", [(0, b"3")]), Tx("a", [(0, b"4")]), now_ms=1)
+    registry = node.machine.registry
+    while registry.spaces.pack_oldest():
+        pass
+    steps = few_back(registry, pin_live(registry, "a", for_long=True))
+    assert [(step.lvc, step.pages[0][1][:1]) for step in steps] == [(4, b"3"), (3, b"1")]  # as far as the rollback
+    assert not registry.spaces.objects
