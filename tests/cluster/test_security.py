@@ -136,7 +136,7 @@ async def test_what_one_sends_to_a_colleague_has_no_secret_and_nothing_of_users(
         secrets = [cluster.trust(role).token for role in ROLES] + (cluster.folder / "tokens").read_text().split()[9:]
         assert not [secret for secret in secrets if len(secret) > 20 and secret in text]
         told = json.loads(text)
-        assert [node["clock_ahead_s"] < 5 and node["cluster"]["leader"] for node in told["nodes"].values()]
+        assert all(node["clock_ahead_s"] < 5 and node["cluster"]["leader"] for node in told["nodes"].values())
         assert any("lastgood_applied_index" in line for line in told["nodes"][cluster.endpoints[0]]["metrics"])
         assert "node.started" in json.dumps(told["logs"]) and '"tls_key": "set"' in json.dumps(told["settings"])
 
