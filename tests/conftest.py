@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from tests.effort import FULL
 
@@ -22,8 +22,9 @@ os.environ.setdefault("SSL_CERT_FILE", os.devnull)
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 # What a run finds must not depend on luck: a change is judged by the same examples as the one before it.
-settings.register_profile("same", derandomize=True, print_blob=True)
-settings.register_profile("random", print_blob=True)
+# Nor on the speed of the machine.
+settings.register_profile("random", print_blob=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("same", settings.get_profile("random"), derandomize=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "same"))
 
 

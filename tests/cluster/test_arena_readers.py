@@ -351,7 +351,7 @@ def test_golden_messages() -> None:
     os.close(fd)
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=60, derandomize=True)
 @given(st.lists(st.integers(0, 15), min_size=1, max_size=40), st.booleans(), st.sampled_from([1, 2]))
 def test_any_frames_in_a_row(numbers: list[int], ascending: bool, frames_a_page: int) -> None:
     """Also frames that are smaller than the kernel's pages."""

@@ -72,7 +72,6 @@ def _without_tuples(schema):
 def _try(api, url, row, mode):
     @settings(
         max_examples=EXAMPLES,
-        deadline=None,
         database=None,
         derandomize=True,
         suppress_health_check=list(HealthCheck),

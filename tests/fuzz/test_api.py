@@ -20,7 +20,7 @@ from lastgood_server.cluster.api.requests import BINDERS
 from lastgood_server.cluster.api.stream import ENTRANCES
 from tests.contract.api.scripted import running
 
-QUICK = settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
+QUICK = settings(max_examples=60, suppress_health_check=list(HealthCheck))
 
 words = st.sampled_from(
     [

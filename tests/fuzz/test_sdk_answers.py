@@ -37,7 +37,7 @@ class Slot:
         self.outcome = exception
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(st.integers(-1, 700), bodies, st.sampled_from(decoders), st.booleans())
 def test_any_answer_ends_the_call(status: int, body: bytes, decode: object, changing: bool) -> None:
     calls, slot = Calls(limits=Limits(), chance=random.Random(1)), Slot()
@@ -49,7 +49,7 @@ def test_any_answer_ends_the_call(status: int, body: bytes, decode: object, chan
     assert isinstance(slot.outcome, lastgood.LastgoodError | tuple)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(st.lists(st.text()))
 def test_any_lines_of_events(lines: list[str]) -> None:
     parser = SseParser()

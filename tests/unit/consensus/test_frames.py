@@ -89,7 +89,7 @@ def test_golden_bytes_of_brief_frames() -> None:
 
 @pytest.mark.parametrize("read", [frames.read_append, frames.read_ack, partial(frames.read_ping, RaftFrameKind.ASK)])
 @given(body=st.binary(max_size=100), sealed=st.booleans())
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 def test_any_bytes_are_a_brief_message_or_a_bad_frame(read: Any, body: bytes, sealed: bool) -> None:
     try:
         message = read(body + crc32(body).to_bytes(4, "big") if sealed else body)
@@ -227,7 +227,7 @@ def test_every_type_comes_back(kind: str) -> None:
     cuts=st.lists(st.integers(1, 70_000), min_size=1, max_size=20),
     compress=st.booleans(),
 )
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 def test_a_message_comes_back_whatever_pieces_the_socket_makes(
     commands: list[bytes], cuts: list[int], compress: bool
 ) -> None:
@@ -342,7 +342,7 @@ def test_signs_of_life() -> None:
 
 
 @given(st.binary(max_size=300))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 def test_any_bytes_are_a_message_or_a_bad_frame(payload: bytes) -> None:
     try:
         message = frames.decode_message(payload)
@@ -352,7 +352,7 @@ def test_any_bytes_are_a_message_or_a_bad_frame(payload: bytes) -> None:
 
 
 @given(header=st.dictionaries(st.sampled_from(["type", *INTEGERS, *OTHERS]), st.none() | st.integers() | st.text()))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 def test_any_header_is_a_message_or_a_bad_frame(header: dict[str, Any]) -> None:
     try:
         body = frames._encode(header)

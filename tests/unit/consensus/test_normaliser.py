@@ -49,7 +49,7 @@ def engine(terms: list[int], prev: int, entries: Any) -> list[int]:
     theirs=st.lists(st.integers(5, 6), max_size=8).map(sorted),
     numbers=st.tuples(st.integers(0, 100), st.integers(0, 100), st.integers(0, 100)),
 )
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=500)
 def test_the_log_ends_as_in_the_paper(
     shared: list[int], ours: list[int], theirs: list[int], numbers: tuple[int, int, int]
 ) -> None:

@@ -204,7 +204,7 @@ def test_a_packed_space_by_hand(tmp_path):
     assert hasher.digest(length=16) == raw[-20:-4]
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(st.binary(max_size=20), st.binary(max_size=200), st.data())
 def test_a_sealed_value_shows_every_change(key, value, data):
     stored = bytearray(seal(key, value))

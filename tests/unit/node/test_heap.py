@@ -44,7 +44,7 @@ def fill(heap: Heap, byte: int) -> int:
     return slot
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(st.lists(st.integers(0, 40), max_size=60))
 def test_distinct_is_what_a_set_is(slots):
     assert distinct(np.array(slots, np.uint32)).tolist() == sorted(set(slots))
@@ -99,7 +99,7 @@ def test_slot_zero_is_the_absent_page():
     assert heap.flag_of[0] == HASHED | VERIFIED
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(st.lists(st.tuples(st.sampled_from(["alloc", "drop", "take", "let_go"]), st.integers(1, 30)), max_size=30))
 def test_slots_taken_in_one_go_are_like_slots_taken_one_by_one(steps):
     heap = make_heap()

@@ -227,7 +227,7 @@ class World:
             assert self.rig.machine.wal(name, limit=1000) == self.other.machine.wal(name, limit=1000)
 
 
-@settings(max_examples=20, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=20, suppress_health_check=list(HealthCheck))
 @given(plan=st.lists(st.tuples(steps, disturbances), min_size=5, max_size=30), tails=st.sampled_from([1, TAILS]))
 def test_agrees_with_the_twin(plan, tails):
     """`tails`: from which level on the undo log has only the bytes that a shorter state leaves."""

@@ -82,7 +82,7 @@ def test_control_frames_read_back_and_no_flipped_bit_passes(kind, body):
                 frames.check_body(frames.decode_header(bad[: frames.HEADER.size]), bad[frames.HEADER.size :])
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(st.binary(max_size=300))
 def test_no_bytes_crash_a_decoder(raw):
     decoders = [
@@ -105,7 +105,7 @@ def test_no_bytes_crash_a_decoder(raw):
             pass
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(st.integers(0, 10**6), st.integers(0, 256), st.booleans())
 def test_leaf_entries_read_back(seed, present, compress):
     made = entries(seed, present)
@@ -113,7 +113,7 @@ def test_leaf_entries_read_back(seed, present, compress):
     assert leaf_id == 9 and same(read, made) and read.meta_digest() == made.meta_digest()
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(st.integers(0, 10**6), st.integers(1, 100), st.lists(st.integers(0, 255), unique=True, max_size=40))
 def test_entries_above_a_version_complete_an_older_leaf(seed, since, changed):
     old = entries(seed)
@@ -174,7 +174,7 @@ def test_spans_cover_exactly_the_ordinals(ordinals):
     assert covered == sorted(ordinals)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(st.lists(st.integers(0, 20), max_size=40), st.lists(st.integers(0, 30), max_size=40))
 def test_the_index_finds_what_a_dict_finds(held, asked):
     """Digests that share their first half on purpose are told apart."""

@@ -21,7 +21,7 @@ from lastgood_server.cluster.transfer.frames import (
 PACKED = [PageCodec.LZ4, PageCodec.ZSTD]
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(st.sampled_from(list(PageCodec)), st.binary(max_size=300), st.integers(1, 40))
 def test_reads_back(codec, piece, times):
     raw = piece * times
@@ -38,7 +38,7 @@ def test_what_does_not_get_smaller_goes_raw(codec):
 
 
 @pytest.mark.parametrize("codec", list(PageCodec))
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(st.binary(max_size=200), st.integers(0, 5000))
 def test_no_bytes_crash_it(codec, body, raw_bytes):
     try:

@@ -171,7 +171,7 @@ def test_cut_after_every_event(after):
     assert len(peer.sent) == len(peer.leaf_asks) + len(peer.page_asks) + peer.core.resent_bytes // FRAME
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(
     st.lists(st.sampled_from(["step", "step", "step", "cut", "rebase"]), max_size=60), st.randoms(use_true_random=False)
 )

@@ -48,7 +48,7 @@ def window_of(lengths, first_lvc, seed=1):
     return frozen, lambda wanted: {number: records[number] for number, _ in wanted}, records
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=20)
 @given(st.lists(st.integers(1, 30_000), min_size=1, max_size=200), st.integers(1, 500), st.data())
 def test_what_a_window_drops_and_gets_leaves_the_chunks_between(lengths, first_lvc, data):
     frozen, read, records = window_of(lengths, first_lvc)
@@ -104,7 +104,7 @@ def stored(pages):
     return find
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(st.lists(st.tuples(st.integers(0, 50), st.booleans()), max_size=6), st.integers(0, 9), st.data())
 def test_a_chunk_is_whole_again_with_the_pages_that_are_here(parts, tail, data):
     rng = random.Random(3)
@@ -123,7 +123,7 @@ def test_a_chunk_is_whole_again_with_the_pages_that_are_here(parts, tail, data):
         assert len(body) < 2 * (len(raw) - len(pages) * (PAGE - 28) + 28)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(st.binary(max_size=120), st.lists(st.integers(0, 9000), max_size=3))
 def test_no_bytes_crash_it(body, sizes):
     try:

@@ -20,7 +20,7 @@ def open_sim(disk: SimDisk, config: JournalConfig = SMALL) -> RaftJournal:
     return RaftJournal.open(disk, "/j", config)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(seed=st.integers(0, 1 << 32), steps=st.integers(1, 120))
 def test_agrees_with_a_list(seed, steps):
     rng, twin, disk = Random(seed), Twin(), SimDisk(seed)

@@ -20,7 +20,7 @@ def open_log(disk: SimDisk) -> UndoLog:
     return UndoLog.open(disk, "/u", SMALL)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(records=st.lists(st.binary(max_size=3000), max_size=40), keep=st.floats(0, 1))
 def test_agrees_with_a_dict(records, keep):
     disk = SimDisk()

@@ -361,7 +361,7 @@ def test_a_refused_space_leaves_the_folder_free(url: str, tmp_path: Path, kind: 
     Arena(None, PAGE, path=str(tmp_path / "arena"), tracking="compare").close()
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=60, derandomize=True)
 @given(
     st.sets(st.integers(0, 40_000), max_size=400),
     st.sampled_from([1, 2, 3, 37]),

@@ -118,9 +118,7 @@ class KernelMachine(Machine):
 
 TestCompared = Machine.TestCase
 TestKernel = pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT or "-")(KernelMachine.TestCase)
-TestCompared.settings = TestKernel.settings = settings(
-    max_examples=20, stateful_step_count=30, deadline=None, derandomize=True
-)
+TestCompared.settings = TestKernel.settings = settings(max_examples=20, stateful_step_count=30, derandomize=True)
 
 
 @pytest.fixture(params=BOTH)
