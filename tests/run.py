@@ -315,6 +315,8 @@ class Processes:
         config = session.config
         plugins = config.pluginmanager
         plugins.unregister(self._screen)
+        writer = config.get_terminal_writer()
+        config.get_terminal_writer = lambda: writer  # pytest-timeout asks for it before it ends a test
         plugins.unregister(name="terminalreporter")
         plugins.register(Teller(config, tell))
         capture = plugins.getplugin("capturemanager")

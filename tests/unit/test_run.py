@@ -72,19 +72,22 @@ def test_only_time_that_ran_out_with_real_nodes_is_forgiven(monkeypatch, capsys,
 
 
 def test_several_processes_tell_of_every_test(tmp_path):
-    """Also of one whose process dies, and of the files behind it."""
+    """Also of one whose process dies, of one that hangs, and of the files behind them."""
     for number in range(2 * run.PROCESSES):  # in folders of their own, one after the other in each process
         (tmp_path / f"folder{number}").mkdir()
         (tmp_path / f"folder{number}" / f"test_{number}.py").write_text("def test_well(): pass\n")
     for name in "ab":
         (tmp_path / f"test_{name}.py").write_text("import os\ndef test_dies():\n    os._exit(3)\n")
     (tmp_path / "test_c.py").write_text("def test_well(): pass\ndef test_wrong(): assert 1 == 2\n")
-    command, env = [sys.executable, "-m", "tests.run", str(tmp_path)], {**os.environ, "PYTHONPATH": str(ROOT)}
-    env["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # they take most of the time
+    (tmp_path / "test_d.py").write_text(
+        "import pytest, time\n@pytest.mark.timeout(0.1)\ndef test_hangs(): time.sleep(99)\n"
+    )
+    command = [sys.executable, "-m", "tests.run", "-p", "pytest_timeout", str(tmp_path)]
+    env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # they take most of the time
     made = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=env)
-    assert made.returncode != 0
+    assert made.returncode != 0 and "FAILED test_d.py::test_hangs: Failed: Timeout (>" in made.stdout
     died = [f"FAILED test_{name}.py::test_dies: the process of this test has ended" for name in "ab"]
-    for line in (*died, "FAILED test_c.py::test_wrong: assert 1 == 2", f"3 failed, {1 + 2 * run.PROCESSES} passed"):
+    for line in (*died, "FAILED test_c.py::test_wrong: assert 1 == 2", f"4 failed, {1 + 2 * run.PROCESSES} passed"):
         assert line in made.stdout
 
 
