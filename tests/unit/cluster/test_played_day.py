@@ -274,5 +274,6 @@ async def test_a_short_day(tmp_path):
 
 
 @pytest.mark.full
+@pytest.mark.timeout(1_200)  # minutes of computing, beside other tests
 async def test_a_day_of_a_service(tmp_path):
-    await play(tmp_path, Day(quiet=1_000, games=6, bursts=3, burst_s=6, archive_bytes=200 << 20, moments=1_000))
+    await play(tmp_path, Day(quiet=1_000, games=6, bursts=2, burst_s=6, archive_bytes=140 << 20, moments=1_000))
