@@ -40,6 +40,7 @@ INVERSE: Final = 4  # undoing a bulk rollback touches only the spaces that it ch
 CUTS: Final = 4  # bulk rollback to a label from before WIDE, even if spaces were created since
 FLEETS: Final = 4  # snapshots, rollbacks and deletions know when they are part of a step over a fleet
 WAYS_BACK: Final = 4  # the events of the newest rollbacks of many spaces outlast those of single spaces
+OWN_UPDATE: Final = 4  # for a prefix, the label of an update means the newest one over that prefix
 KEYS_UNDONE: Final = 4  # one change of keys can be undone, and other keys stay
 
 

@@ -22,7 +22,7 @@ from lastgood_server.node.commands import (
 )
 from lastgood_server.node.follow import brief, live, resolved
 from lastgood_server.node.kv_changes import KeyChanges
-from lastgood_server.node.levels import CUTS, INVERSE, NAMES, SELECTIVE, UNDONE
+from lastgood_server.node.levels import CUTS, INVERSE, NAMES, OWN_UPDATE, SELECTIVE, UNDONE
 from lastgood_server.node.registry import PREPARED_TTL, Registry
 from lastgood_server.node.results import NoResult, Refusal, Result, SnapshotsDone, SpacesRolledBack, UpdateInfo
 from lastgood_server.node.snapshots import (
@@ -295,9 +295,12 @@ def plan_of(registry: Registry, asked: RollbackSpacesOp) -> Iterator[Plan | Refu
         yield from _prepared(registry, asked, asked.then)
         return
     if asked.to.startswith(UPDATE):
-        info = registry.updates.named(asked.to.removeprefix(UPDATE))
+        info = registry.updates.named(
+            asked.to.removeprefix(UPDATE), asked.prefix if registry.level >= OWN_UPDATE else None
+        )
         if info is None:
-            yield Refusal("not_found", f"there is no {asked.to!r}, or it ended long ago")
+            below = f" over spaces below {asked.prefix!r}" if asked.prefix and registry.level >= OWN_UPDATE else ""
+            yield Refusal("not_found", f"there is no {asked.to!r}{below}, or it ended long ago")
             return
         takes = registry.bulk.takes(registry.bulk.of_update(info.id), asked.prefix)
     else:

@@ -205,6 +205,12 @@ class UpdateInfo(Struct, tag="update", frozen=True):
         """Tells whether it covers, or covered, that space."""
         return any(part.uid == uid for part in self.parts) or self.covers(name)
 
+    def meets(self, prefix: str) -> bool:
+        """Tells whether it may cover, or have covered, spaces below that prefix."""
+        if self.prefix is not UNSET and (prefix.startswith(self.prefix) or self.prefix.startswith(prefix)):
+            return True
+        return any(part.space.startswith(prefix) for part in self.parts)
+
     def covers(self, name: str) -> bool:
         """Tells whether spaces of that name belong to it because of their prefix."""
         return self.prefix is not UNSET and named(name, self.prefix, 0, self.high or 0)

@@ -50,11 +50,13 @@ class UpdateBook:
     def find(self, identity: int) -> UpdateInfo | None:
         return self.open.get(identity) or self.ended.get(identity)
 
-    def named(self, text: str) -> UpdateInfo | None:
-        """Returns the newest update of that label, or the one with that id."""
+    def named(self, text: str, prefix: str | None) -> UpdateInfo | None:
+        """Returns the update with that id, or the newest one of that label: with a `prefix`, over spaces below it."""
         for identity in sorted([*self.open, *self.ended], reverse=True):
             info = self.find(identity)
-            if info is not None and text in (info.label, str(identity)):
+            if info is not None and (
+                text == str(identity) or (text == info.label and (not prefix or info.meets(prefix)))
+            ):
                 return info
         return None
 

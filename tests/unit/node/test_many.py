@@ -632,6 +632,19 @@ def test_a_rollback_of_a_prefix_leaves_what_else_its_update_was_over(tmp_path):
     assert life.node.machine.read("b1", 0, None).data == b""
 
 
+@pytest.mark.parametrize("newer", [{"prefix": "b"}, {"spaces": ["b1"]}])
+def test_a_prefix_goes_back_to_its_own_update_of_a_label(newer: dict[str, Any]) -> None:
+    rig = Rig()
+    rig.one(LATEST)
+    rig.apply(CreateSpaceOp("a1"), CreateSpaceOp("b1"))
+    for name, over in (("a1", {"prefix": "a"}), ("b1", newer)):
+        number = rig.one(OpenUpdateOp("v2", 60_000, **over)).id
+        rig.apply(Tx(name, [(0, memoryview(b"new"))]), ConfirmUpdateOp(number))
+    assert rig.one(RollbackSpacesOp("update:v2", "a")).changed == 1
+    assert (rig.bytes_of("a1"), rig.bytes_of("b1")) == (b"", b"new")
+    assert rig.one(RollbackSpacesOp("update:v2", "b")).changed == 1
+
+
 def test_a_route_goes_back_with_its_spaces_or_nothing_does(rig: Rig) -> None:
     """One entry: whoever serves these spaces next finds them as they were, and whoever served them is refused."""
     update = rig.one(OpenUpdateOp("v2", 60_000, prefix="a")).id
