@@ -147,6 +147,10 @@ class DeleteSpaceOp(Struct, array_like=True, tag="ds"):
     epoch: int | None = None
 
 
+class DeleteCopyOp(DeleteSpaceOp, tag="dc"):
+    """Deletes a space for good, because another cluster of the fleet has it. Known from level FLEETS on."""
+
+
 class RestoreSpaceOp(Struct, array_like=True, tag="rs"):
     """Brings back the space of that name that was deleted last, or the one with that `uid`.
 
@@ -554,6 +558,7 @@ LogOperation: TypeAlias = (
     | CreateSpaceOp
     | SetPolicyOp
     | DeleteSpaceOp
+    | DeleteCopyOp
     | RestoreSpaceOp
     | PurgeOp
     | TakeSnapshotsOp

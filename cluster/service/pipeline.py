@@ -69,6 +69,7 @@ RESULTS: Final[dict[type, type]] = {
     ops.CreateSpaceOp: SpaceDone,
     ops.SetPolicyOp: SpaceDone,
     ops.DeleteSpaceOp: NoResult,
+    ops.DeleteCopyOp: NoResult,
     ops.TakeSnapshotsOp: SnapshotsDone,
     ops.RestoreSpaceOp: SpaceDone,
     ops.RollbackSpacesOp: SpacesRolledBack,

@@ -20,7 +20,7 @@ from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import check_no_release, check_no_release_below, check_route_has_rules
 from lastgood_server.node import commands as ops
 from lastgood_server.node import results
-from lastgood_server.node.levels import HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
+from lastgood_server.node.levels import FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
 from lastgood_server.node.results import Outcome, Refusal, Replayed
 
 
@@ -73,6 +73,10 @@ class Writes:
 
     def delete_space(self, args: requests.DeleteSpace, reply: Reply) -> None:
         self._submit(operation_of(ops.DeleteSpaceOp, args), lambda done: Answer(204, None), reply)
+
+    def delete_copy(self, args: requests.DeleteCopy, reply: Reply) -> None:
+        self.need(FLEETS, "to split a cluster")
+        self._submit(operation_of(ops.DeleteCopyOp, args), lambda done: Answer(204, None), reply)
 
     def restore_space(self, args: requests.RestoreSpace, reply: Reply) -> None:
         self.need(WIDE, "to bring a space back")

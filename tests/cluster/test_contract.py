@@ -48,6 +48,7 @@ ROWS = [
     ("getSpace", "GET", "/v1/spaces/{room}", None, 200),
     ("getSpace", "GET", "/v1/spaces/{room}?consistency=stale", None, 200),
     ("deleteSpace", "DELETE", "/v1/spaces/{room}", None, 204),
+    ("deleteCopy", "DELETE", "/v1/fleet/copies/{room}", None, 204),
     ("restoreSpace", "POST", "/v1/spaces/{room}-gone/restore", None, 200),
     ("listDeletedSpaces", "GET", "/v1/deleted?prefix={room}&from=0&limit=1", None, 200),
     ("putData", "PUT", "/v1/spaces/{room}/data?offset=7", b"x", 200),

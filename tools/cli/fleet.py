@@ -13,7 +13,7 @@ import msgspec
 import lastgood
 from lastgood import requests
 from lastgood.answers import DeletedSpace
-from lastgood.api.operation import FLEET_MAP, FLEET_STEP
+from lastgood.api.operation import FLEET_MAP
 from lastgood.calls import if_there
 from lastgood.endpoints import Endpoints
 from lastgood.fleet import Map, new_map
@@ -209,14 +209,13 @@ async def _same(copy: lastgood.Space, a: lastgood.SpaceInfo, own: lastgood.Space
 
 
 async def _remove(store: lastgood.Store, compared: lastgood.SpaceInfo) -> None:
-    """Deletes the copy of a space for good: see FLEET_STEP. Raises Conflict if it was written to meanwhile."""
+    """Deletes the copy of a space for good. Raises Conflict if it was written to meanwhile."""
     space = lastgood.Space(store, compared)
     if (await space.take_over()).lvc != compared.lvc:  # from here on nobody else can write
         raise lastgood.Conflict(f"space {space.name!r} was written to during the split, and stays: stop all programs")
 
     def delete() -> Awaitable[None]:
-        key = f"{FLEET_STEP}0-{store.idempotency_key()}"
-        return store.ask(requests.DeleteSpace(space=space.name, epoch=space.epoch, idempotency_key=key))
+        return store.ask(requests.DeleteCopy(space=space.name, epoch=space.epoch))
 
     try:
         await delete()

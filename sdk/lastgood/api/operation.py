@@ -56,8 +56,7 @@ FLEET_KEYS: Final = "fleet/"
 FLEET_MAP: Final = "fleet/map"
 FLEET_STEP: Final = "fleet-step-"
 """Idempotency keys `fleet-step-NUMBER-…` mark one cluster's part of a step over a fleet. The prefix may be without
-spaces in that cluster, and a rollback names its undo `before-rollback-fleet-NUMBER`, as in all other clusters.
-A deletion is for good: it removes the copy of a space that another cluster has."""
+spaces in that cluster, and a rollback names its undo `before-rollback-fleet-NUMBER`, as in all other clusters."""
 HOLDER_PATTERN: Final = f"^{_NAME}{END}"
 SpaceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING}){END}")]
 Holder = Annotated[str, Meta(pattern=HOLDER_PATTERN)]

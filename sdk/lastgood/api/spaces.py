@@ -293,6 +293,17 @@ class DeleteSpace(Accountable, kw_only=True):
     epoch: Natural | None = None
 
 
+@operation("DELETE", "/v1/fleet/copies/{space}", Role.ADMIN, None, "pinned", "update_in_progress", status=204)
+class DeleteCopy(Accountable, kw_only=True):
+    """Deletes a space for good, because another cluster of the fleet has it. No rollback brings it back.
+
+    `lastgood fleet create --split` calls this after it has compared the copies.
+    """
+
+    space: SpaceName
+    epoch: Natural | None = None
+
+
 class Owned(Struct, frozen=True):
     """Owner of a space: its only writer from `epoch` on.
 

@@ -20,6 +20,7 @@ from lastgood_server.node.commands import (
     Configure,
     ConfirmUpdateOp,
     CreateSpaceOp,
+    DeleteCopyOp,
     DeleteSnapshotOp,
     DeleteSpaceOp,
     ExtendUpdateOp,
@@ -200,6 +201,13 @@ def test_an_owner():
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-owner.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_a_copy():
+    operations = [DeleteCopyOp("a", WithCaller("ci"), 7)]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-copy.bin", raw)
     assert decode_command(raw).operations == operations
 
 
