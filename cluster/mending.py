@@ -73,13 +73,15 @@ class Differ(msgspec.Struct, tag=True):
 
 class Job(msgspec.Struct, array_like=True):
     """One space for `Mend`: its content, and either `then`, the content to go back to, or the steps back over older
-    states. `after`: content that the rollback had made which is undone: what is equal there and `then` stays."""
+    states. `after`: content that the rollback had made which is undone: what is equal there and `then` stays.
+    `rolled_back`: first and last LVC of runs of older states that never count as good."""
 
     content: bytes
     page_size: int
     steps: list[Back]
     then: bytes | None = None
     after: bytes | None = None
+    rolled_back: list[tuple[int, int]] = []
 
 
 class Mend(msgspec.Struct, tag=True):
@@ -298,6 +300,8 @@ def _made(job: Job, judge: _States | _Databases, only: Path | None, reader: tabl
         if only is not None and isinstance(judge, _States) and judge.condition is not None:
             of_then = _Parts(judge.condition, judge, job.content, only)
         for step, content in enumerate(_older(job)):
+            if any(first <= job.steps[step].lvc <= last for first, last in job.rolled_back):
+                continue
             then = _groups(of_then.judge(content), shared)
             if good := [group for group in bad if then.get(group) is False and group not in found]:
                 found |= dict.fromkeys(good, content)

@@ -36,9 +36,7 @@ def changes_since(space: Counted, lvc: int) -> int | None:
     This follows both paths back to their common ancestor. A rollback's target is recorded in the snapshot that it left.
     If that snapshot is gone, the rollback counts as a change.
     """
-    led = {
-        one.facts.lvc + 1: to for one in space.snapshots.values() if not isinstance(to := one.facts.led_to, UnsetType)
-    }
+    led = _led(space)
     turns, now, then, undone = sorted(led), space.lvc, lvc, 0
     while now in led:
         now = led[now]
@@ -57,3 +55,20 @@ def changes_since(space: Counted, lvc: int) -> int | None:
         else:
             then = low if meets else led[turn]
     return undone % JUMP
+
+
+def rolled_back(space: Counted, lvc: int) -> list[tuple[int, int]]:
+    """Returns the versions before `lvc` that it does not follow from, because they were rolled back: the first and the
+    last of each run."""
+    found = []
+    for made, to in sorted(_led(space).items(), reverse=True):
+        if made <= lvc:
+            found.append((to + 1, made - 1))
+            lvc = to
+    return found
+
+
+def _led(space: Counted) -> dict[int, int]:
+    """Returns the version that each rollback brought back, by the version that it made."""
+    left = (one.facts for one in space.snapshots.values())
+    return {facts.lvc + 1: facts.led_to for facts in left if not isinstance(facts.led_to, UnsetType)}

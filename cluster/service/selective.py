@@ -44,7 +44,7 @@ from lastgood_server.node.registry import Registry
 from lastgood_server.node.replacing import encode_replacements
 from lastgood_server.node.reserve import RESTORED
 from lastgood_server.node.results import Refusal
-from lastgood_server.node.undone import changes_since
+from lastgood_server.node.undone import changes_since, rolled_back
 
 NAMES_A_TICK: Final = 4_096
 LOOKED_AT: Final = 128  # spaces whose states are read at once
@@ -342,7 +342,7 @@ class _Search:
             todo = again
 
     async def _made(self, todo: list[_Past]) -> list[Made]:
-        jobs = [past.job() for past in todo]
+        jobs = [past.job(self._machine.registry) for past in todo]
         try:
             raw = await self._parent.do(Mend(jobs, self._where, self._only))
         except ProblemError as refused:
@@ -604,9 +604,12 @@ class _Past:
         self.steps += steps
         self.nbytes += sum(step.nbytes for step in steps)
 
-    def job(self) -> Job:
+    def job(self, registry: Registry) -> Job:
         then, after = (None, None) if self.then is None else (self.then.content, self.then.after)
-        return Job(self.content, self.pinned.heap.page_size, self.steps, then, after)
+        pinned = self.pinned
+        space = brief(registry, pinned.uid) if pinned.epoch != pinned.uid else None  # else it never went back
+        skipped = [] if space is None else rolled_back(space, pinned.lvc)
+        return Job(self.content, pinned.heap.page_size, self.steps, then, after, skipped)
 
     def shortened(self, made: Made) -> _Shortcut:
         """Joins the steps between the good states that were used."""

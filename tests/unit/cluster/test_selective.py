@@ -20,6 +20,7 @@ from lastgood_server.cluster.sandbox import StateRefusal
 from lastgood_server.cluster.service import conditions, selective
 from lastgood_server.cluster.service.selective import Selective
 from lastgood_server.node.commands import (
+    AbortUpdateOp,
     CreateSpaceOp,
     DeleteSpaceOp,
     OpenUpdateOp,
@@ -148,7 +149,7 @@ async def test_as_the_twin_does_it_while_others_write(seed: int, monkeypatch: py
     monkeypatch.setattr(selective, "STEPS", (seed % 2 + 1, 16))  # so that most pasts are long enough for a shortcut
     monkeypatch.setattr(selective, "NAMES_A_TICK", rng.choice([1, 4, 5, 99]))
     names = [f"a{number}" for number in range(12)]
-    leader = Leader([*names, "b1"])
+    leader, rolled_back = Leader([*names, "b1"]), set()
     for name in [*names, "b1"]:
         leader.save(name, {"players": {}, "gold": 1, "note": 0})
     for _ in range(12):
@@ -174,7 +175,10 @@ async def test_as_the_twin_does_it_while_others_write(seed: int, monkeypatch: py
             if name not in switched:
                 assert now == history[0], "nobody touched it"
                 continue
-            assert now == twin(history, where, only)
+            standing = [state for state in history if id(state) not in rolled_back]
+            assert now == twin(standing, where, only)
+            if only is None:
+                rolled_back.update(map(id, standing[: standing.index(now)]))
             history.insert(0, now)
         if done.undo and rng.random() < 0.5:
             undone = await leader.ask(to=done.undo, only="gold")
@@ -205,6 +209,20 @@ async def test_what_has_no_good_state_is_named_and_stays() -> None:
     ]  # fmt: skip
     again = await leader.ask(where="gold < 0")
     assert (again.changed, again.undo, again.without) == (0, None, ["a1"])
+
+
+@pytest.mark.parametrize("only", [requests.UNSET, "gold"])
+async def test_no_state_that_was_rolled_back_counts_as_good(only) -> None:
+    """A mend of the bad value has failed, and went back."""
+    leader = Leader(["a1"])
+    for gold in (17, -1):
+        leader.save("a1", {"gold": gold})
+    leader.rig.one(OpenUpdateOp("mend", 60_000, ["a1"]))
+    for gold in range(999, 1_020):
+        leader.save("a1", {"gold": gold})
+    leader.rig.one(AbortUpdateOp(1))
+    await leader.ask(where="gold < 0", only=only)
+    assert leader.load("a1") == {"gold": 17}
 
 
 async def test_content_that_only_programs_can_read_stays() -> None:
