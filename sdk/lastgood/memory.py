@@ -65,6 +65,8 @@ class Memory:
         known = known_of(space)
         self._epoch: int | None = space._opened if known is None else min(known[1], space._opened)
         self.lvc = lvc
+        self.has_state = False
+        """Whether the program has tried to save a state of its own."""
         self.loads = 0
         """Number of times that a state saved by somebody else was loaded."""
 
@@ -92,6 +94,12 @@ class Memory:
             return False
         self.knows(epoch, lvc)
         return True
+
+    async def found_nothing(self, epoch: int, lvc: int) -> None:
+        """Notes a load that raises NotFound because the space is empty. A part that has just opened the space begins
+        anew then. Any other still has its old state."""
+        if epoch == self._space._opened and not self.has_state:
+            await self.loaded(epoch, lvc)
 
     def knows(self, epoch: int, lvc: int) -> None:
         """Notes that the program has loaded or saved that version."""

@@ -715,6 +715,7 @@ class Saving:
         Before this save gets the lock, the program may load a newer state, which `value` does not include: that is a
         Conflict.
         """
+        self.memory.has_state = True
         later: Later = []
         # Large states are checked in steps, between which the program runs. That is safe only if no state had sets or
         # the like, which must be packed as they are now, not a moment later. The fields of objects are declared.
@@ -773,6 +774,8 @@ class Saving:
                 while found.epoch != (now := await space.store.settled(space.name)).epoch and now.uid == space.uid:
                     found = await space.read_version()
                 memento, placed = _read(found.data)
+                if memento is None and default is NOTHING:
+                    await self.memory.found_nothing(found.epoch or 0, found.lvc or 0)
                 value = self._given(memento, kind, default)  # if this raises, the program still has its old state
                 if found.lvc != self.memory.lvc and await self.memory.wrote(found.lvc) is None:
                     self.memory.loads += 1

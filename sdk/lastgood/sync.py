@@ -68,8 +68,7 @@ class Caretaker:
             return self._worker.run(lambda: self._shelf.put(memento, label, epoch))
 
     def restore(self, label: str | None = None) -> Kept:
-        now = self._worker.run(self._shelf.space.info)
-        memento, kept = self._worker.run(lambda: self._shelf.get(label))
+        now, memento, kept = self._worker.run(lambda: self._shelf.to_restore(label))
         self._originator.restore(memento)
         self._worker.run(lambda: self._shelf.restored(now.epoch, now.lvc))
         return kept

@@ -350,3 +350,24 @@ def test_a_space_that_an_undo_deleted_is_not_made_anew_from_memory(running, stor
     writer = kind(store, url, f"{prefix}new", GOOD)
     writer.write()
     assert writer.there() == GOOD
+
+
+@pytest.mark.parametrize("kind", [Saver, Keeper])
+@pytest.mark.parametrize("deleted", [False, True])
+def test_a_program_that_opens_its_space_and_finds_nothing_begins_anew(running, store, kind, deleted) -> None:
+    url, prefix = running.endpoints[0], f"{kind.__name__}-anew-{deleted}-"
+    store.space(f"{prefix}{'other' if deleted else 'room'}", create=True)
+    store.snapshot_many(prefix=prefix, label="good")
+    kind(store, url, f"{prefix}room", -1).write()
+    store.rollback(prefix, to="@good")
+    for _ in range(2):  # an autosaver whose load fails still has the bad state
+        stale = kind(store, url, f"{prefix}room", -2)
+        with pytest.raises(lastgood.StaleEpoch):
+            stale.write()
+        with pytest.raises(lastgood.NotFound):
+            stale.load()
+    with pytest.raises(lastgood.NotFound):
+        kind(store, url, f"{prefix}room").load()
+    writer = kind(store, url, f"{prefix}room")
+    writer.write()
+    assert writer.there() == GOOD

@@ -15,7 +15,7 @@ from lastgood.memento.placing import looks_placed, read_placed
 from lastgood.memory import Memory
 
 if TYPE_CHECKING:
-    from lastgood.answers import Snapshot
+    from lastgood.answers import Snapshot, SpaceInfo
     from lastgood.space import Space
 
 
@@ -81,8 +81,7 @@ class Caretaker:
         After a rollback that is the state which the rollback brought back. Nothing is written. Raises NotFound,
         DamagedMemento, and the exceptions of the originator's `restore`, such as Incompatible.
         """
-        now = await self._shelf.space.info()
-        memento, kept = await self._shelf.get(label)
+        now, memento, kept = await self._shelf.to_restore(label)
         self._originator.restore(memento)
         await self._shelf.restored(now.epoch, now.lvc)  # last: an originator that refuses it keeps its old state
         return kept
@@ -148,6 +147,16 @@ class Shelf:
         """Epoch of the state that the originator has. Loads by other parts that use the same handle don't change it."""
         return self.memory.epoch
 
+    async def to_restore(self, label: str | None) -> tuple[SpaceInfo, Memento, Kept]:
+        """Returns the present version of the space, for `restored`, and the result of `get`."""
+        now = await self.space.info()
+        try:
+            return now, *await self.get(label)
+        except NotFound:
+            if not now.size:
+                await self.memory.found_nothing(now.epoch, now.lvc)
+            raise
+
     async def restored(self, epoch: int, lvc: int = 0) -> None:
         """Notes that the originator has restored a state, when the space had that epoch and version."""
         await self.memory.loaded(epoch, lvc)
@@ -161,6 +170,7 @@ class Shelf:
         """
         if not label:
             raise ValueError("a kept memento needs a label")
+        self.memory.has_state = True
         frame = bytes(memento) + label.encode()
         for _ in range(ATTEMPTS_MAX):
             lvc = await _settled(self._write, frame, epoch)
