@@ -8,6 +8,9 @@ from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from lastgood_server.node.bulk import EVERY, NO_ONE, BulkEnd, BulkOperation, BulkSnapshot, BulkWayBack
 from lastgood_server.node.catalogue import Catalogue, check_reason, in_progress
 from lastgood_server.node.commands import (
@@ -412,8 +415,24 @@ def _undone(registry: Registry, space: Counted, lvc: int) -> int | None:
     return changes_since(space, lvc) if registry.level >= UNDONE else (space.lvc - lvc or None)
 
 
+def _may_have_had(registry: Registry, space: SpaceState, label: str) -> bool:
+    """Tells whether an update of that label covered the space, or one whose label is forgotten."""
+    known = [registry.updates.find(identity) for identity in registry.updates.over(space.name, space.uid)]
+    taken = sum(one.facts.reason == "update" for one in space.snapshots.values())
+    return taken > len(known) or any(info is not None and info.label == label for info in known)
+
+
 def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None) -> Iterator[Plan | Refusal | None]:
-    """Plans a rollback to snapshots that were taken one by one. Every space that is asked for must have one."""
+    """Plans a rollback to snapshots that were taken one by one. Every space that is asked for must have one.
+
+    Below a prefix, the label of updates over named spaces means the newest one of each space. Spaces without one stay.
+    """
+    update, each, hint = "" if info is None else str(info.id), False, ""
+    if info is not None and asked.prefix is not None and registry.level >= OWN_UPDATE:
+        if info.prefix is UNSET and asked.to == UPDATE + info.label:
+            update, each = info.label, True
+        elif info.prefix is not UNSET and not asked.prefix.startswith(info.prefix):
+            hint = f". Update {info.id} was over the prefix {info.prefix!r}: name that one"
     if asked.prefix is not None:
         names = list(registry.shown_from("", asked.prefix))
     elif info is not None:
@@ -427,7 +446,7 @@ def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None
         yield Refusal("not_found", deleted if asked.prefix is None else f"no space begins with {asked.prefix!r}")
         return
     wide = registry.level >= CUTS and info is None
-    if len(names) > (CUT_SPACES_MAX if wide else registry.limits.update_spaces_max):
+    if len(names) > (CUT_SPACES_MAX if wide or each else registry.limits.update_spaces_max):
         detail = f"no snapshot {asked.to!r} was taken of all {len(names)} spaces that begin with {asked.prefix!r}"
         yield Refusal("not_found", detail)
         return
@@ -435,17 +454,20 @@ def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None
     changed = writes = 0
     for name in names:
         found = registry.by_name[name]
-        if update := registry.update_over(found):
-            yield in_progress(update, f"space {name!r}")
-            return
         space = resolved(registry, found)
-        target = before_update(registry, space, str(info.id)) if info is not None else space.find(asked.to)
+        if each and not _may_have_had(registry, space, update):
+            yield None
+            continue
+        if other := registry.update_over(found):
+            yield in_progress(other, f"space {name!r}")
+            return
+        target = before_update(registry, space, update) if update else space.find(asked.to)
         if target is None and wide and not space.knows(asked.to):
             late.append(space)
             yield None
             continue
         if not isinstance(target, SnapshotState):
-            yield target or unknown_snapshot(space, asked.to)
+            yield unknown_snapshot(space, asked.to) if target is None else replace(target, detail=target.detail + hint)
             return
         taken[target.facts.index] = target.facts.created_ms
         listed.append((found, target.id))
@@ -454,6 +476,9 @@ def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None
         undone = _undone(registry, space, target.facts.lvc)
         changed, writes = changed + (undone is not None), writes + (undone or 0)
         yield None
+    if each and not listed:
+        yield Refusal("not_found", f"all spaces of {asked.to!r} below {asked.prefix!r} were deleted since")
+        return
     for space in late:  # which was made since, or never had one
         if space.created_ms <= max(taken.values(), default=space.created_ms):
             yield unknown_snapshot(space, asked.to)

@@ -40,6 +40,7 @@ class UpdateBook:
         self.ended_spaces = 0
         self.ids_of: dict[int, list[int]] = {}  # uid of a space -> ids of the known updates over it, ascending
         self._prefixes: dict[str, int] = {}  # of open updates over all spaces below one -> id
+        self._wide: set[int] = set()  # ids of known updates that don't list their spaces
         self._due: list[tuple[int, int]] = []  # heap of (deadline, id); some may be outdated
         self._by_end: list[tuple[int, int]] = []  # heap of (index of the end, id)
         self.table = Rows[int, UpdateInfo](self.find, lambda: [*self.open, *self.ended])
@@ -75,7 +76,7 @@ class UpdateBook:
     def over(self, name: str, uid: int) -> list[int]:
         """Returns the ids of known updates that cover, or covered, that space, ascending."""
         ids = self.ids_of.get(uid, [])
-        wide = [info.id for info in (*self.open.values(), *self.ended.values()) if info.spaces and info.covers(name)]
+        wide = [identity for identity in self._wide if (info := self.find(identity)) and info.covers(name)]
         return sorted({*ids, *wide}) if wide else ids
 
     def covering(self, name: str) -> UpdateInfo | None:
@@ -112,6 +113,8 @@ class UpdateBook:
         self.open[info.id] = info
         if info.prefix is not UNSET:
             self._prefixes[info.prefix] = info.id
+        if info.spaces:
+            self._wide.add(info.id)
         self.open_spaces += _counted(info) - _counted(before)
         heapq.heappush(self._due, (info.due_ms, info.id))
         for part in more:
@@ -134,6 +137,7 @@ class UpdateBook:
 
     def _forget(self, info: UpdateInfo) -> None:
         self.ended_spaces -= _counted(info)
+        self._wide.discard(info.id)
         for part in info.parts:
             ids = self.ids_of[part.uid]
             ids.remove(info.id)
@@ -142,6 +146,8 @@ class UpdateBook:
         self.table.changed.add(info.id)
 
     def _file(self, info: UpdateInfo) -> None:
+        if info.spaces:
+            self._wide.add(info.id)
         if info.state == OPEN:
             self.open[info.id] = info
             self.open_spaces += _counted(info)

@@ -137,6 +137,20 @@ async def test_what_is_bad_goes_back_where_only_one_cluster_has_any(fleet):
         assert (mended.changed, await dens[0].load()) == (1, {"gold": 5})
 
 
+async def test_a_label_of_updates_means_those_of_the_prefix_in_all_clusters(fleet):
+    async with lastgood.connect(fleet["a"].endpoints) as store:
+        spas = [await store.space(f"spa-{number}", create=True) for number in range(12)]
+        assert len({await store.home(spa.name) for spa in spas}) == 3
+        for guarded in (spas, spas[:1]):  # the other clusters have no update of the second label
+            label = f"spas-{len(guarded)}"
+            for space in [*guarded, await store.space("hut", create=True)]:
+                async with space.guard(label, deadline_s=600):
+                    await space.write(0, b"bad")
+            assert (await store.rollback("spa-", update=label)).changed == len(guarded)
+            assert {await spa.read() for spa in spas} == {b""}
+            await spas[0].resync()
+
+
 async def test_a_guard_covers_all_clusters(fleet):
     async with lastgood.connect(fleet["b"].endpoints) as store:
         await written(store, b"good")

@@ -423,7 +423,8 @@ class PostRollbacks(Accountable, kw_only=True):
     prefix: All spaces whose names begin with this; without it those of the update, or of the newest `@label`.
     to: `@label` of snapshots that were taken of all of them, or any other moment as in `at`. Give either this, `update`
         or `at`.
-    update: Label or id of an update over them, however it ended; of several with that label the newest.
+    update: Label or id of an update over them, however it ended; of several with that label the newest. If the spaces
+        below `prefix` had updates of their own with that label, each goes back to its newest one.
     dry_run: Only tell what would change.
     keep_new: Leave spaces that were made since as they are, instead of deleting them.
     fence: Give new epochs to all spaces whose names begin with this, so that writes with an old one are refused.

@@ -224,6 +224,9 @@ class Fleet:
         # With where, only and so on, each space goes back to its own update of that label.
         if args.update is not UNSET and (str(args.update).isdigit() or not chooses(args)):
             member, update = await self._update_named(args.update)
+            covers = args.prefix is None or (update.prefix is not UNSET and args.prefix.startswith(update.prefix))
+            if not covers and not str(args.update).isdigit():  # each cluster finds the updates of its spaces
+                return await self._step(args, **how)
             if member is not self.first and (whole := whole_of(update)) is not None:
                 args = replace(args, update=whole)
             elif update.id <= self.map.copied or (member is self.first and update.keys is not None):

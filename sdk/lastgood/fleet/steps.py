@@ -67,7 +67,9 @@ UNDO: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
 """Label that a rollback in one cluster leaves. Each numbers its own, so clients add the cluster's name."""
 _NONE: Final = "no space begins with"
 _NONE_THEN: Final = "there was no space then"
-_NOTHING: Final = re.compile(f"{_NONE}|has what the condition names|were deleted since|of many spaces are known")
+_NOTHING: Final = re.compile(
+    f"{_NONE}|has what the condition names|were deleted since|of many spaces are known|over spaces below"
+)
 """Refusals which say that a cluster has no space that a step is about."""
 
 Args = requests.PostRollbacks | requests.CreateSnapshots | requests.OpenUpdates | requests.ExtendUpdate

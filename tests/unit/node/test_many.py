@@ -645,6 +645,42 @@ def test_a_prefix_goes_back_to_its_own_update_of_a_label(newer: dict[str, Any]) 
     assert rig.one(RollbackSpacesOp("update:v2", "b")).changed == 1
 
 
+def guarded(rig: Rig, name: str, label: str) -> None:
+    """Writes the label to the space, within an update of its own."""
+    number = rig.one(OpenUpdateOp(label, 60_000, [name])).id
+    rig.apply(Tx(name, [(0, memoryview(label.encode()))]), ConfirmUpdateOp(number))
+
+
+def test_each_space_goes_back_to_its_own_update_of_a_label() -> None:
+    rig, names = Rig(), ["a1", "a2", "a3", "b"]
+    rig.one(LATEST)
+    rig.apply(*map(CreateSpaceOp, names))
+    for name, label in [("a1", "v8"), ("a1", "v9"), ("a2", "v9"), ("a3", "v7"), ("b", "v9")]:
+        guarded(rig, name, label)
+    rig.one(OpenUpdateOp("other", 60_000, ["a3"]))
+    done = rig.one(RollbackSpacesOp("update:v9", "a"))
+    assert done.changed == 2 and [rig.bytes_of(name) for name in names] == [b"v8", b"", b"v7", b"v9"]
+    assert rig.one(RollbackSpacesOp(f"@{done.undo}")).changed == 2
+    assert [rig.bytes_of(name) for name in names] == [b"v9", b"v9", b"v7", b"v9"]
+
+
+def test_the_refusal_of_too_wide_a_prefix_names_that_of_the_update() -> None:
+    rig = Rig()
+    rig.one(LATEST)
+    rig.apply(CreateSpaceOp("a1"), CreateSpaceOp("ab1"))
+    rig.one(ConfirmUpdateOp(rig.one(OpenUpdateOp("v9", 60_000, prefix="ab")).id))
+    assert "over the prefix 'ab'" in rig.one(RollbackSpacesOp("update:v9", "a")).detail
+
+
+def test_a_space_whose_update_is_forgotten_is_not_passed_over() -> None:
+    rig = Rig(limits=StateLimits(updates_kept_max=1))
+    rig.one(LATEST)
+    for name in ("a1", "a2"):
+        rig.one(CreateSpaceOp(name))
+        guarded(rig, name, "v9")
+    assert "'a1', or it ended long ago" in rig.one(RollbackSpacesOp("update:v9", "a")).detail
+
+
 def test_a_route_goes_back_with_its_spaces_or_nothing_does(rig: Rig) -> None:
     """One entry: whoever serves these spaces next finds them as they were, and whoever served them is refused."""
     update = rig.one(OpenUpdateOp("v2", 60_000, prefix="a")).id
