@@ -250,7 +250,7 @@ class BulkRollbacks:
             point_in_time,
             staging,
         )
-        self._running: dict[tuple[object, ...], asyncio.Task[Answer]] = {}  # by request
+        self._running: dict[object, asyncio.Task[Answer]] = {}  # by request
 
     def post_rollbacks(
         self, args: requests.PostRollbacks, reply: Reply, at: str | None = None
@@ -293,17 +293,18 @@ class BulkRollbacks:
 
     async def _once(self, args: requests.PostRollbacks, at_ms: int, reply: Reply) -> None:
         """Runs a rollback to a time, which may outlast its request. A repeated request gets the answer of the same
-        rollback."""
-        key: tuple[object, ...] = args.session, args.seq, args.idempotency_key
+        rollback. A dry run ends with its request."""
         if args.dry_run:
-            key = args.prefix, at_ms, args.keep_new
+            reply(await self._answer(args, at_ms))
+            return
+        key = conditions.identity(args) if args.session is None else (args.session, args.seq)
         answer = self._running.get(key)
-        if answer is None or key == (None, None, None):
+        if answer is None or key is None:
             answer = self._running[key] = asyncio.ensure_future(self._answer(args, at_ms))
             answer.add_done_callback(lambda ended: self._end(key, ended))
         reply(await asyncio.shield(answer))
 
-    def _end(self, key: tuple[object, ...], ended: asyncio.Task[Answer]) -> None:
+    def _end(self, key: object, ended: asyncio.Task[Answer]) -> None:
         if self._running.get(key) is ended:
             del self._running[key]
         if not ended.cancelled():

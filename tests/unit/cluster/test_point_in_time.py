@@ -126,6 +126,32 @@ async def test_who_is_kept_less_finely_goes_back_to_the_state_before_where_that_
     assert (leader.rig.bytes_of("room-6"), leader.rig.bytes_of("room-7")) == (b"", b"bad")
 
 
+async def test_a_dry_run_ends_with_its_client():
+    leader, asked, ended = Leader(), asyncio.Event(), []
+
+    async def caught_up():
+        asked.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.append(True)
+
+    leader.bulk._reads.caught_up = caught_up
+    client = asyncio.ensure_future(leader.ask(dry_run=True))
+    await asked.wait()
+    client.cancel()
+    await asyncio.wait([client])
+    assert ended
+
+
+@pytest.mark.parametrize("same", [{"dry_run": True}, {"idempotency_key": "k"}])
+async def test_a_request_does_not_get_the_answer_of_a_different_one(same):
+    leader = Leader("room-7")
+    asked = [leader.ask(or_before=or_before, **same) for or_before in (False, True)]
+    refused, (answer,) = await asyncio.gather(*asked, return_exceptions=True)
+    assert isinstance(refused, ProblemError) and answer.body.earlier == 1
+
+
 async def test_none_goes_back_where_one_is_thinned(monkeypatch):
     leader = Leader("room-7")
     with pytest.raises(ProblemError, match=r"'room-7' is kept less finely.*--or-before"):
