@@ -40,8 +40,9 @@ INVERSE: Final = 4  # undoing a bulk rollback touches only the spaces that it ch
 CUTS: Final = 4  # bulk rollback to a label from before WIDE, even if spaces were created since
 FLEETS: Final = 4  # snapshots and rollbacks know when they are part of a step over a fleet; copies can be deleted
 WAYS_BACK: Final = 4  # the events of the newest rollbacks of many spaces outlast those of single spaces
-OWN_UPDATE: Final = 4  # for a prefix, the label of an update means the newest one over that prefix
+OWN_UPDATE: Final = 4  # for a prefix, the label of an update means the newest one over it, or over each space
 KEYS_UNDONE: Final = 4  # one change of keys can be undone, and other keys stay
+OWN_KEYS: Final = 4  # a rollback of keys leaves those of `lastgood apply` and of a fleet
 
 
 def _release() -> str:

@@ -220,8 +220,8 @@ def _check_match(tags: str | None, name: str = "If-Match") -> Answer | None:
 def check_keys_rollback(asked: requests.PostKeysRollback) -> Answer | None:
     if (asked.index is None) == (asked.at is UNSET):
         return _bad("exactly one of index and at is needed")
-    if asked.undo and (asked.index is None or asked.dry_run):
-        return _bad("undo goes with an index, and has no dry run: the history of the keys shows that change")
+    if asked.undo and asked.index is None:
+        return _bad("undo goes with an index")
     return check_identity(asked)
 
 

@@ -35,8 +35,8 @@ from lastgood_server.cluster.threads import called_back
 from lastgood_server.node import commands as ops
 from lastgood_server.node.archive.deltas import moved, writes_back
 from lastgood_server.node.follow import find
-from lastgood_server.node.kv_changes import Past, keys_then, past
-from lastgood_server.node.levels import HOLDERS, WIDE
+from lastgood_server.node.kv_changes import Past, before_change, keys_then, past
+from lastgood_server.node.levels import HOLDERS, KEYS_UNDONE, WIDE
 from lastgood_server.node.many import TOO_LATE, at_bulk_snapshot
 from lastgood_server.node.past_states import PastStates
 from lastgood_server.node.pinned import PinnedVersion, pin_live
@@ -75,6 +75,8 @@ class PointInTime:
             reply(await called_back(partial(self._writes.roll_back, recall)))
 
     async def post_keys_rollback(self, args: requests.PostKeysRollback, reply: Reply) -> None:
+        if args.undo:
+            self._writes.need(KEYS_UNDONE, "to undo one change of keys")
         index = args.index or 1
         if args.at is not UNSET and not self._writes.replayed(args):
             moment = conditions.moment_of(await with_time(self._host, args.at))
@@ -84,15 +86,18 @@ class PointInTime:
             registry = self._host.machine.registry
             index = unwrap(await self._reads.sliced(partial(keys_then, registry, args.prefix, at_ms)))
         if args.dry_run:
-            reply(Answer(200, await self._keys_back(args.prefix, index)))
+            reply(Answer(200, await self._keys_back(args.prefix, index, undo=args.undo)))
         else:
             self._writes.roll_back_keys(args, index, reply)
 
-    async def _keys_back(self, prefix: str, index: int) -> answers.KeysRolledBack:
+    async def _keys_back(self, prefix: str, index: int, *, undo: bool) -> answers.KeysRolledBack:
         await self._reads.caught_up()
-        check_no_release_below(self._host.machine.registry, prefix)
-        book = self._host.machine.registry.kv
-        found: Past = unwrap(await self._reads.sliced(partial(past, book, prefix, index)))
+        registry = self._host.machine.registry
+        check_no_release_below(registry, prefix)
+        book = registry.kv
+        found: Past = unwrap(
+            await self._reads.sliced(partial(before_change if undo else past, registry, prefix, index))
+        )
         changes = []
         for key, before in sorted(found.items()):
             now, then = (
@@ -101,7 +106,7 @@ class PointInTime:
             )
             if now != then:
                 changes.append(answers.KeyBack(key, now[0], then[0]))
-        return answers.KeysRolledBack(book.meta.newest, index, len(changes), True, changes[:KEYS_SHOWN_MAX])
+        return answers.KeysRolledBack(book.meta.newest, index - undo, len(changes), True, changes[:KEYS_SHOWN_MAX])
 
     def put_space(self, args: requests.PutSpace, reply: Reply) -> Coroutine[Any, Any, None] | None:
         fork = args.from_

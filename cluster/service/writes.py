@@ -296,8 +296,6 @@ class Writes:
     def roll_back_keys(self, args: requests.PostKeysRollback, index: int, reply: Reply) -> None:
         """Rolls keys back. `index`: the change after which the keys had the wanted state."""
         self.need(KV, "a rollback of keys")
-        if args.undo:
-            self.need(KEYS_UNDONE, "to undo one change of keys")
         if not self.replayed(args):
             check_no_release_below(self._host.machine.registry, args.prefix)
 

@@ -71,6 +71,10 @@ class Keys:
         """
         return await self._rollback(prefix, index, reason=reason, undo=True)
 
+    async def undo_dry_run(self, prefix: str, index: int) -> KeysRolledBack:
+        """Returns what `undo` would change, and changes nothing."""
+        return await self._rollback(prefix, index, dry_run=True, undo=True)
+
     async def _rollback(self, prefix: str, index: int | str | datetime | timedelta, **how: Any) -> KeysRolledBack:
         args = PostKeysRollback(prefix=prefix, **how)
         if isinstance(index, int):
@@ -171,4 +175,6 @@ class SyncKeys(Blocking):
     txn = blocking(Keys.txn)
     history = blocking(Keys.history)
     rollback = blocking(Keys.rollback)
+    rollback_dry_run = blocking(Keys.rollback_dry_run)
     undo = blocking(Keys.undo)
+    undo_dry_run = blocking(Keys.undo_dry_run)

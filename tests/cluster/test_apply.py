@@ -78,6 +78,25 @@ def test_a_route_follows_its_file_and_not_what_was_there_before(user: User, tmp_
     assert "default: v1 -> v3" in user.run("apply", "a.yaml")
 
 
+def test_a_file_is_not_applied_again_when_all_keys_have_gone_back(user: User, tmp_path: Path) -> None:
+    file = tmp_path / "a.yaml"
+    file.write_text("routes:\n  ap-news: {default: v1}\n")
+    user.run("apply", "a.yaml")
+    user.run("kv", "put", "fleet/truck", "good")  # this cluster is no fleet, so the key is a user's
+    good = user.json("kv", "list")["index"]
+    user.run("space", "create", "ap-beside")
+    user.run("backup", "run", "bk", "ap-beside")
+    for number, back in enumerate(
+        [("kv", "rollback", "", "--to", good), ("backup", "restore", "bk", "--keys", "", "--replace")], 2
+    ):
+        file.write_text(f"routes:\n  ap-news: {{default: v{number}}}\n")
+        user.run("apply", "a.yaml")
+        user.run("kv", "put", "fleet/truck", "bad")
+        user.run(*back)
+        assert user.run("apply", "a.yaml") == "nothing differs\n"
+        assert [user.run("kv", "get", key) for key in ("route/ap-news/current", "fleet/truck")] == ["v1", "good"]
+
+
 def test_a_file_says_how_the_next_version_takes_over(user: User, tmp_path: Path) -> None:
     file = tmp_path / "a.yaml"
 

@@ -109,6 +109,8 @@ def test_the_undo_of_a_rollback_leaves_what_other_keys_became_since(running: Loc
         store.kv.txn([KeyStep("set", "u/a", b"2"), KeyStep("set", "u/c", b"2")])
         undo = user.run("kv", "rollback", "u/", "--to", good).partition("undo it: lastgood ")[2]
         store.kv.txn([KeyStep("set", "u/b", b"3"), KeyStep("set", "u/d", b"3")])
+        seen = user.json(*undo.split(), "--dry-run")
+        assert [one["key"] for one in seen["changes"]] == ["u/a", "u/c"] and store.kv.get("u/c") is None
         user.run(*undo.split())
         found = {one.key: one.value for one in store.kv.list("u/").entries}
     assert found == {"u/a": b"2", "u/b": b"3", "u/c": b"2", "u/d": b"3"}

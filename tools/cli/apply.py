@@ -20,6 +20,7 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 import lastgood
+from lastgood.api.operation import APPLIED_KEYS
 from lastgood.releases import move
 from lastgood.requests import KeyStep
 from lastgood.routes.rules import Rules
@@ -252,7 +253,6 @@ def _text(value: Any) -> str:
 # Beside each route the cluster stores which rules were last applied. So a route that was rolled back stays as it is,
 # and a route in the middle of a release is left alone.
 
-APPLIED: Final = "applied/route/"
 WHY: Final = "applied from a file"
 
 
@@ -272,7 +272,7 @@ async def differing_routes(store: lastgood.Store, routes: Mapping[str, DesiredRo
     found = []
     for service, route in routes.items():
         digest = sha256(msgspec.json.encode(route)).hexdigest().encode()
-        applied = await store.kv.get(APPLIED + service)
+        applied = await store.kv.get(APPLIED_KEYS + service)
         draft = await store.routes.draft(service)
         if draft.state.rules is not None and applied is not None and applied.value == digest:
             continue
@@ -282,7 +282,7 @@ async def differing_routes(store: lastgood.Store, routes: Mapping[str, DesiredRo
             before = draft.state.rules.previous
         members = {name: getattr(route, name) for name in Rules.__struct_fields__}
         rules = Rules(**{**members, "previous": before})
-        mark = KeyStep("cas", APPLIED + service, digest, index=0 if applied is None else applied.modify_index)
+        mark = KeyStep("cas", APPLIED_KEYS + service, digest, index=0 if applied is None else applied.modify_index)
         now = draft.state.rules
         release = None if now is None or now.default == route.default else route.release
         found.append(RouteChange(service, draft, version, rules, mark, release))

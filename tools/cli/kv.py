@@ -132,8 +132,8 @@ def rollback(
     if then is None or [time, index, undo].count(None) != 2:
         raise click.UsageError("name a TIME, or an index with --to or --undo")
     if undo and dry_run:
-        raise click.UsageError("--undo has no dry run: `lastgood kv history` shows that change")
-    if undo:
+        done = client.run(lambda store: store.kv.undo_dry_run(prefix, undo))
+    elif undo:
         done = client.run(lambda store: store.kv.undo(prefix, undo, reason=reason))
     elif dry_run:
         done = client.run(lambda store: store.kv.rollback_dry_run(prefix, then))

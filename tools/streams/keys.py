@@ -17,7 +17,7 @@ from blake3 import blake3
 import lastgood
 from lastgood.answers import Found
 from lastgood.api.keys import KEY_STEPS_MAX
-from lastgood.api.operation import FLEET_KEYS
+from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP
 from lastgood.calls import if_there
 from lastgood.requests import KeyStep
 from lastgood_server.tools.streams.format import DamagedStream
@@ -105,7 +105,7 @@ async def save(
     folder = _folder(owner.folder)
     before = await _shelf(repository, f"{folder}/")
     found = await if_there(store.kv.list(""))
-    if found is not None:
+    if found is not None and any(one.key == FLEET_MAP for one in found.entries):  # else they are a user's keys
         found = Found(found.index, [one for one in found.entries if not one.key.startswith(FLEET_KEYS)])
     if found is None or not (before or found.entries):  # also if the nodes are of an older release
         return None
@@ -190,13 +190,18 @@ async def check(repository: Repository) -> AsyncIterator[tuple[str, str | None]]
 async def restore(
     store: lastgood.Store, repository: Repository, saved: KeysBackup, prefix: str, *, replace: bool, drill: bool
 ) -> Restored:
-    """Restores the keys with a prefix. A key that exists with another value stays, unless `replace` is given."""
+    """Restores the keys with a prefix. A key that exists with another value stays, unless `replace` is given.
+
+    The keys of a fleet stay in any case. So do those of `lastgood apply`, or it would apply a bad file again.
+    """
+    in_fleet = await store.kv.get(FLEET_MAP) is not None
     there = {one.key: (one.value, one.flags) for one in (await store.kv.list(prefix)).entries}
     written, differ = 0, list[str]()
     async for rows in read(repository, saved):
         missing: _Rows = []
         for key, value, flags in rows:
-            if not key.startswith(prefix) or key.startswith(FLEET_KEYS) or there.get(key) == (value, flags):
+            stays = (in_fleet and key.startswith(FLEET_KEYS)) or (key in there and key.startswith(APPLIED_KEYS))
+            if not key.startswith(prefix) or stays or there.get(key) == (value, flags):
                 continue
             if key in there and not replace:
                 differ.append(key)

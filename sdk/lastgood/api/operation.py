@@ -54,6 +54,8 @@ FLEET: Final = "Lastgood-Fleet"
 """A header of the stream, from nodes of a fleet: index of its map, the key FLEET_MAP. `?`: that is not known yet."""
 FLEET_KEYS: Final = "fleet/"
 FLEET_MAP: Final = "fleet/map"
+APPLIED_KEYS: Final = "applied/route/"
+"""Prefix of the keys in which `lastgood apply` notes the file that it last applied to each route."""
 FLEET_STEP: Final = "fleet-step-"
 """Idempotency keys `fleet-step-NUMBER-…` mark one cluster's part of a step over a fleet. The prefix may be without
 spaces in that cluster, and a rollback names its undo `before-rollback-fleet-NUMBER`, as in all other clusters."""

@@ -21,7 +21,7 @@ from lastgood_server.node.commands import (
 )
 from lastgood_server.node.kv import KvBook
 from lastgood_server.node.kv_changes import changes
-from lastgood_server.node.levels import KV, Build
+from lastgood_server.node.levels import KV, OWN_KEYS, Build
 from lastgood_server.node.results import KvDone, Refusal, Replayed
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
@@ -248,6 +248,18 @@ def test_a_change_is_undone_whole_or_not_at_all(monkeypatch: pytest.MonkeyPatch)
     assert rig.one(UndoKvOp("", first.index)).code == "outside_window", "only one of its two keys is left in the log"
     assert rig.one(UndoKvOp("a/", second.index)).keys == 1
     assert values(rig) == {"a/1": b"1", "a/2": b"3", "b": b"2"}
+
+
+@pytest.mark.parametrize("level", [OWN_KEYS - 1, OWN_KEYS])
+def test_keys_that_record_what_was_done_go_back_only_if_they_are_named(level: int) -> None:
+    rig = Rig()
+    rig.one(RaiseLevel(Build(level, "")))
+    keys = ["a", "applied/route/a", "fleet/done", "fleet/map"]
+    old, _ = rig.apply(*(KvOp([put(key, value) for key in keys]) for value in (b"old", b"new")))
+    rig.one(RollbackKvOp("", old.index))
+    assert [key for key, value in values(rig).items() if value == b"old"] == (keys if level < OWN_KEYS else ["a"])
+    rig.one(RollbackKvOp("applied/route/", old.index))
+    assert values(rig)["applied/route/a"] == b"old"
 
 
 def test_a_rollback_is_told_of_and_can_be_undone() -> None:
