@@ -414,7 +414,7 @@ class ConsensusCore:
             return self._on_append(peer, message)
         if message["type"] == "install":
             return self.installer.on_install(peer, message)
-        return self.on_beat(peer, message)
+        return self.on_heartbeat(peer, message)
 
     def _append_more(self, peer: Progress, message: Message) -> bool:
         """Journals and acknowledges entries that directly follow this node's last one, the usual case. Returns False if
@@ -450,7 +450,7 @@ class ConsensusCore:
             if not self._have_room_for(found.entries):
                 self.stats["append_without_room"] += 1
                 # A follower without disk space stops acknowledging, but counts as alive.
-                return self.on_beat(peer, message)
+                return self.on_heartbeat(peer, message)
             about.verified = found.verified
             return self.deliver_append(peer, message, about, found.entries, found.verified, found.prev)
         about.hint = found.hint
@@ -459,7 +459,7 @@ class ConsensusCore:
     def _have_room_for(self, entries: Sequence[Any]) -> bool:
         return not [command for command, _, _ in entries if len(command) > 1 and not self.has_room(command)]
 
-    def on_beat(self, peer: Progress, message: Message) -> None:
+    def on_heartbeat(self, peer: Progress, message: Message) -> None:
         self.deliver_append(peer, message, Answering(message["seq"], mute=True), (), 0)
 
     def deliver_append(
@@ -745,7 +745,7 @@ class ReplicationFlow:
             if core.installer.is_needed_by(peer):
                 core.installer.offer(peer)
             elif peer.is_full(core.settings.window_bytes) or core.io.now() < peer.room_at:
-                self.beat(peer)
+                self.heartbeat(peer)
             else:
                 continue
             self._set_aside(peer)
@@ -829,7 +829,7 @@ class ReplicationFlow:
         if "transmission" in message or "serialized" in message:
             raise FailStop("the engine sends chunks or a dump", keys=sorted(message))
         if message["prevLogIdx"] is None:
-            return self.beat(peer)
+            return self.heartbeat(peer)
         entries = message["entries"]
         size, last = sum(len(entry[0]) for entry in entries), entries[-1][1] if entries else None
         seq = peer.on_its_way(size, last, message["commit_index"], core.io.now())
@@ -838,12 +838,12 @@ class ReplicationFlow:
             self._set_aside(peer)
         return None
 
-    def beat(self, peer: Progress) -> None:
+    def heartbeat(self, peer: Progress) -> None:
         """Sends a heartbeat. It restarts the follower's election timer, but compares and commits nothing."""
         core = self._core
         now = core.io.now()
-        if now - peer.beat_at >= core.settings.heartbeat_s / 2:
-            peer.beat_at = now
+        if now - peer.heartbeat_at >= core.settings.heartbeat_s / 2:
+            peer.heartbeat_at = now
             core.wire.queue(peer, {"type": "beat", "term": core.engine.term, "seq": peer.next_seq()})
 
     def _ping(self, peer: Progress) -> None:
@@ -1444,7 +1444,7 @@ class Installer:
         core = self._core
         now = core.io.now()
         if now - peer.asked_install_at < core.settings.heartbeat_s:
-            return core.flow.beat(peer)
+            return core.flow.heartbeat(peer)
         base = core.machine.checkpoint_base()
         if base is None or base.index < core.journal.first_index:
             raise FailStop("the journal was cut before the checkpoint was durable", first=core.journal.first_index)
@@ -1476,7 +1476,7 @@ class Installer:
         if self._ready is None and message.get("first", base.index) <= known:
             # This offer was sent before an earlier install ended, and names a newer checkpoint that is not needed.
             return core.deliver_append(peer, message, Answering(message["seq"], verified=known), (), known)
-        core.on_beat(peer, message)
+        core.on_heartbeat(peer, message)
         if self._ready is not None:
             return self.load(peer)
         if self._fetching is None:

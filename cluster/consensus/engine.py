@@ -349,13 +349,13 @@ class Progress:
     __slots__ = (
         "ahead_ms",
         "asked_install_at",
-        "beat_at",
         "cid",
         "commit_sent",
         "disk_full_refusals",
         "echo",
         "floor",
         "greeted",
+        "heartbeat_at",
         "hi",
         "id",
         "incarnation",
@@ -403,7 +403,7 @@ class Progress:
         self.progress_at = -1e9  # when an answer last came, or a message was sent with none before it on the way
         self.probing = True  # it is not known where the logs meet: one append at a time
         self.commit_sent = 0
-        self.beat_at = -1e9
+        self.heartbeat_at = -1e9
         self.asked_install_at = -1e9
         self.ping_at = -1e9
         self.news: News | None = None  # its latest report about itself

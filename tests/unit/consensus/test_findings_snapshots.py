@@ -33,7 +33,7 @@ def test_s1_a_snapshot_message_commits_nothing(without: Removal | None) -> None:
     assert not any(isinstance(answer, EntryCommitted) for answer in outcome)
 
 
-def test_s1b_a_beat_commits_nothing() -> None:
+def test_s1b_a_heartbeat_commits_nothing() -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), puts(2, 3), commit=1)
     solo.receive("c", type="beat", term=2, seq=1)
