@@ -194,7 +194,7 @@ class ConsensusCore:
         more."""
         return self.engine.behind or bool(self.proposals.queue) or (self.flow.left and self.flow.may_go_on)
 
-    def is_mute(self, peer: Progress) -> bool:
+    def does_not_acknowledge(self, peer: Progress) -> bool:
         """True for a follower that acknowledges nothing to this leader: not yet on this connection, or not for longer
         than the leader's step-down timeout."""
         silent_s = self.io.now() - min(self.engine.answered_at(peer.node), peer.progress_at)
@@ -460,7 +460,7 @@ class ConsensusCore:
         return not [command for command, _, _ in entries if len(command) > 1 and not self.has_room(command)]
 
     def on_heartbeat(self, peer: Progress, message: Message) -> None:
-        self.deliver_append(peer, message, Answering(message["seq"], mute=True), (), 0)
+        self.deliver_append(peer, message, Answering(message["seq"], acknowledges_nothing=True), (), 0)
 
     def deliver_append(
         self,
@@ -1634,7 +1634,7 @@ class Answering:
     seq: int
     verified: int | None = None  # highest index that was compared
     hint: int | None = None
-    mute: bool = False  # the message compared nothing, so the answer acknowledges nothing
+    acknowledges_nothing: bool = False  # true if the message compared no entries
 
 
 class Wire(Transport):  # type: ignore[misc]  # the library has no types
@@ -1673,8 +1673,8 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
             index = about.verified + 1  # acknowledge only entries that were compared
         if reset and about.hint is not None:
             index = about.hint
-        spoken = not about.mute
-        self.acknowledge(peer, about.seq, index, success=success and spoken, reset=reset and spoken)
+        counts = not about.acknowledges_nothing
+        self.acknowledge(peer, about.seq, index, success=success and counts, reset=reset and counts)
 
     def acknowledge(self, peer: Progress, seq: int, index: int, *, success: bool, reset: bool = False) -> None:
         """Answers the append, heartbeat or install `seq`. `index`: the entry that should come next."""

@@ -106,7 +106,7 @@ class PeerStatus:
     problem: str | None  # why there is no connection
     installing: bool = False  # it needs entries that the leader's journal no longer has; known only on the leader
     counts: bool = True  # its acknowledgements count; False once it has another data folder
-    mute: bool = False  # connected, but acknowledges nothing to its leader: `ConsensusCore.is_mute`
+    does_not_acknowledge: bool = False  # although it is connected: see `ConsensusCore.does_not_acknowledge`
     voter: bool = True
     news: News | None = None  # its last report; known only on the leader
     disk_full_refusals: int = 0  # appends in a row that it refused for lack of disk space
@@ -377,7 +377,7 @@ class Replica:
                 problem=self._network.complaint(peer.id),
                 installing=leads and peer in followers and core.installer.is_needed_by(peer),
                 counts=core.membership.follows(peer),
-                mute=leads and peer in followers and core.is_mute(peer),
+                does_not_acknowledge=leads and peer in followers and core.does_not_acknowledge(peer),
                 voter=peer.id in core.membership.voters,
                 news=peer.news if leads and peer.cid is not None else None,
                 disk_full_refusals=peer.disk_full_refusals,

@@ -74,7 +74,7 @@ def _unfitness(peer: PeerStatus, last_index: int) -> str | None:
         return "can't be reached"
     if peer.news is not None and peer.news.disk.full:
         return "has no room on its disk"
-    if peer.mute:
+    if peer.does_not_acknowledge:
         return "acknowledges nothing: its /readyz tells why"
     lag = last_index - (peer.match_index or 0)
     return f"is {lag} entries behind" if peer.installing or lag > HANDOVER_LAG_MAX else None

@@ -205,8 +205,8 @@ class Views:
         role = "leader" if replica.leader == peer.id else "follower" if seen.voter else "learner"
         lag = None if match is None else max(0, last - match)
         disk = None if seen.news is None else seen.news.disk
-        mute = seen.mute and (disk is None or not disk.full)  # a full disk explains enough
-        state = "installing" if seen.installing else "down" if mute else "ready"
+        unresponsive = seen.does_not_acknowledge and (disk is None or not disk.full)  # a full disk explains enough
+        state = "installing" if seen.installing else "down" if unresponsive else "ready"
         if not seen.reachable or not seen.counts:
             state = "down"
         return _row(peer, role, seen.reachable, match, lag, state, replica.config.levels.of(peer.id), disk)

@@ -73,7 +73,7 @@ def lazy_truncate(patches: Patches) -> None:
     deliver = ConsensusCore.deliver_append
 
     def as_sent(self: ConsensusCore, peer: Any, message: Message, about: Answering, *rest: Any) -> None:
-        if message["type"] == "append_entries" and not about.mute:
+        if message["type"] == "append_entries" and not about.acknowledges_nothing:
             self._to_engine(peer, message, about)
         else:
             deliver(self, peer, message, about, *rest)
