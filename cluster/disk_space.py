@@ -1,8 +1,9 @@
-"""Watches the disk space of the nodes, and decides what follows. Runs on the node's loop.
+"""Watches the disk space of the nodes, and hands the leadership over or refuses writes if disks are full.
+Runs on the node's loop.
 
-Each node reports its disk to the leader. A leader with a full disk hands over to a node with free space, if a majority
-then has some. Otherwise it refuses operations that need space, and names the full disks. Operations that free space are
-always accepted.
+Each node reports its disk to the leader. A leader with a full disk hands over to another node if a majority has free
+space. Otherwise it refuses operations that need space, and names the full disks. Operations that free space are
+accepted unless they can't be committed either (`DiskWatch.stuck`).
 """
 
 from __future__ import annotations
@@ -67,7 +68,8 @@ class DiskWatch:
         purge: Callable[[], object],
         tokens: Callable[[], str] = lambda: "",
     ) -> None:
-        """`now`: monotonic seconds. `purge` removes deleted spaces for good, on all nodes. `tokens`: see `News`."""
+        """`now`: monotonic seconds. `purge` removes deleted spaces for good, on all nodes. `tokens` returns the
+        digest of this node's token file, which goes to the leader in the same report (`News`)."""
         self.tokens = tokens
         self._node_id = node_id
         self._machine = machine
@@ -77,7 +79,7 @@ class DiskWatch:
         self._on_fatal = on_fatal
         self._purge = purge
         self._last_full_at = -inf
-        # Time, and bytes that could still be written then.
+        # Samples for the forecast: (time, bytes that could still be written).
         self._left: deque[tuple[float, int]] = deque(maxlen=RATE_LOOKS)
         self._told_at = -inf
         self._unchecked_bytes = 0  # bytes of commands that may be accepted before the next check
@@ -156,7 +158,7 @@ class DiskWatch:
         """Tells whether there is space for an entry, before it is journalled. If not, requests a checkpoint, which may
         free some.
 
-        If the disk can't even be asked, the node ends: it would remain leader and answer no write.
+        If the query for free space fails, the node exits. Otherwise it would remain leader and answer no write.
         """
         if len(raw) < self._unchecked_bytes:
             self._unchecked_bytes -= len(raw)
@@ -172,7 +174,7 @@ class DiskWatch:
 
     @property
     def others_are_full(self) -> bool:
-        """True if operations that need space would not be committed, because too few voters have any."""
+        """True if operations that need space would not be committed, because too few voters have free space."""
         return bool(self._without_room)
 
     def refusal(self, raw: bytes) -> Refusal:
@@ -214,9 +216,9 @@ class DiskWatch:
         if full and 2 * (count - len(away) - len(full)) <= count:
             told = [f"{node_id} has {_told(disk)}" for node_id, disk in full]
             self._without_room = "; ".join([*told, *(f"{node_id} can't be reached" for node_id in away)])
-        # A node with a full disk accepts deletes, unless they come after entries that it has no space for. If most
-        # nodes are in this state, one of them leads soon (`ConsensusCore.tick`). If others can't be reached, no other
-        # node can lead.
+        # A full follower accepts deletes, unless they come after an entry that it has no space for: it is `behind`
+        # then. If a majority is behind, one of these nodes soon becomes leader (`ConsensusCore.tick`). But if nodes
+        # that are behind or unreachable block the majority only together, nothing commits and no other node can lead.
         behind = [peer for peer in voters if peer.reachable and peer.disk_full_refusals >= BEHIND_TRIES]
         one_of_them_leads_soon = 2 * len(behind) > count
         has_no_majority = 2 * (count - len(away) - len(behind)) <= count

@@ -120,13 +120,13 @@ def _run(db: lastgood.sqlite.Connection, name: str, style: Style, queries: tuple
 
 
 def _failure(error: BaseException, local: bool) -> Failure:
-    """Returns the exit of a command. Prefers the cluster's error, if there is one."""
+    """Converts an error into the command's `Failure`. Prefers the cluster's error if that was the cause."""
     cause = error.__cause__ if isinstance(error.__cause__, lastgood.LastgoodError) else error
     return failure(cause, local=local) if isinstance(cause, lastgood.LastgoodError) else Failure(str(cause), code="sql")
 
 
 def _stopped(error: Stopped, script: bool, local: bool) -> Failure:
-    """Returns the exit for a failed statement. For a `script` it names the line, and which changes before it stay."""
+    """Converts a failed statement into a `Failure`. For a `script` it names the line, and the last committed one."""
     told = _failure(error.__cause__ or error, local)
     went_back = error.__cause__ is not None and isinstance(error.__cause__.__cause__, lastgood.StaleEpoch)
     text = "the database went back while this ran" if went_back else told.message
@@ -235,8 +235,8 @@ class Unreadable(Exception):
 
 
 def changes(db: apsw.Connection) -> Iterator[RowChange]:
-    """Yields the differences, table by table. Rows belong together if their primary keys are equal, or else their
-    rowids.
+    """Yields the differences, table by table. Matches rows by primary key, or by rowid if the table has no
+    usable key.
 
     If the columns of a table have changed, only the common ones are compared.
     """

@@ -1,4 +1,7 @@
-"""Reads the pages of a snapshot from a cluster as frames: checks their digests and packs them in threads, in order."""
+"""Sending side of `lastgood send` and of backups: turns a snapshot in a cluster into the frames of a stream.
+
+`look_at` chooses the pages. `frames_of` reads them, and checks their digests and encodes them in threads.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ _ATTEMPTS: Final = 3
 
 
 class WrongPage(Exception):
-    """Three times, the pages read did not have the digests of the snapshot."""
+    """Pages did not match their digests in three reads, or the digests do not give the snapshot's root."""
 
 
 class Moved:
@@ -48,7 +51,7 @@ class Moved:
 
 
 class Outgoing(NamedTuple):
-    """A snapshot whose pages to send are known. Its stream can be made from any frame on, any number of times.
+    """A snapshot and the pages chosen for its stream. The stream can be made repeatedly, starting at any frame.
 
     `space` and `snapshot`: where the pages are read, see `look_at`. `head` describes the stream.
     """
@@ -95,7 +98,7 @@ def snapshot_base(space: lastgood.Space, snapshot: lastgood.Snapshot) -> StreamB
 
 
 def root_of(snapshot: lastgood.Snapshot) -> bytes:
-    """Returns the root of a snapshot. Nodes answer only when they know it."""
+    """Returns the root of a snapshot. A node returns a snapshot only after it has computed the root."""
     invariant(snapshot.root is not None, "a snapshot that is asked for has a root", id=snapshot.id)
     return bytes.fromhex(snapshot.root or "")
 
@@ -105,7 +108,7 @@ async def look_at(
 ) -> Outgoing:
     """Chooses the pages to send. Raises WrongPage if the cluster's digests do not give the snapshot's root.
 
-    `held`: a copy to read from, if the snapshot may be deleted meanwhile.
+    `held`: a fork of the snapshot in a hidden space. Pages are read from it, so the original may be deleted meanwhile.
     """
     source = held or Held(space, snapshot)
     chosen, root = await choose(
@@ -213,7 +216,7 @@ async def in_order(wanted: AsyncIterator[Callable[[], Any]], ahead: int) -> Asyn
 # Chooses the pages of a snapshot to send: all that are not zeros, or those whose digests differ from a base.
 #
 # Digests come as rows of 256 (`node.pinned.DIGEST_ROW`), ascending, in batches, from the cluster or from a backup. Only
-# one batch of each side is in memory. The result takes a bit for each page.
+# one batch of the snapshot and one of the base are in memory. The result takes one bit for each page.
 
 Rows = dict[int, bytes]
 """Leaf number -> digests of its 256 pages, in ascending order of numbers."""
@@ -232,7 +235,7 @@ def decode_rows(raw: bytes | memoryview) -> Rows:
 
 
 class Cursor:
-    """Reads rows of one side, as far as they are requested."""
+    """Reads the digest rows of a snapshot or a base, and fetches batches only when they are needed."""
 
     def __init__(self, batches: AsyncIterator[Rows]) -> None:
         self._batches = batches
