@@ -72,9 +72,13 @@ class Differ(msgspec.Struct, tag=True):
 
 
 class Job(msgspec.Struct, array_like=True):
-    """One space for `Mend`: its content, and either `then`, the content to go back to, or the steps back over older
-    states. `after`: content that the rollback had made which is undone: what is equal there and `then` stays.
-    `rolled_back`: first and last LVC of runs of older states that never count as good."""
+    """One space for `Mend`: its content, and either `then`, the content to go back to, or `steps` back over older
+    states.
+
+    `after` is set to undo an earlier rollback, and is the content that this rollback made. Parts that are equal in
+    `after` and `then` keep their present values. `rolled_back`: ranges (first and last LVC) of older states that never
+    count as good.
+    """
 
     content: bytes
     page_size: int
@@ -85,8 +89,8 @@ class Job(msgspec.Struct, array_like=True):
 
 
 class Mend(msgspec.Struct, tag=True):
-    """Task: make new contents. Answers msgpack with a `Made` for each job. `where`: condition for bad content; None =
-    all is bad. `only`: the part that goes back."""
+    """Task: make new contents. Answers msgpack with a `Made` for each job. `where`: condition for bad content; with
+    None all content is bad. `only`: the part that goes back."""
 
     jobs: list[Job]
     where: str | None
@@ -209,8 +213,11 @@ def _shown(content: bytes, reader: tables.Reader, names: frozenset[str]) -> Any:
 
 
 class _Parts:
-    """Judges older states by what the present one would be with a part of theirs. For members that are bad whatever
-    that part is, such as those of `status == "broken"` where only gold comes back, by what the older state was."""
+    """Judges an older state by putting its part `only` into the present state, and judging the result.
+
+    Some members are bad regardless of that part, for example under `status == "broken"` when only gold goes back. For
+    these it judges the older state itself.
+    """
 
     def __init__(self, condition: Condition, judge: _States, content: bytes, only: Path) -> None:
         """`content`: the present one."""
@@ -457,8 +464,8 @@ def _fill(
     *,
     removes: bool,
 ) -> set[Binding]:
-    """Puts that part of older contents into a state, and returns the groups of members that have got it. `after`: see
-    `Job`. `removes`: a field goes that the map around it did not have then. Raises ValueError."""
+    """Puts that part of older contents into a state, and returns the groups of members that received it. `after`: see
+    `Job`. `removes`: delete a field that its map lacked in the older state. Raises ValueError."""
     done = ABSENT if after is None else with_members(read(after), only)
     olds: dict[int, Any] = {}
     mended, shared = set[Binding](), len(next(iter(found)))
@@ -486,9 +493,9 @@ def _fill(
 
 
 def _reverted(now: Any, done: Any, then: Any) -> Any:
-    """Undoes in `now` what a rollback has changed from `then` to `done`, and keeps all else. Each may be ABSENT. Raises
-    ValueError."""
-    if _is_same(done, then) or (now is ABSENT and done is not ABSENT):  # what was removed since stays away
+    """Undoes in `now` a rollback's change from `then` to `done`, and keeps all other changes. Each value may be ABSENT.
+    Raises ValueError."""
+    if _is_same(done, then) or (now is ABSENT and done is not ABSENT):  # a value that was removed since stays removed
         return now
     if _is_same(now, done) or _is_same(now, then) or not isinstance(now, dict):
         return then

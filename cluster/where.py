@@ -37,7 +37,7 @@ _LIKE_A_NUMBER: Final = re.compile(r"[-+]?\.?\d[\d_,]*\.?[\d,]*")  # 1,000 and .
 
 Member: TypeAlias = tuple[Any, int | None]  # key of a map, or index in a list of that length
 Binding: TypeAlias = tuple[Member, ...]  # the member that each `*` stands for
-Verdicts: TypeAlias = dict[Binding, bool]  # True: bad. Has no members for which nothing can be said
+Verdicts: TypeAlias = dict[Binding, bool]  # True: bad. Omits members to which the condition does not apply
 
 
 class ConditionError(ValueError):
@@ -75,7 +75,8 @@ class Path(NamedTuple):
         return state
 
     def spot(self, state: Any, binding: Binding) -> tuple[Any, Any] | None:
-        """Returns the map or list that holds the field, or would, and its key there; None if there is no such place."""
+        """Returns the map or list that holds the field (or would hold it) and the field's key; None if there is
+        none."""
         *above, last = self.parts
         if not last:  # the path ends with `*`: whole members
             holder = Path(tuple(above)).find(state, binding[:-1])
@@ -143,8 +144,9 @@ class Members(dict[Any, Any]):
 
 
 def with_members(state: Any, path: Path) -> Any:
-    """Replaces, in place, lists that a `*` of the path stands in by `Members`, so that members are found again after
-    others have come, gone or changed places; and `Rows`, whose numbers may change. Those without such a field stay."""
+    """Replaces, in place, each list under a `*` of the path by `Members`, which finds a member even after others were
+    added, removed or moved. Does the same for `Rows`, whose numbers may change. Leaves a list unchanged if no field
+    identifies its members."""
     return _replaced(state, path.lists, lambda inner: _members_of(inner, path.last))
 
 
@@ -168,8 +170,8 @@ def _replaced(state: Any, lists: tuple[str, ...], change: Callable[[Any], Any]) 
 
 
 def _members_of(inner: Any, but: str) -> Any:
-    """Returns `Members` for a list whose members have one of the fields NAMING, or else a text, that differs between
-    them all. Ignores the field `but`, which a rollback changes."""
+    """Returns `Members` for a list if a field is unique among its members: one of NAMING, or else any text field.
+    Ignores the field `but`, which a rollback changes."""
     found = [*inner.values()] if isinstance(inner, Rows) else inner
     if not isinstance(found, list) or not found or not all(isinstance(member, dict) for member in found):
         return inner
@@ -370,7 +372,7 @@ def _spells(text: Any, number: Any) -> bool:
 
 
 def _plain(value: Any) -> Any:
-    """Converts a value to what `lastgood log` shows: times and bytes become text."""
+    """Converts a value to the form that `lastgood log` shows: times and bytes become text."""
     known = value is None or isinstance(value, str | int | float | list | dict)
     return value if known else msgspec.json.decode(json_of(value))
 

@@ -33,7 +33,7 @@ NOT_COMPARED: Final = StateDiff([], False)
 
 
 class _Changed(NamedTuple):
-    """Space that has changed, with its LVC at both times. `key` finds it, also if it is deleted now."""
+    """Space that has changed, with its LVC at both times. `key` finds it even if it is deleted now."""
 
     name: str
     key: str
@@ -55,7 +55,7 @@ class _Author(msgspec.Struct):
 
     space: _Changed  # the space with most of these changes
     newest: int  # LVC of the last one there
-    most: int = 0  # number of them there
+    most: int = 0  # number of changes in that space
     count: int = 0  # in all spaces
     spaces: int = 0
 
@@ -179,8 +179,8 @@ class ChangeReads:
             return lvc
 
     async def _contents(self, one: _Changed) -> tuple[bytes, bytes]:
-        """Contents of a space at both versions. Both are empty if one is no longer stored, or too large to compare:
-        else all would seem new or gone."""
+        """Contents of a space at both versions. Both are empty if one is no longer stored or too large to compare,
+        because otherwise every field would seem added or removed."""
         try:
             before, after = [
                 await self._reads.pin_or_before(one.key, f"lvc:{lvc}", "linearizable")

@@ -39,13 +39,13 @@ from lastgood_server.node.space import SpaceState
 
 Made = TypeVar("Made", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
-# Apply knows an older state only as the hidden space that the leader wrote it to, alone or with its snapshot.
+# Apply sees an older state only as the hidden space that the leader wrote it to, or as a snapshot of that space.
 _OLDER_STATE: Final = re.compile(rf"\('{RESTORED}\w+', '\d+'\)|'{RESTORED}\w{{24}}'")
 
 
 def identity(args: requests.Seated) -> ops.Ident | None:
-    """Name of a request in the idempotency table: a key with the request's digest, or a seq in a session. None if it
-    has neither, so that a repeated request would be done again."""
+    """Identifies a request in the idempotency table: a key with the request's digest, or a seq in a session. Returns
+    None if the request has neither; a retry is then executed again."""
     if args.session is not None:
         return ops.Seat(args.session, args.seq or 0, args.ack or 0)
     if args.idempotency_key is not None:
@@ -54,8 +54,8 @@ def identity(args: requests.Seated) -> ops.Ident | None:
 
 
 def authored(args: requests.Seated) -> ops.RequestId | None:
-    """`identity` together with the author, as an entry of the log has them. Below feature level AUTHORS the author is
-    only the name of the token."""
+    """`identity` together with the author, as a log entry stores them. Below feature level AUTHORS the author is only
+    the name of the token."""
     if args.author is not UNSET:
         return ops.Authored(args.author, identity(args))
     by = getattr(args, "by", msgspec.UNSET)
@@ -90,8 +90,8 @@ def _plain_values(value: Any) -> Any:
 
 
 def live_etag(args: requests.PutData | requests.PostTx, registry: Registry) -> tuple[int, int, int] | None:
-    """Returns the If-Match condition as (uid, epoch, lvc), which apply checks. Of several tags it takes that of the
-    present state, if included. Returns None without a condition, and for `*`, because the space must exist anyway."""
+    """Returns the If-Match condition as (uid, epoch, lvc), which apply checks. Among several tags it prefers the one of
+    the present state. Returns None without a condition, and for `*`, because the space must exist anyway."""
     text = args.if_match
     if text is None or text == ranges.ANY:
         return None

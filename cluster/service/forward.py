@@ -194,7 +194,7 @@ class _Link:
                 self._fail(number, why)
 
     def retire(self) -> None:
-        """Takes no more requests. Those that were not sent are refused; the others wait for their answer or their
+        """Stops accepting requests and refuses the unsent ones. Sent requests still wait for their answer or
         timeout."""
         for number in [number for number in self._waiting if number not in self._sent]:
             self._fail(number, "leadership moved")
@@ -335,7 +335,7 @@ class PeerHistory:
         return None
 
     async def reach(self, space: str, here: Reach) -> Reach:
-        """Returns how far back the space can go. `here`: on this node. Each limit is that of the node with most."""
+        """Returns how far back the space can go on any node. `here`: how far it can go on this node."""
         found = [msgspec.structs.astuple(here)]
         for peer in self._replica.peers():
             there = await self._ask(peer.id, "getReach", requests.GetReach(space=space, consistency="stale"))
@@ -344,7 +344,7 @@ class PeerHistory:
         return Reach(*(min(filter(None, since), default=None) for since in zip(*found, strict=True)))
 
     async def _fetch(self, peer: str, space: str, then: Mapping[str, Any], live: PinnedVersion) -> Past | None:
-        """Copies the version `then` (its size, LVC and epoch) from a node. Returns None if that has dropped it."""
+        """Copies the version `then` (its size, LVC and epoch) from a node. Returns None if that node has dropped it."""
         size, pages = live.heap.page_size, dict[int, bytes]()
         for start in range(0, max(then["size"], live.size), PIECE_BYTES):
             wanted = max(0, min(PIECE_BYTES, then["size"] - start))

@@ -1,8 +1,7 @@
-"""Recent activity for people, made from events: one entry for a release, an update or a series of rollbacks, instead of
-one for each event.
+"""Summarizes events for `lastgood history` and the console: one entry for each release, update or series of rollbacks.
 
-Most events are replicated, so all nodes report the same. Short troubles of nodes are only those that this node has seen
-since its start.
+Most events are replicated, so all nodes report the same. Short outages of nodes are local events: a node reports only
+the ones that it has seen since its start.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from lastgood_server.node.updates import OPEN, UpdateBook
 STEPS_MAX: Final = 100  # of a release
 EVENTS_A_TICK: Final = 1_000  # in one tick of the loop: about a millisecond
 ONE_CAUSE_MS: Final = 10_000  # longest gap within a series of rollbacks or deletions by the same author
-# Two leaders may report the same absence so far apart: cluster/runtime.py delays one of them.
+# Longest gap between two leaders' reports of the same absence: cluster/runtime.py delays one of them.
 ONE_ABSENCE_MS: Final = 40_000
 AWAY: Final = "node {} could not be reached for {:,.0f} s"
 ENDED: Final = {
@@ -38,7 +37,7 @@ ENDED: Final = {
 
 
 class _Row(Struct):
-    """A `Happening` (entry of the answer) in the making. Times in ms."""
+    """A `Happening` (entry of the answer) under construction. Times in ms."""
 
     at: int
     began: int
@@ -59,8 +58,8 @@ class _Row(Struct):
     address: str | None = None
 
     def set_author(self, body: dict[str, Any]) -> None:
-        """Sets the author from the body of an event, unless there is one. Events come newest first, so the author is
-        who acted last."""
+        """Sets the author from the body of an event, unless it is already set. Events come newest first, so the author
+        of the newest event wins."""
         if self.by is None and self.program is None:
             self.by, self.program, self.address = map(body.get, ("by", "program", "address"))
 
@@ -268,7 +267,7 @@ def _row_of(info: UpdateInfo) -> _Row:
 
 
 def _troubles(own: Sequence[dict[str, Any]], absences: Sequence[tuple[str, int]]) -> list[_Row]:
-    """Entries for troubles of nodes that this one has seen, except for `absences`, which the log already has."""
+    """Entries for the outages that this node has seen, except for `absences`, which the log already has."""
     rows: list[_Row] = []
     lost: dict[str, _Row] = {}
     for event in own:

@@ -196,10 +196,8 @@ def check_route_has_rules(book: KvBook, steps: Sequence[requests.KeyStep]) -> No
 
 
 def check_no_release(registry: Registry, steps: Sequence[requests.KeyStep]) -> None:
-    """Raises ProblemError for steps that change who gets which version while a release controls that.
-
-    Otherwise the release would end at its next step, and take back what the old version has written since.
-    """
+    """Raises ProblemError for steps that change the routing while a release controls it. Otherwise the release would
+    abort at its next step, and roll back the old version's writes since then."""
     for step in steps:
         if step.verb == "delete-tree" and step.key.count("/") < 2:  # covers the routes of many services
             check_no_release_below(registry, step.key)
@@ -219,8 +217,8 @@ def check_no_release_below(registry: Registry, prefix: str) -> None:
 
 
 def _open_release(registry: Registry, prefix: str) -> UpdateInfo | None:
-    """Open release that covers keys below `prefix`, or a prefix of it. Only updates with a holder count: that program
-    goes on by itself, and would not notice other changes of these keys."""
+    """Returns the open release whose keys overlap `prefix`. Only updates with a holder count, because the holding
+    program continues on its own and would not notice other changes of these keys."""
     for info in registry.updates.open.values():
         if isinstance(info.keys, KeptKeys) and info.holder is not UNSET:
             kept = info.keys.prefix
@@ -267,7 +265,7 @@ def _versions_with_rules(book: KvBook, steps: Sequence[requests.KeyStep], servic
 
 
 def _routing_after(book: KvBook, steps: Sequence[requests.KeyStep], service: str) -> object:
-    """Values that decide after the steps which user gets which version."""
+    """Returns the values that decide which user gets which version, as they are after the steps."""
     version = _value_after(book, steps, current_key(service))
     if version is None:
         return None

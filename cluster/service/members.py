@@ -30,7 +30,7 @@ from lastgood_server.node.members import MemberRecord
 
 log = get_log("cluster.members")
 
-# A new leader takes changes of members once it has committed an entry of its own: repeat them for this time.
+# A new leader accepts changes of members only after it has committed an entry of its own. Retry for this long.
 NEW_LEADER_S: Final = 1.0
 RETRY_S: Final = 0.02
 HANDOVER_S: Final = 1.0  # longest pause of writes for a handover
@@ -127,7 +127,7 @@ class MemberChanges:
         seq was used for another request."""
         if ident is None:
             return False
-        # A new leader has earlier changes in its log before it has applied them and knows who asked for them.
+        # A new leader may have earlier changes in its log, but learns their request ids only when it applies them.
         try:
             await self._host.replica.read_index()
         except LeaderUnknown:

@@ -247,8 +247,8 @@ class WritePipeline:
             self._propose(half)
 
     def _propose_freeing(self, batch: Batch, refusal: Refusal) -> None:
-        """Proposes only the operations that need no disk space, and refuses the others. Otherwise nobody could roll
-        back or delete while others keep writing to a full disk."""
+        """Proposes only the operations that need no disk space, and refuses the others. Otherwise writes to a full disk
+        would block the rollbacks and deletes in the same batch."""
         taking = list(map(takes_room, batch.operations))
         if all(taking):
             self._refuse(batch, refusal)

@@ -70,7 +70,7 @@ class PointInTime:
                 recall: ops.AdoptOp = conditions.rollback_op(ops.RecallOp, args, lvc=target.lvc, **source)
             else:
                 present = self._host.machine.space(args.space)
-                owner = UNSET if isinstance(present, Refusal) else present.owner  # going back is no write of his
+                owner = UNSET if isinstance(present, Refusal) else present.owner  # a rollback is not the owner's write
                 recall = conditions.adopt_op(args, owner, **source)
             reply(await called_back(partial(self._writes.roll_back, recall)))
 
@@ -237,7 +237,7 @@ AT_ONCE: Final = 8  # spaces processed at the same time
 BYTES_MAX: Final = 1 << 30  # of pages that differ from now, in all spaces
 SPACES_AN_OPERATION: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
 OPERATION_BYTES_MAX: Final = 256 << 10
-UNSETTLED_MAX: Final = 256  # spaces that an entry may have to work out while other writes wait
+UNSETTLED_MAX: Final = 256  # most spaces whose state one entry may have to compute while other writes wait
 SETTLING_S: Final = 0.02
 RECALLED_BYTES: Final = 64  # bytes of an operation for each space, besides its pages
 
@@ -351,14 +351,15 @@ class BulkRollbacks:
         return answer
 
     async def _settled(self, prefix: str | None) -> None:
-        """Waits until the spaces have followed earlier rollbacks. For each space that has not, an entry would have to
-        work out what it will be, and all other writes wait for that entry."""
+        """Waits until earlier rollbacks were applied to the spaces. Otherwise an entry would have to compute the
+        resulting state of each such space, while all other writes wait."""
         seq = self._host.machine.registry.bulk.seq
         while self._is_unsettled(prefix, seq):
             await asyncio.sleep(SETTLING_S)
 
     def _is_unsettled(self, prefix: str | None, seq: int) -> bool:
-        """True if this node leads, and many spaces below the prefix have yet to follow a rollback up to `seq`."""
+        """True if this node leads, and a rollback up to `seq` is still to be applied to many spaces below the
+        prefix."""
         bulk = self._host.machine.registry.bulk
         left = sum(len(bulk.taken[work.take]) - work.place for work in bulk.reverting(prefix or "") if work.seq <= seq)
         return left > UNSETTLED_MAX and self._host.replica.accepting_writes
@@ -471,7 +472,7 @@ class _Submitter:
         self._found_bytes = 0
 
     async def add(self, recalled: ops.Recalled | ops.Replacement) -> None:
-        """Adds the old state of a space. May submit what was collected, and then raises ProblemError if that fails."""
+        """Adds the old state of a space, and may submit the collected states. Raises ProblemError if that fails."""
         if isinstance(recalled, ops.Replacement):
             nbytes = len(recalled.content) + RECALLED_BYTES
         else:

@@ -49,8 +49,7 @@ Versioned: TypeAlias = tuple[Found | Refusal, About | None]  # a result, and the
 NOTHING_SINCE: Final[Mapping[int, tuple[int, bool]]] = {}
 READ_WHOLE_BYTES_MAX: Final = 1024 * 1024  # longer answers are read in pieces from a pinned version
 PIECE_BYTES: Final = 256 * 1024
-# The order of all spaces is kept for this many times the time it took to compute: that takes at most a twentieth of the
-# time.
+# The sorted list of spaces is cached for this many times its computing time, so sorting takes at most 5 % of the time.
 ORDER_KEPT: Final = 20
 
 
@@ -207,8 +206,7 @@ class Reads:
         reply(Answer(200, found, about=self.about(pinned)))
 
     async def _origin(self, name: str, lvc: int) -> tuple[str | None, ...]:
-        """Returns when a version was made, by which transaction, and by whom (token, program, address). None for
-        unknown parts."""
+        """Returns the time, transaction and author (token, program, address) of a version. Unknown parts are None."""
         if (pending := self.pending_authors(name).get(lvc)) is not None:
             return None, None, *self.author(pending)
         rows = await self.sliced(partial(self._host.machine.version_slices, name, before=lvc + 1, limit=1))
@@ -227,9 +225,11 @@ class Reads:
         return self._host.machine.registry.authors.facts(number, by)
 
     async def authors(self, name: str, after: int, upto: int) -> dict[tuple[str | None, str | None], tuple[int, int]]:
-        """Counts the changes of a space after one version, up to another, by author: (token, program) -> (count, newest
-        LVC). Before the undo window the archive knows the last author of each second. Changes by nobody who is known
-        count for (None, None)."""
+        """Counts the changes of a space between two versions by author: (token, program) -> (count, newest LVC).
+
+        The first version is excluded. For changes older than the undo window, the archive knows only the last author of
+        each second. Unknown authors count as (None, None).
+        """
         pending = self.pending_authors(name)
         slices = partial(self._host.machine.version_slices, name, before=upto + 1, limit=upto - after)
         listed = await self.sliced(slices)
@@ -253,7 +253,7 @@ class Reads:
         return pending_authors(self._host.machine.registry, name)
 
     def rolled_back_by(self, name: str) -> dict[int, str]:
-        """Returns who asked for each rollback of the space, by the LVC that it made, as far as events are kept."""
+        """Returns the author of each rollback of the space, by the LVC that it made, as far back as events are kept."""
         events = self._host.machine.registry.events.other_ring
         rollbacks = (event.body for event in events if event.space == name and event.type == "rollback.confirmed")
         return {body["lvc"]: body["by"] for body in rollbacks if body.get("by")}
@@ -262,7 +262,7 @@ class Reads:
         archivist = self._host.archivist
         if archivist is None:
             raise ProblemError("not_found", "this node has no archive")
-        registry = self._host.machine.registry  # it may lag behind what the client knows
+        registry = self._host.machine.registry  # this node may lag behind the client
         await self._find_version(args.consistency, lambda: unwrap(pin_live(registry, args.space, for_long=False)))
         found = answers.Reach(*map(rfc3339, unwrap(await archivist.reach(args.space))))
         if args.consistency != "stale":  # other nodes may go further back
@@ -618,8 +618,8 @@ class Reads:
         self._barrier.run(consistency, look_or_wait if consistency == "stale" else look, reply)
 
     def _with_version(self, space: str, slices: Iterator[Found | Refusal | None]) -> Iterator[Versioned[Found] | None]:
-        """Passes slices on, and adds to the result the version of the space when they began, because that is what they
-        read."""
+        """Passes slices on, and adds the space's version at their start to the result, because they read that
+        version."""
         about = about_space(self._host, space)
         for found in slices:
             yield None if found is None else (found, about)

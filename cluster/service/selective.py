@@ -1,8 +1,8 @@
-"""Rollbacks of only what is bad: of some spaces, each to its own last good state, or of a part of their states.
+"""Selective rollbacks: of chosen spaces, each to its own last good state, or of a part of their states.
 
 The leader examines states in a sandboxed process (cluster/mending.py), finds the new state of each chosen space, and
-proposes one entry for all (node/replacing.py). Spaces that change meanwhile are examined again. As that could go on for
-ever, writes to the chosen spaces are deferred for the last few milliseconds, and for longer if that is not enough.
+proposes one entry for all (node/replacing.py). It examines a space again if that changes meanwhile. To make this loop
+end, it defers writes to the chosen spaces for the last few milliseconds, and for longer if that is not enough.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ class Found(NamedTuple):
 
 
 class _Shortcut(NamedTuple):
-    """The part of a long past that a space needed when it was at `base`. If the space changes meanwhile, this saves
-    reading all of its past again, which would take longer than its writers leave it alone."""
+    """Cached steps from the version `base` of a space to its good states. If the space changes meanwhile, they save
+    reading its whole past again, which would take longer than the pauses between its writes."""
 
     base: int
     steps: list[Back]  # from `base`, one to each good state
@@ -112,7 +112,7 @@ def is_by(named: str, token: str | None, program: str | None) -> bool:
 
 
 class Selective:
-    """Handles all rollbacks of many spaces. Loop thread only. Passes those of whole prefixes on to `bulk`."""
+    """Handles all rollbacks of many spaces, and passes the ones that are not selective to `bulk`. Loop thread only."""
 
     def __init__(self, host: NodeParts, reads: Reads, writes: Writes, staging: StageQueue, bulk: BulkRollbacks) -> None:
         self.host, self.reads, self.writes, self.staging, self._bulk = host, reads, writes, staging, bulk
@@ -173,7 +173,7 @@ class _Search:
         self._by = None if isinstance(args.changed_by, UnsetType) else args.changed_by
         self._target = self._moment(at)
         self._found: dict[int, Found] = {}  # by uid
-        self._without: dict[str, str] = {}  # name -> why that space stays as it is, or what stays in it
+        self._without: dict[str, str] = {}  # name -> why that space, or a part of it, is not rolled back
         self._shortcuts: dict[int, _Shortcut] = {}  # by uid
         self._seen = self._unknown = self._shortcut_bytes = 0
         label = None if self._target is None else self._target.snapshot
@@ -334,7 +334,7 @@ class _Search:
             again = []
             for past, made in zip(todo, await self._made(todo), strict=True):
                 if made.why is not None and not made.used and past.made is not None:
-                    self._keep(past, past.made)  # too long a past: keep what was found in a shorter one
+                    self._keep(past, past.made)  # the past is too long: keep the result from its newer part
                 elif made.without and made.why is None and await self._go_back(past, made):
                     again.append(past)
                 else:
@@ -409,14 +409,13 @@ class _Search:
         return None
 
     async def _was_changed_by(self, pinned: PinnedVersion, lvc: int) -> bool:
-        """True if the request names no author, or one who has changed the space since that version."""
+        """True if the request names no author, or that author has changed the space since that version."""
         return self._by is None or self._has_author(
             pinned.space, await self._reads.authors(pinned.space, lvc, pinned.lvc)
         )
 
     def _has_author(self, name: str, authors: Collection[tuple[str | None, str | None]]) -> bool:
-        """True if the author that the request names is among these. If that can't be told, the answer names the
-        space."""
+        """True if the request's author is among these. If that is unknown, lists the space in the answer."""
         found = any(is_by(self._by or "", *author) for author in authors)
         if not found and (None, None) in authors:
             self._without[name] = BY_UNKNOWN

@@ -27,8 +27,8 @@ from lastgood_server.node.results import Outcome, Refusal
 
 Send = Callable[[int, list[tuple[int, memoryview]]], Awaitable[Any]]
 PARTS_AHEAD: Final = 4
-"""Parts of one transaction that are submitted at a time: the queue of writes is for everybody, and smaller than 64 such
-parts."""
+"""Parts of one transaction that are submitted at a time. All clients share the write queue, which holds fewer than
+64."""
 
 
 class StageSender:
@@ -62,8 +62,8 @@ class StageSender:
         self._call(leader, "commitStaged", commit, reply)
 
     def _call(self, leader: str, op: str, args: Any, reply: Reply) -> None:
-        """Calls the leader only while it leads. A call to the former one would close the connections to its successor,
-        and fail what others are sending there."""
+        """Calls the leader, unless another node leads by now. Calling a former leader would close the connections to
+        its successor, and fail the other requests on them."""
         if self._host.replica.leader == leader:
             self._host.forwarder.call(leader, op, args, reply)
         else:
@@ -134,7 +134,7 @@ def cut(writes: list[tuple[int, memoryview]], part_bytes_max: int) -> list[list[
 
 
 # ------------------------------------------------------------------
-# Queue of large transactions on the leader, which also removes what failed ones leave behind.
+# Queue of large transactions on the leader. It also removes the parts of failed transactions.
 #
 # All of them share the space for staged parts in the replicated state, and the queue of writes. Many at once would fill
 # both with unfinished ones, and none would reach its commit before its client gives up. So a few proceed at a time, and
@@ -214,7 +214,7 @@ class StageQueue:
         submit(answered)
 
     def end(self, stage: str) -> None:
-        """Removes a stage with its parts, refuses those that wait, and lets the next transaction proceed."""
+        """Removes a stage with its parts, refuses its waiting parts, and lets the next transaction proceed."""
         self._running.pop(stage, None)
         given_up = self._queue.pop(stage, None)
         if given_up is not None:

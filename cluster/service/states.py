@@ -119,7 +119,7 @@ class States:
             about: Any = (await self._call("getSpace", requests.GetSpace(space=args.space, consistency="stale"))).body
             if is_problem(about):
                 raise ProblemError("not_found", about["detail"])
-            # With a key, a repeated request has to be the same, whatever the space has by then.
+            # With an idempotency key, a retry must send the same request, even if the space has changed since.
             whole = args.idempotency_key is not None or attempt == ATTEMPTS_MAX
             size, writes = msgspec.msgpack.decode(
                 await self._run_sandboxed(sandbox.Replace(found, args.data, about.page_size, whole))

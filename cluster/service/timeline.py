@@ -1,7 +1,6 @@
-"""Works out times such as `10m ago` by the clock of the leader, who writes it into each entry of the log.
+"""Resolves times such as `10m ago` by the leader's clock, which each log entry records.
 
-Jumps of earlier leaders' clocks are known from the log (node/jumps.py). The clocks of clients and of other nodes don't
-count.
+The log also shows jumps of earlier leaders' clocks (node/jumps.py). The clocks of clients and other nodes are not used.
 """
 
 from __future__ import annotations

@@ -249,14 +249,14 @@ class Writes:
 
         self._submit(operation, told, reply)
 
-    # ------------------------------------------------------------ who writes
+    # ------------------------------------------------------------ recent writers
 
     def report_writers(self, args: ReportWriters, reply: Reply) -> None:
         self._host.writers.hear(args)
         reply(Answer(200, None))
 
     def _written_in(self, epoch: int) -> Iterator[str]:
-        """Spaces that were written to lately and went back by the rollback that gave them this epoch."""
+        """Yields the recently written spaces that were rolled back by the rollback with this epoch."""
         registry = self._host.machine.registry
         operations = [one for one in registry.bulk.operations.values() if one.fence == epoch]
         for name in self._host.writers.spaces:
@@ -306,7 +306,7 @@ class Writes:
         self._submit(operation_of(ops.UndoKvOp if args.undo else ops.RollbackKvOp, args, index=index), told, reply)
 
     def replayed(self, args: requests.Seated) -> bool:
-        """True if the log knows the outcome of this request. That is the answer then, whatever has changed since."""
+        """True if the log has the outcome of this request. A retry gets that outcome, regardless of later changes."""
         registry, ident = self._host.machine.registry, conditions.identity(args)
         return ident is not None and registry.idempotency.peek(ident, registry.now_ms) is not None
 
