@@ -33,11 +33,11 @@ from lastgood_server.wal.disk import Disk
 
 WAITING_BYTES_MAX: Final = 256 << 10  # of one space
 ALL_WAITING_BYTES_MAX: Final = 32 << 20
-SLACK: Final = 8  # as much of the file, one in so many, stays free for what comes
-HEAVY_BYTES: Final = 64 << 10  # so many bytes of deltas in a minute make a chain over hundreds of minutes slow
-WHOLE_EVERY: Final = 8  # a state is written whole after deltas of so many times its size
+SLACK: Final = 8  # one part in this many of the file stays free for new deltas
+HEAVY_BYTES: Final = 64 << 10  # more bytes of deltas per minute make long chains slow
+WHOLE_EVERY: Final = 8  # a whole state is written when its deltas reach this multiple of its size
 MERGED: Final = 32  # spaces whose deltas are merged in one go
-LEAST_BYTES: Final = 4 << 20  # with less room there is none
+LEAST_BYTES: Final = 4 << 20  # with less disk space the node keeps no archive
 DAMAGE: Final = (sqlite3.Error, zstandard.ZstdError, struct.error, ValueError, OSError)
 
 T = TypeVar("T")
@@ -74,14 +74,14 @@ class Waiting:
 
 
 class Archive:
-    """The archive of one node. All calls on one thread. If the disk or the file fails, no call raises: the archive
-    begins anew and raises `losses` by one."""
+    """The archive of one node. All calls run on one thread. If the disk or the file fails, no call raises: the archive
+    starts empty again and increments `losses`."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self.losses = 0
-        self.beginnings = 0  # how often there was nothing
+        self.beginnings = 0  # how often the archive has started empty
         self.nbytes = 0  # of the file
-        self.thinned = (0, 0)  # the newest time until which a space had to give its seconds away, and its uid
+        self.thinned = (0, 0)  # newest time before which per-second deltas were deleted, and the uid of that space
         self._disk, self._path = disk, path
         self._store: Store | None = None
         self._room = 0
@@ -142,7 +142,7 @@ class Archive:
             try:
                 delta = delta_between(newer, older, until_ms)
             except (RottenSlot, TooLarge):
-                continue  # a gap: what is older is within reach from snapshots only
+                continue  # leaves a gap: older states are reachable only from snapshots
             self._keep(store, newer, older, delta)
         return apart
 
@@ -212,7 +212,7 @@ class Archive:
 
     def _open(self) -> None:
         try:
-            self._disk.open(self._path, create=True).close()  # for nobody else to read, as all files of a node
+            self._disk.open(self._path, create=True).close()  # private to the node's user, like all its files
             self._store = Store(self._path)
         except DAMAGE:
             self.losses += 1

@@ -1,5 +1,5 @@
-"""One delta as its reader gets it. The reader may be another process, so this module knows nothing about how a node
-stores."""
+"""One delta as its reader gets it. The reader may be another process, so this module does not depend on the node's
+storage."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Back(msgspec.Struct, array_like=True, frozen=True, gc=False):
     tx_id: str | None  # that made the newer one, where it is known
     lvc: int
     size: int
-    pages: list[tuple[int, bytes]]  # b"" for one that was not there
+    pages: list[tuple[int, bytes]]  # b"" for an absent page
     author: int = 0  # author of the newer state (node/authors.py), 0 if unknown
 
     @property

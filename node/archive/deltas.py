@@ -45,8 +45,8 @@ class BrokenDelta(Exception):
 
 
 class StateRef(NamedTuple):
-    """A state of a space by reference, as it was at `at_ms` by the log's wall clock. With `pages` it is only good for a
-    delta from the newer state whose `leaves` it has."""
+    """A state of a space by reference, as it was at `at_ms` by the log's wall clock. If `pages` is set, `leaves` are
+    those of a newer state, and the reference serves only to make a delta from that state."""
 
     uid: int
     name: str

@@ -36,7 +36,7 @@ from lastgood_server.wal.checks import Corrupt
 LEFT: Final = frozenset({"rollback", "import"})
 BASES_MAX: Final = 64
 PAGES_A_SLICE: Final = 256
-NEAR_MS: Final = 1_000  # a state that was there so close to a moment is that of the moment
+NEAR_MS: Final = 1_000  # a state that was current this close to a moment counts as the state of that moment
 READ_BYTES_MAX: Final = 64 << 10  # of an undo record that is read only to learn its time
 
 
@@ -61,8 +61,8 @@ def present(registry: Registry, space: Brief | SpaceState, at_ms: int) -> StateR
 
 
 def left_since(space: Brief | SpaceState, lvc: int) -> Iterator[SnapshotInfo]:
-    """Yields the snapshots that rollbacks and imports took of that state or of later ones, newest first, without those
-    of the present state. A bulk rollback also takes one of a space that it does not change."""
+    """Yields the snapshots that rollbacks and imports took of that state or of later ones, newest first. Skips
+    snapshots of the present state, which a bulk rollback takes even of a space that it does not change."""
     for identity in reversed(space.snapshots.keys()):
         facts = space.snapshots[identity].facts
         if facts.lvc < lvc and facts.reason != MOMENT:
@@ -88,7 +88,8 @@ def taken_ms(space: SpaceState, lvc: int) -> int:
 
 
 def _places(space: SpaceState) -> Iterator[Place]:
-    """Yields the states of the snapshots. Those that a rollback prepares are older than their time says."""
+    """Yields the states of the snapshots. A snapshot that a rollback has prepared holds a state from before its
+    creation, so its time counts as unknown."""
     for snapshot in space.snapshots.values():
         at_ms = 0 if snapshot.facts.reason == MOMENT else snapshot.facts.created_ms
         yield Place(snapshot.facts.lvc, at_ms, at_ms)
@@ -227,7 +228,7 @@ def _last_before(at_ms: int, recorded: Place | None, taken: Iterable[SnapshotInf
 
 
 def _moment(at_ms: int, lvc: int) -> str:
-    """`at_ms`: 0 where nothing says when it was."""
+    """`at_ms`: 0 if the time is unknown."""
     return f"{shown(at_ms)} (lvc:{lvc})" if at_ms else f"lvc:{lvc}"
 
 

@@ -27,9 +27,9 @@ FOREVER_MS: Final = 1 << 62
 LEVELS: Final = range(len(SPANS_MS))
 WHOLE: Final = len(SPANS_MS)  # a whole state is stored at this plus the level of the deltas that it is deleted with
 ROW_BYTES: Final = 64  # that a row takes beside its body
-GIVEN_ROWS_MAX: Final = 256  # given away in one go
+GIVEN_ROWS_MAX: Final = 256  # rows deleted at a time
 GIVEN_BYTES: Final = 1 << 20  # and about so many bytes
-VACUUM_PAGES: Final = 1_024  # given back to the disk in one go
+VACUUM_PAGES: Final = 1_024  # returned to the disk at a time
 PAGE_BYTES: Final = 4096
 WAL_BYTES: Final = 4 << 20
 
@@ -77,7 +77,7 @@ class Store:
         elif found != FORMAT:
             raise sqlite3.DatabaseError(f"{path} is of format {found}, known is {FORMAT}")
         self._sql.execute(AUTHORS)  # which files of older releases lack
-        # Until when each space has given its seconds away, because there was no room.
+        # uid -> time before which the space's per-second deltas were deleted to free disk space.
         self.thinned_ms: dict[int, int] = dict(ask("SELECT uid, thinned_ms FROM space WHERE thinned_ms > 0"))
 
     def commit(self) -> None:
@@ -147,7 +147,7 @@ class Store:
         self._sql.execute("UPDATE space SET bytes = bytes + ? WHERE uid = ?", (nbytes, uid))
 
     def merge(self, uid: int, now_ms: int) -> None:
-        """Merges the deltas of all completed minutes, hours and days, and deletes what is too old."""
+        """Merges the deltas of all completed minutes, hours and days, and deletes expired rows."""
         known = self._sql.execute("SELECT page_size, merged_ms FROM space WHERE uid = ?", (uid,)).fetchone()
         if known is None:
             return
@@ -193,7 +193,7 @@ class Store:
         (found,) = self._sql.execute(asked, (uid, level)).fetchone()
         return found or 0
 
-    # ------------------------------------------------------------ giving away
+    # ------------------------------------------------------------ freeing disk space
 
     def sizes(self) -> tuple[int, int]:
         """Returns the bytes in use, and those of the file. `give_back` can free the difference."""
@@ -201,13 +201,13 @@ class Store:
         return int(pages - free) * PAGE_BYTES, int(pages) * PAGE_BYTES
 
     def thin(self, now_ms: int) -> int:
-        """Deletes some rows of the space that takes most: its oldest seconds, then minutes, hours and days. Returns its
-        uid, 0 if there is nothing to delete."""
+        """Deletes some rows of the largest space: its oldest seconds, then minutes, hours and days. Returns its uid, or
+        0 if there is nothing to delete."""
         found = self._sql.execute("SELECT uid FROM space WHERE bytes > 0 ORDER BY bytes DESC LIMIT 1").fetchone()
         if found is None:
             return 0
         (uid,) = found
-        self.merge(uid, now_ms)  # for one that has not changed since a crash nobody did
+        self.merge(uid, now_ms)  # still unmerged if the space has not changed since a crash
         if not any(self._give(uid, level, None) for level in LEVELS):
             # Only rows that are not merged yet are left: the space writes more in an hour than the archive may take.
             self._sql.execute("DELETE FROM step WHERE uid = ?", (uid,))
