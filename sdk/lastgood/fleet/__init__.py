@@ -1,7 +1,7 @@
 """Fleets: one service on several clusters. `map.py` says which cluster has a space, `clusters.py` sends requests there.
 
-A client learns of its fleet with its first connection (`Store.ask`). A handle on a space has the client of the cluster
-that the space is in, so its calls cost what they cost without a fleet.
+A client discovers its fleet with its first connection (`Store.ask`). A handle on a space uses the client of that
+space's cluster directly, so a fleet adds no cost to its calls.
 """
 
 from lastgood.fleet.clusters import Fleet as Fleet

@@ -1,4 +1,4 @@
-"""Sends each request of a client to the clusters of its fleet that it is about, and merges their lists."""
+"""Routes each request of a client to the clusters of its fleet that it concerns, and merges their lists."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ _WITH_IDS: Final = (
     requests.PostRollback,
     requests.PostRollbacks,
 )
-"""Requests that name updates, or whose answers or refusals do."""
+"""Requests that name updates, or whose answers or refusals name them."""
 _UPDATE: Final = "update:"
 
 
 async def join(store: Store) -> Fleet | None:
     """Reads the map that the client's cluster has. Returns None if there is none."""
-    # The node that told of the map has it. One that is still starting may only miss it.
+    # The node that reported the map has it. A node that is still starting may not have it yet.
     starts = store.stream.fleet == "?"
     asked = requests.ListKeys(key=FLEET_MAP, consistency="linearizable" if starts else "stale")
     found = await store.stream.ask(asked)
@@ -80,8 +80,11 @@ async def join(store: Store) -> Fleet | None:
 
 
 class Member(Store):
-    """Client of one cluster of a fleet. It uses that cluster alone, but finds every space by its name. Hidden spaces
-    are beside those that they belong to. Updates and undos have the names that the fleet gives them."""
+    """Client of one cluster of a fleet. It uses only that cluster, but finds every space by its name.
+
+    A hidden space is in the same cluster as the space that it belongs to. Updates and undos have their fleet-wide
+    names.
+    """
 
     _is_member = True
 
@@ -113,7 +116,7 @@ class Member(Store):
 
     @property
     def own(self) -> Updates:
-        """Updates as the nodes of this cluster tell them, by their own ids."""
+        """Updates as this cluster's nodes report them, with the cluster's own ids."""
         return Updates(cast(Store, self.stream))
 
     async def _own_update(self, update: int | str) -> int | str:
@@ -246,7 +249,7 @@ class Fleet:
         return member, await member.own.get(update)
 
     async def _step(self, args: Any, **how: Any) -> Any:
-        """Does a step in the clusters that it is about."""
+        """Runs a step in the clusters that it concerns."""
         do: dict[type[Any], Callable[[Any], Any]] = {
             requests.PostRollbacks: self.steps.rollback,
             requests.CreateSnapshots: self.steps.snapshot,
@@ -262,7 +265,7 @@ class Fleet:
         while True:
             try:
                 return await do[type(args)](args)
-            except Taken:  # under this key, clusters would answer what another client has ended
+            except Taken:  # with the old key, clusters would repeat the outcome of the step that another client ended
                 args = replace(args, idempotency_key=self.first.idempotency_key())
 
     async def _ask_update(self, args: Any, **how: Any) -> Any:
@@ -290,8 +293,8 @@ class Fleet:
         return await self.ask_one(member, args, **how)
 
     async def ask_one(self, member: Member, args: Any, **how: Any) -> Any:
-        """Asks one cluster, in the name of its own client. Ids of updates and labels of undos become those that the
-        fleet knows."""
+        """Sends a request to one cluster, as that cluster's client. Translates update ids and undo labels into their
+        fleet-wide forms."""
         holder = getattr(args, "holder", None)
         if isinstance(holder, str):
             args = replace(args, holder=member.holder)
@@ -325,7 +328,7 @@ class Fleet:
         return type(error)(detail, extra=error.extra | ({"update": shown} if "update" in error.extra else {}))
 
     def _shown(self, member: Member, update: Update) -> Update:
-        """Returns an update of one cluster with the id that the fleet knows. A part has that of the whole."""
+        """Returns an update of one cluster with its fleet-wide id. A part gets the id of the whole update."""
         place = 0 if member is self.first or update.id <= self.map.copied else ord(member.name) - ord("a") + 1
         return replace(joined(update, ()), id=whole_of(update) or place * IDS + update.id)
 
@@ -337,7 +340,8 @@ class Fleet:
     # ------------------------------------------------------------ lists
 
     async def all(self, ask: Callable[[Member], Any], members: Iterable[Member] | None = None) -> dict[str, Any]:
-        """Returns the answers by cluster. Notes in `down` which ones gave none, and raises Unavailable if all did."""
+        """Returns the answers by cluster. Records in `down` the clusters that did not answer. Raises Unavailable if
+        none answered."""
         asked = list(self.members.values() if members is None else members)
         found = dict(
             zip(

@@ -1,4 +1,4 @@
-"""The history of a fleet: one entry for each step, though every cluster tells of its own part."""
+"""History of a fleet: merges the entries that each cluster has for its part of a step into one entry."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ _EVENTS: Final = msgspec.msgpack.Decoder(list[dict[str, Any]]).decode
 
 
 class Part(NamedTuple):
-    """Entry of one cluster. `step`: the same for all parts of a step; None if it can't be part of one.
+    """Entry of one cluster.
 
-    `facts`: of a rollback of many spaces its event, of an update its notice.
+    `step`: equal for all parts of a step; None if the entry can't be part of one. `facts`: the event of a rollback of
+    many spaces, or the notice of an update.
     """
 
     row: Happening
@@ -56,7 +57,7 @@ def merged(found: dict[str, list[Part]], copied: int) -> list[Happening]:
     steps: dict[object, dict[str, Part]] = {}
     for name in sorted(found):  # the part of the first cluster stands for all
         for number, part in enumerate(found[name]):
-            # Clusters that were one before a split tell the same of that time.
+            # Clusters that were split from one cluster have the same entries from before the split.
             same = steps.setdefault(part.step or (part.row.at, part.row.what, *part.row.named), {})
             (steps.setdefault((name, number), {}) if name in same else same)[name] = part
     return sorted((_whole(parts, copied) for parts in steps.values()), key=lambda row: row.at, reverse=True)
@@ -74,7 +75,7 @@ def _whole(parts: dict[str, Part], copied: int) -> Happening:
     if row.update is None:
         sums = {key: sum(part.facts[key] for part in parts.values()) for key in ("changed", "made", "restored")}
         deleted = [space for part in parts.values() for space in part.facts.get("deleted", ())]
-        what = row.what.removesuffix(rollback_text(facts, row.named))  # leaves what it did to a route
+        what = row.what.removesuffix(rollback_text(facts, row.named))  # keeps the text about a route
         what += rollback_text({**facts, **sums, "deleted": deleted}, named)
     else:
         notices = [(part.row.what, part.facts["notice"]) for part in parts.values() if part.row is not row]

@@ -31,7 +31,7 @@ class Map(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def first(self) -> str:
-        """The cluster that has the keys: those of programs, and those by which the fleet works together."""
+        """The cluster that stores all keys: the programs' keys, and the keys that coordinate the fleet."""
         return min(self.clusters)
 
     def home(self, space: str) -> str:
@@ -39,7 +39,7 @@ class Map(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def new_map(clusters: Mapping[str, str]) -> Map:
-    """Spreads all names evenly. Raises ValueError for names that are no letters, and for addresses that are none."""
+    """Spreads all names evenly. Raises ValueError for a cluster name that is not a letter, or an invalid address."""
     for name in clusters:
         if len(name) != 1 or name not in string.ascii_lowercase:
             raise ValueError(f"{name!r} is no name of a cluster: use the letters a to z")

@@ -1,16 +1,17 @@
 """Steps over all clusters of a fleet: snapshots, rollbacks and updates of many spaces.
 
-A step is written down in the fleet's lock, a key of the first cluster. Then each cluster does it by one entry of its
-log, and notes the step's number (DONE), so that repeating it changes nothing. Any client that finds the lock unchanged
-for ABANDONED_S finishes the step and frees the lock. Work that a cluster still has to do waits below LATER.
+A client first records the step in the fleet's lock, a key of the first cluster. Then each cluster executes the step as
+one log entry and stores the step's number (DONE), so that a repeat changes nothing. Any client that finds the lock
+unchanged for ABANDONED_S finishes the step and frees the lock. A cluster's pending steps are stored below LATER.
 
-An update is one of each cluster. That of the first cluster decides: it has the holder and the deadline. Before it is
-confirmed, the others must have promised to wait (`_vote`); any client tells them how it ended (`tell`). Their updates
-cover the unused keys `fleet/update/ID/`, by which they are found after the end too.
+A fleet update consists of one update in each cluster, and ends by two-phase commit. The first cluster's update decides:
+it has the holder and the deadline. Before it is confirmed, the other clusters must promise to wait (`_vote`). Any
+client can then send them the outcome (`tell`). Their updates cover the unused keys `fleet/update/ID/`, which identify
+them even after they have ended.
 
-Routes are in the first cluster only. A step that changes one begins there, by an entry that also notes the work of the
-others (`_first_then_others`). A version gets a space only when its cluster has done that work (`settle_route`), so two
-versions never write to it in one epoch.
+Routes are in the first cluster only. A step that changes a route begins there, with an entry that also records the
+other clusters' work (`_first_then_others`). A version gets a space only after that space's cluster has done this work
+(`settle_route`), so two versions never write to it in one epoch.
 """
 
 from __future__ import annotations
@@ -82,9 +83,9 @@ class Step(Struct, omit_defaults=True):
     args: msgspec.Raw
     number: int = 0
     clusters: list[str] | None = None
-    kept: bool = False  # of an update whose block never ran: whether what others have written since stays
+    kept: bool = False  # for an update whose block never ran: keep other clients' writes since it was opened
     update: int = 0  # of an update that is being opened: its id in the first cluster
-    writes: int = 0  # of the lock: a key that gets the same value again keeps its index
+    writes: int = 0  # counts writes of the lock, because a key that gets the same value again keeps its index
 
     def request(self) -> Any:
         return msgspec.json.decode(self.args, type=_KINDS[self.kind])
@@ -99,7 +100,7 @@ _KINDS: Final[dict[str, type[Any]]] = {
 
 
 class OpenUpdate(Struct):
-    """An update over several clusters, until all know how it ended: its id in each of them."""
+    """An update over several clusters, with its id in each. Stored until all of them know its outcome."""
 
     ids: dict[str, int]
     prefix: str | None = None
@@ -119,7 +120,7 @@ class Held:
         self._writing = asyncio.Lock()
 
     async def write(self, **changes: Any) -> None:
-        """Changes what is written in the lock. Raises Taken."""
+        """Changes fields of the step in the lock. Raises Taken."""
         async with self._writing:
             step = replace(self.step, writes=self.step.writes + 1, **changes)
             try:
@@ -162,7 +163,7 @@ class Held:
 
 
 class Steps:
-    """Does steps over all clusters, and finishes those of clients that have died."""
+    """Runs steps over all clusters, and finishes the steps of dead clients."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet, self._first = fleet, fleet.first
@@ -209,7 +210,7 @@ class Steps:
                 await held.free(*self._later(held.step, await self._each(held.step, self._do)))
 
     async def _each(self, step: Step, do: Callable[[Member, Step], Awaitable[Any]]) -> dict[str, Any]:
-        """Returns what each cluster answered, or its error."""
+        """Runs `do` for each cluster of the step. Returns the answer or error of each."""
 
         async def one(name: str) -> Any:
             await self.catch_up(self._fleet.members[name], step.number)
@@ -219,13 +220,14 @@ class Steps:
         return dict(zip(names, await asyncio.gather(*map(one, names), return_exceptions=True), strict=True))
 
     def _later(self, step: Step, found: dict[str, Any]) -> list[KeyStep]:
-        """Returns the changes of keys that note what clusters still have to do."""
+        """Returns the key changes that record the step as pending for each cluster that has not done it."""
         return [_noted(name, step) for name, one in found.items() if _is_late(one)]
 
     async def _first_then_others(self, held: Held, *also: KeyStep) -> dict[str, Any]:
-        """Does a step that the first cluster may refuse because of its keys. Its entry decides, and frees the lock.
+        """Runs a step that the first cluster may refuse because of its keys. That cluster's entry decides the step and
+        frees the lock.
 
-        Returns what each cluster answered, or its error. Raises the refusal of the first one.
+        Returns the answer or error of each cluster. Raises the first cluster's refusal.
         """
         args = held.step.request()
         others = self._others
@@ -240,7 +242,7 @@ class Steps:
         return {self._first.name: done, **found}
 
     async def catch_up(self, member: Member, before: float = inf) -> None:
-        """Does what a cluster still has to do from steps before that number, in order."""
+        """Runs a cluster's pending steps with numbers below `before`, in order."""
         for entry in (await self._first.kv.list(f"{LATER}{member.name}/")).entries:
             step = msgspec.json.decode(entry.value, type=Step)
             if step.number >= before:
@@ -250,11 +252,11 @@ class Steps:
             except Refused as error:
                 if _is_late(error):
                     raise
-                # It can't, whoever asks: what it should go back to is not there.
+                # No retry can succeed: the state to go back to is missing.
             await self._first.kv.delete(entry.key)
 
     async def _do(self, member: Member, step: Step) -> Any:
-        """Lets one cluster do a step, if it has not done so. Returns None if it had."""
+        """Runs a step in one cluster. Returns None if that cluster has already done it."""
         loop = asyncio.get_running_loop()
         until = loop.time() + GUARDS_S
         while True:
@@ -301,7 +303,7 @@ class Steps:
         return found
 
     async def _for(self, member: Member, args: Any) -> Any:
-        """Returns what a request asks of one cluster. Raises NotFound if it is not about that one."""
+        """Returns the part of a request that concerns one cluster. Raises NotFound if there is none."""
         if isinstance(args, requests.ExtendUpdate):
             args = replace(args, spaces=self._here(member, args.spaces))
             if member is self._first:
@@ -364,8 +366,8 @@ class Steps:
         return replace(_sum_up(looked), undo=_undo(held.step), dry_run=False)
 
     async def _look(self, args: requests.PostRollbacks) -> tuple[dict[str, SpacesRolledBack], list[str]]:
-        """Returns what each cluster would change, and those that are down. Raises the refusal of any of them; then
-        nothing has happened."""
+        """Runs a dry run in each cluster. Returns the results, and the names of the clusters that are down. Raises any
+        cluster's refusal; nothing has changed then."""
         nothing: dict[str, Refused] = {}
 
         async def look(member: Member, key: str | None = None) -> Any:
@@ -447,7 +449,7 @@ class Steps:
     async def _open(self, member: Member, step: Step) -> Update:
         """Opens the part of an update that one cluster has, also without spaces: some may be made or added later."""
         args = step.request()
-        key = f"fleet-{args.idempotency_key}"  # who asks again, because he had no answer, gets the same update
+        key = f"fleet-{args.idempotency_key}"  # a retry after a lost answer gets the same update
         args = replace(args, spaces=self._here(member, args.spaces) or None, idempotency_key=key)
         if member is self._first:
             args = replace(args, keys=args.keys or f"{UPDATES}{key}/")
@@ -486,7 +488,7 @@ class Steps:
         return joined(found[self._first.name], found.values())
 
     async def _need_free(self, member: Member, own: int, args: requests.ExtendUpdate) -> None:
-        """Raises UpdateInProgress if another update has a space that is to be added, while that changes nothing."""
+        """Raises UpdateInProgress if another update covers a space that is to be added. Changes nothing."""
 
         def added(name: str) -> bool:
             below = args.prefix is not UNSET and name.startswith(args.prefix)
@@ -521,9 +523,10 @@ class Steps:
         return joined(first, (await self.parts(first)).values())
 
     async def _give_up(self, held: Held) -> None:
-        """Ends an update whose block never ran in the same way in all clusters, and frees the lock.
+        """Ends an update whose block never ran, with the same outcome in all clusters, and frees the lock.
 
-        What others have written since stays if all clusters promise that. Else all go back, as some may have done.
+        Other clients' writes since the opening are kept if all clusters promise to wait. Otherwise all clusters roll
+        back, because some may have done so already.
         """
         opened = await self._each(held.step, self._open)
 
@@ -628,7 +631,7 @@ class Steps:
                 await self.tell(record, update)
 
     async def settle_route(self, member: Member, keys: str) -> None:
-        """Lets a cluster do to its spaces what the first one has done to the route with these keys."""
+        """Brings a cluster's spaces up to date with the first cluster's changes of the route with these keys."""
         for entry in (await self._first.kv.list(FLEET_KEYS)).entries:
             if entry.key.startswith(f"{LATER}{member.name}/"):
                 await self.catch_up(member)
@@ -642,7 +645,7 @@ class Steps:
     # ------------------------------------------------------------ steps of others
 
     async def open_steps(self) -> list[str]:
-        """Describes what is not finished in all clusters. If all are up, `follow` gets some time to finish it."""
+        """Describes the unfinished steps. If all clusters are up, first gives `follow` some time to finish them."""
         for _ in range(50):
             work, updates = [], []
             for entry in (await self._first.kv.list(FLEET_KEYS)).entries:
@@ -663,7 +666,7 @@ class Steps:
         return work + updates
 
     async def follow(self) -> None:
-        """Finishes what clients that died have left, for as long as this client is open."""
+        """Finishes the steps of dead clients, for as long as this client is open."""
         loop, index, seen = asyncio.get_running_loop(), None, (0, 0.0)
         while True:
             try:
