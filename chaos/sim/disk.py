@@ -1,6 +1,6 @@
-"""A disk in memory that forgets what was not synced when the power goes, in every way that a real one may.
+"""A disk in memory that loses unsynced data at a power cut, in every way that a real one may.
 
-Same behaviour as `wal.disk.RealDisk` otherwise (tests/contract/test_disk.py). What can be asked of it:
+Same behaviour as `wal.disk.RealDisk` otherwise (tests/contract/test_disk.py). Its faults and hooks:
 
 - `power_cut()` then `restart()`: unsynced writes are lost, kept or torn at a sector, each by itself; unsynced names
   (create, rename, unlink) are undone from some point on.
@@ -8,7 +8,7 @@ Same behaviour as `wal.disk.RealDisk` otherwise (tests/contract/test_disk.py). W
 - `capacity_bytes`: `full_errno` beyond it. `fail_sync`: EIO from fdatasync, after which the bytes are gone but look
   clean.
 - `flip(path, offset)`: a rotten bit, on disk and in the cache.
-- `kill()`: the process dies, the machine runs on: its files are closed, what it wrote stays in the cache.
+- `kill()`: the process dies, the machine runs on: its files are closed, and its writes stay in the cache.
 - `before_sync(path)`: called before each fdatasync, to block it or count it; `on_effect(text)` before each effect.
 
 A mapped file (`SimFile.map`) is one area of memory that all mappings and `pread` share. The kernel writes mapped pages
@@ -102,7 +102,8 @@ class _Inode:
         if not self.clean and len(self.durable) == self.length:
             memoryview(self.durable)[:] = self.area[: self.length]  # in place: new memory costs more than the copy
             return
-        # What the kernel takes for clean stays as it was: it only sees that a page was written to, or has other bytes.
+        # Pages that the kernel considers clean are not written back. It notices only writes to a page, or changed
+        # bytes.
         self.clean = {at: page for at, page in self.clean.items() if self.area[at : at + len(page)] == page}
         before, self.durable = self.durable, bytearray(self.area[: self.length])
         for at, page in self.clean.items():
@@ -120,7 +121,7 @@ class _Inode:
         return found
 
     def forget_cache(self) -> None:
-        """The power came back: what is there is what the platter has."""
+        """Drops the cache after a power cut, which leaves only the durable bytes."""
         self.pending, self.area, self.clean = [], None, {}
         self.now = bytearray(self.durable)
 

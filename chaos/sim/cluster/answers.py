@@ -1,4 +1,4 @@
-"""What clients were told, judged at once: every state that an answer shows is one that the log went through."""
+"""Checks each answer to a client at once: the log must have gone through every state that an answer shows."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ class Answers:
     # ---------------------------------------------------------------- changes
 
     def acknowledged(self, answer: Answer) -> None:
-        """Whatever was acknowledged is from now on seen by every linearizable read."""
+        """Records an acknowledgement. Every later linearizable read must see its change."""
         self._checker.counts["acks"] += 1
         if answer.about is not None:
             self._checker.told(answer.about.index)
 
     def again(self, op: str, first: Answer, second: Answer | None) -> None:
-        """The same request under the same identity has the same answer, whoever is asked."""
+        """Checks that a repeated request with the same identity gets the same answer from any node."""
         if second is None or (second.status >= 400 and (second.body["retryable"] or second.body["code"] == "gone")):
             return
         said = [{k: body[k] for k in ("lvc", "epoch", "id", "tx_id", "left_snapshot") if k in (body or ())}
@@ -62,7 +62,7 @@ class Answers:
             )
 
     def update(self, body: dict[str, Any], state: str) -> None:
-        """What was said of an update is in the log: it was opened, and how it ended is final."""
+        """Checks an answer about an update: the log has opened it, and its outcome is final."""
         known = self._truth.updates.known.get(body["id"])
         if known is None or known.label != body["label"]:
             self._bad("1 durable", f"update {body['id']} {body['label']} was acknowledged, the log has {known}")

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 OLD: Final = Build(LEVEL - 1, "1.0")
 NEW: Final = Build(LEVEL, "2.0")
 NEW_SHARE: Final = 0.7  # of the starts after the first one
-AGAIN_S: Final = 0.3  # until whoever put an old build into a newer cluster has put the new one back
+AGAIN_S: Final = 0.3  # until the operator replaces a refused old build by the new one
 EVERY: Final = 3  # entry that the new way treats otherwise
 
 
@@ -35,7 +35,7 @@ class Builds:
         self.last = False  # the upgrade comes to its end: every start is one of the new build
 
     def outfit(self, node: SimNode, system: System) -> System:
-        """What is around a process that starts, with the build that it is."""
+        """Returns the `System` for a starting process, with the build that it runs."""
         if not self._world.scenario.builds:
             return system
         new = self.last or node.name in self._refused or (node.starts > 1 and self._rng.random() < NEW_SHARE)

@@ -60,7 +60,7 @@ class SimCalls:
                 self._answered(number, op, _copied(answer))
 
         service = self._node.service
-        if service is None:  # still starting: nobody listens yet
+        if service is None:  # still starting, and not listening yet
             self._finish(number, None)
             return
         try:

@@ -35,7 +35,7 @@ UNKNOWN: Final = -1
 
 
 class Applied(NamedTuple):
-    """What the first node that applied an index did there."""
+    """Entry and outcome at an index, on the first node that applied it."""
 
     term: int
     entry_crc: int
@@ -45,7 +45,7 @@ class Applied(NamedTuple):
 
 
 class Checker(Watch):
-    """One run's. `rotten` holds the nodes whose disks rot: what they can't show is not held against them."""
+    """Checks the invariants of one run. `rotten`: nodes whose disks rot; they may fail to show data."""
 
     def __init__(self) -> None:
         self.world: World | None = None
@@ -143,7 +143,7 @@ class Checker(Watch):
             guard.durable(sound=node.name not in self.rotten)
 
     def installed(self, node: SimNode, base: Base) -> None:
-        """What came from a peer is the state of its index."""
+        """Checks that an installed state is the state at its index."""
         self.counts["installs"] += 1
         self._follow(node.name, node.machine)
         guard = self._guards.get(node.name)
@@ -235,7 +235,7 @@ class Checker(Watch):
             self._see_snapshots(name, machine, index)
 
     def _see_reads(self, name: str, machine: StateMachine, index: int) -> None:
-        """What was decided for many spaces at once shows in all of them, whenever the node makes it so."""
+        """Checks that reads show a bulk operation in all its spaces, even before the node has applied it to them."""
         for space, read in self.truth.reads.get(index, {}).items():
             if (wrong := read.differs(machine, space)) is not None:
                 self.bad("6 many", f"{name} after entry {index}: {space} {wrong}")
@@ -351,7 +351,7 @@ class Checker(Watch):
                 self._same_event(name, event)
 
     def _see_keys(self, name: str, machine: StateMachine, how: str) -> None:
-        """Invariant 8: what was decided under a key is still known."""
+        """Checks invariant 8: the outcome of a request with an idempotency key is still known."""
         for key, row in machine.registry.idempotency.keys.items():
             known = self.truth.idents.get(("key", key))
             if known is None or known[0] != encoded_crc(row.result):
@@ -382,7 +382,7 @@ class Checker(Watch):
 
     @property
     def stays_down(self) -> set[str]:
-        """Nodes that nobody starts again."""
+        """Returns the nodes that will not be restarted."""
         return self.lost - self.returning
 
     def told(self, index: int) -> None:

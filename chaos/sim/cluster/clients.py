@@ -31,7 +31,7 @@ FAR_PAGE: Final = 16  # where padding goes, away from the registers
 
 @dataclass
 class Seen:
-    """What clients know of a space; others outdate it."""
+    """The clients' last view of a space, which may be outdated."""
 
     name: str
     lvc: int = 0
@@ -78,7 +78,8 @@ class SimClient:
             self._session = answer.body["session"]
 
     def settle(self, op: str, args: dict[str, Any]) -> Wait:
-        """(outcome, answer): attempts under one identity until somebody knows; without one, until the first doubt."""
+        """Returns (outcome, answer). Retries under one identity until the outcome is known. Without an identity, stops
+        at the first unknown outcome."""
         identity = self._identity()
         args = {**args, **identity}
         world, node, doubt = self.work.world, self.home, False
@@ -252,7 +253,7 @@ class SimClient:
             op, group = "openUpdates", rng.sample(work.spaces, min(rng.randint(1, 3), len(work.spaces)))
             args |= {"prefix": rng.choice(PREFIXES)} if rng.random() < 0.5 else {"spaces": [one.name for one in group]}
         end = rng.choice(("confirm", "confirm", "abort", "expire", "die"))
-        if end == "die":  # nobody says that the holder lives, so it is aborted long before its deadline
+        if end == "die":  # the holder sends no sign of life, so it is aborted long before its deadline
             args |= {"deadline_s": 3.0, "holder": {"id": label, "lost_s": 0.5}}
         opened_s = work.world.time_s
         work.at_step()

@@ -6,9 +6,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any, Final
 
-LOOK_S: Final = (
-    0.00001  # what one look at a clock costs; without it a core that spins until a time has passed never ends
-)
+LOOK_S: Final = 0.00001  # cost of reading a clock; without it, code that spins until a deadline would never end
 LOOKS_MAX: Final = 200_000  # looks within one event after which the node is called hung
 
 

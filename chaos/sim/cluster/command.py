@@ -37,7 +37,7 @@ class ClusterJob(NamedTuple):
 
     @property
     def command(self) -> str:
-        """What to type to see this run again."""
+        """Returns the command that reproduces this run."""
         more = (" --fleet" if self.fleet else "") + (f" --plant {self.plant}" if self.plant else "")
         return f"python -m lastgood_server.chaos.sim.cluster --trace {self.seed} --nodes {self.nodes}{more}"
 
@@ -59,7 +59,7 @@ def run_one(job: ClusterJob, *, loud: bool = False) -> Verdict:
 def run_all(jobs: list[ClusterJob], processes: int) -> Iterator[tuple[ClusterJob, Verdict]]:
     """One after the other, or in `processes` processes; in order."""
     gc.collect()
-    gc.freeze()  # what was imported need not be looked at after each run
+    gc.freeze()  # the collector need not scan imported objects after each run
     if processes <= 1:
         for job in jobs:
             yield job, run_one(job)

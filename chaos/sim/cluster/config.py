@@ -39,7 +39,7 @@ def peer(name: str) -> Peer:
 
 
 def config_of(name: str, names: list[str], scenario: Scenario) -> SimConfig:
-    """What node `name` of the cluster `names` is told."""
+    """Returns the configuration of node `name` in the cluster `names`."""
     own = peer(name)
     return SimConfig(
         id=name,

@@ -1,6 +1,6 @@
-"""Checksums of replicated state, written without a look at the product's own digests: leaves and slots are read raw.
+"""Checksums of replicated state that are independent of the product's digests: leaves and slots are read raw.
 
-A part that can't be compared, because bits of a page have rotted and nobody has looked at it yet, is None.
+A part is None if it can't be compared, because a page has rotted and the node has not noticed yet.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _plain(thing: object) -> object:
 
 
 class HeldDigest(NamedTuple):
-    """What a slot held at the last look, and what follows from these bytes."""
+    """Content of a slot when it was last read, with its checksums."""
 
     content: bytes
     sum: int
@@ -87,7 +87,7 @@ class Look:
             page, known = bytes(view[slot * size : (slot + 1) * size]), held.get(slot)
             if known is None or known.content != page:
                 known = held[slot] = HeldDigest(page, hash(page), None)
-            if flags[slot] & (HASHED | VERIFIED) == HASHED:  # nobody has looked whether it is what it was
+            if flags[slot] & (HASHED | VERIFIED) == HASHED:  # not verified yet
                 if known.digest is None:
                     known = held[slot] = known._replace(digest=page_digest(page))
                 if known.digest != heap.digests[slot].tobytes():
@@ -111,7 +111,7 @@ def space_sum(space: SpaceState, look: Look) -> int | None:
 
 
 def space_mark(space: SpaceState) -> Facts:
-    """What tells cheaply that a space has changed; bytes never change without it."""
+    """Returns cheap facts that change whenever the space's bytes do."""
     return (
         space.lvc, space.epoch, space.snapshot_seq, len(space.snapshots), space.pinned, space.interval_due_ms,
         space.update, space.seen, space.gone,
@@ -120,7 +120,7 @@ def space_mark(space: SpaceState) -> Facts:
 
 
 def common_facts(machine: StateMachine) -> Facts:
-    """What belongs to no space, cheap enough for every entry."""
+    """Returns the facts that belong to no space. Cheap enough for every entry."""
     registry = machine.registry
     events, book = registry.events, registry.idempotency
     sessions = tuple((n, s.ack, tuple(s.results), s.used_ms) for n, s in book.sessions.items())

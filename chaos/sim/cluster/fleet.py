@@ -4,7 +4,7 @@ Clients are processes that run the SDK's own code (`lastgood.fleet`); only its c
 snapshots, roll back and open updates over both clusters, and die or stand still at any request. Invariants:
 
 13. When no task is left, all clusters carried a step out once, or none did.
-14. What was decided under the fleet's lock is finished before the next step changes anything.
+14. A step decided under the fleet's lock is finished before the next step changes anything.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SimStream:
-    """Asks the nodes of one cluster as `lastgood.stream` does: under one key, until somebody knows the outcome."""
+    """Sends requests to one cluster as `lastgood.stream` does: retries under one key until the outcome is known."""
 
     def __init__(self, world: World, life: Life, rng: random.Random) -> None:
         self._world, self._life, self._rng = world, life, rng
@@ -147,7 +147,7 @@ class FleetRun:
         self.numbers = 0
         self.stopped = self.settled = False
 
-    # ---------------------------------------------------------------- what the clusters do
+    # ---------------------------------------------------------------- watching the clusters
 
     def _watch(self, letter: str, checker: Checker) -> None:
         """Hears of each operation that the cluster decided."""
@@ -301,7 +301,7 @@ class FleetRun:
                 client.end()
 
     def _lose_clients(self) -> None:
-        """All clients die as the first cluster confirms an update, so nobody tells the other one in time."""
+        """Kills all clients as the first cluster confirms an update, so that none tells the other cluster in time."""
         if not self.stopped:
             self._end_clients()
             self.worlds["a"].after(NOBODY_S, self._start_work)

@@ -1,6 +1,6 @@
-"""The guards of the consensus adapter, each with the patch that takes it away: the bug behind it must then show.
+"""The safety checks of the consensus adapter, each with a patch that removes it. The simulation must then find a bug.
 
-The product has no switch for them. What is patched stays so until the `Patches` are undone.
+The product has no switch for them. A patch lasts until the `Patches` are undone.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def install_gate(patches: Patches) -> None:
     patches.set(Installer, "on_install", ungated)
 
 
-# ---------------------------------------------------------------------- whom and what to believe
+# ---------------------------------------------------------------------- validation of messages
 def terms(patches: Patches) -> None:
     """An acknowledgement of another term is dropped."""
     on_ack, on_success, on_new_term = ReplicationFlow.on_ack, ReplicationFlow._on_success, ReplicationFlow._on_new_term

@@ -20,8 +20,8 @@ STEPS_MAX: Final = 60_000
 
 
 def partition(ops: list[Op], truth: Truth) -> dict[int, list[Op]]:
-    """Operations by the uid of the space that they were about. Those that can't be told, and can't have had an effect,
-    are left out; the log says which of unknown outcome took effect, and at which LVC."""
+    """Groups operations by the uid of their space. Leaves out operations whose space is unknown and that can't have had
+    an effect. The log tells which operations of unknown outcome took effect, and at which LVC."""
     uid_of: dict[tuple[str, int], int] = {}
     for uid, space in truth.spaces.items():
         for epoch in set().union(*space.epochs.values()):
@@ -73,7 +73,7 @@ def _start(space: SpaceTruth) -> Any:
 
 
 def _judge_refused(workload: Workload, checker: Checker) -> None:
-    """Invariant 8: what was refused is not in the log."""
+    """Checks invariant 8: no refused request is in the log."""
     truth = checker.truth
     for update in truth.updates.known.values():
         checker.counts[f"updates {update.state}"] += 1
@@ -139,5 +139,5 @@ def judge_nodes(world: World, checker: Checker, when: str) -> None:
 def _look_back(node: SimNode, checker: Checker) -> None:
     try:
         checker.look_back(node.name, node.machine)
-    except Exception as error:  # what can't be read back is a finding like any other
+    except Exception as error:  # unreadable data is a finding like any other
         checker.bad("6 rollback", f"{node.name} can't go back through its undo window: {error!r}")

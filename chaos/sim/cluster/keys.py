@@ -86,7 +86,7 @@ class KeysTruth:
 
 
 def _after(state: State, steps: list[KvStep]) -> tuple[State | None, bool]:
-    """What the steps make of it, None if one can't be done; and whether any changed something on the way."""
+    """Returns the state after the steps (None if one fails), and whether any step changed something."""
     state, fine, touched = dict(state), True, False
     for step in steps:
         there = state.get(step.key)

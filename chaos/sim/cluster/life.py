@@ -1,7 +1,7 @@
-"""One life of a simulated process, from start to its end: what belongs to it does nothing once it is over.
+"""One life of a simulated process, from its start to its end. Its callbacks do nothing afterwards.
 
-Everything that happens in a process passes through `Life.run`: while the process is paused it waits, after its death it
-is dropped. Effects (disk, network) are counted, so that a process can be killed between any two of them.
+All work of a process passes through `Life.run`, which defers it during a pause and drops it after death. Effects (disk,
+network) are counted, so that a process can be killed between any two of them.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Life:
             timeline.running = "-"
 
     def resume(self) -> None:
-        """After a pause: what waited happens now, in order."""
+        """Ends a pause, and runs the deferred work in order."""
         self.paused = False
         waiting, self._waiting = self._waiting, deque()
         for act, args in waiting:

@@ -51,7 +51,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
     def __init__(self, life: Life, network: SimNetwork) -> None:
         self.life = life
         self.network = network
-        self.failed: Callable[[BaseException], None] | None = None  # an exception that nobody took
+        self.failed: Callable[[BaseException], None] | None = None  # gets unhandled exceptions
         self._ready: deque[Ready] = deque()
         self._tasks: dict[asyncio.Task[Any], None] = {}  # held, so that none goes before its time
         self._tick_asked = False
@@ -111,7 +111,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
         if self._late_until_s > timeline.now + TICK_S:
             self._ask_tick()
             return
-        self._tick_asked = True  # what is called soon from here on is seen below
+        self._tick_asked = True  # the code below sees later `call_soon`s
         _set_running_loop(self)
         try:
             while True:
@@ -151,7 +151,7 @@ class NodeLoop(asyncio.AbstractEventLoop):
         self._tasks.pop(task, None)
 
     def end(self) -> None:
-        """The process is dead: its coroutines unwind now, not when somebody collects them."""
+        """Unwinds the coroutines of a dead process now, and not at garbage collection."""
         for task in list(self._tasks):
             coro: Any = task.get_coro()
             for _ in range(UNWOUND_MAX):

@@ -1,7 +1,7 @@
-"""Rollbacks of many spaces as the log has them, and deleted spaces, which can come back.
+"""Model of rollbacks of many spaces, and of deleted spaces that can be restored. Part of `truth.py`.
 
-Part of the truth (`truth.py`). A moment is kept as the LVC of each space that was there: what all of them have to be
-again, and which of them, follows from that alone. Clients that ask for all this are at the end.
+It stores a moment as the LVC of each space that existed then. That alone determines which spaces a rollback must
+restore, and to which state. The clients that request these operations are at the end of the file.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class ManyTruth:
         if returned is not None:
             fresh = [space for space in self.below(moment.prefix) if space.uid in returned]
         back = [space for space in self.gone if space.uid in then]
-        heirs = [truth.living[space.name] for space in back if space.name in truth.living]  # who has their names now
+        heirs = [truth.living[space.name] for space in back if space.name in truth.living]  # now have their names
         made = list({space.uid: space for space in fresh + heirs}.values())
         if asked.keep_new:
             made, back = [], [space for space in back if space.name not in truth.living]
@@ -249,7 +249,7 @@ def use_many(client: SimClient, seen: Seen) -> Generator[Any, Any, None]:
 
 
 def _roll_back(client: SimClient, args: dict[str, Any]) -> Generator[Any, Any, str | None]:
-    """What leads back, if it was done."""
+    """Requests a rollback. Returns its undo if it was done."""
     work, reason = client.work, f"r{client.work.number()}"
     outcome, answer = yield from client.settle("postRollbacks", {**args, "reason": reason})
     if outcome == "fail":

@@ -1,7 +1,7 @@
-"""An operator of a run: machines join and leave, lost disks are replaced, leaders are moved, all while faults go on.
+"""A simulated operator, who adds and removes machines, replaces lost disks and moves the leadership during faults.
 
-Everything goes through the API, as an operator would: a request is repeated, at any node, until it is answered for
-good. What was begun is ended also after the heal; then nothing new is begun.
+It uses only the API, and retries a request at any node until the answer is final. After the heal it finishes its
+current task, but begins no new one.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class Operator:
         return bool(member.voter and member.incarnation == node.runtime.identity.incarnation)
 
     def _leave(self, name: str) -> Steps:
-        """Its process goes on for a while: nobody may be disturbed by it."""
+        """Removes a member. Its process runs on for a while, and must not disturb the others."""
         yield from self._surely("removeMember", {"id": name}, (204, 404))
         yield self.rng.uniform(0.0, 1.0)
         self.world.nodes[name].crash()
@@ -175,7 +175,7 @@ class Operator:
         return self.world.nodes[self.rng.choice(self.world.names)]
 
     def _lead(self) -> Steps:
-        """The leadership is moved about, to somebody or to whoever has all of the log."""
+        """Moves the leadership several times, to a named node or to any node that has the whole log."""
         for _ in range(self.rng.randint(3, 8)):
             if self.stopped:
                 return

@@ -1,7 +1,7 @@
-"""What goes wrong in a run: each fault is one method, each seed draws its own mix of them and how often they strike.
+"""Faults of a run, one method each. Each seed draws its own mix of faults and their frequency.
 
-Faults that cost a node something for good (a lost or rotten disk, a broken fdatasync) strike at most a minority, since
-nothing is promised beyond that.
+Faults that cause permanent loss (a lost or rotten disk, a broken fdatasync) strike at most a minority, because nothing
+is promised beyond that.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ class Nemesis:
             if not node.up and node.name not in self.checker.stays_down:
                 node.start()
 
-    # ---------------------------------------------------------------- whom
+    # ---------------------------------------------------------------- victims
 
     @property
     def _here(self) -> list[str]:
@@ -176,7 +176,7 @@ class Nemesis:
         self.world.network.cut(a, b)
 
     def _deaf(self) -> None:
-        """The leader is heard and hears nobody: what it sends is kept, and it never learns of it."""
+        """Cuts all links to the leader: followers store its entries, but it gets no acknowledgement."""
         leader = self._leader().name
         self.world.trace(f"cut all -> {leader}")
         for name in self._here:
@@ -228,7 +228,7 @@ class Nemesis:
             self._later(self.rng.uniform(2.5, 3.0), lambda: self._down([node], self.rng.random() < 0.7))
 
     def _strand(self) -> None:
-        """The leader is away with entries that nobody else will ever have, for so long that it has to install."""
+        """Isolates the leader with entries that no other node will ever have, for so long that it needs an install."""
         leader = self._leader().name
         self._cut_off([leader])
         self._later(self.rng.uniform(1.5, 3.5), self._mend)
@@ -288,8 +288,8 @@ class Nemesis:
         self._when(lambda node: node.replica is not None and node.replica.installing, self._cut_power, 400, 0.01)
 
     def _ambush(self) -> None:
-        """Somebody is made to install, and soon after one of the next pages that any install verifies, the receiver or
-        the sender dies between two effects, their link breaks or falls silent, or the leader goes."""
+        """Forces an install, and interrupts it soon after one of the next verified pages. The receiver or the sender
+        dies between two effects, their link breaks or falls silent, or the leader is lost."""
         kind = self.rng.choice(("receiver", "receiver", "receiver", "sender", "reset", "silence", "leader"))
         power, after = self.rng.random() < 0.4, self.rng.randint(0, 15)
 

@@ -41,7 +41,7 @@ class End:
         self.closed = False
         self.on_change: Callable[[], None] = lambda: None
         self.on_drain: Callable[[], None] | None = None
-        self._way: deque[tuple[float, bytes | bytearray]] = deque()  # what is on its way from here: (arrives, bytes)
+        self._way: deque[tuple[float, bytes | bytearray]] = deque()  # in flight from here: (arrival time, bytes)
         self._last_s = 0.0
         self._pumping = False
         self.way_bytes = 0
@@ -94,7 +94,7 @@ class End:
             self.on_change()
 
     def close(self) -> None:
-        """An orderly end: what was sent arrives, then the end of it."""
+        """Closes in order: the sent bytes arrive, then the end of the stream."""
         if not self.closed:
             self.closed = True
             if self.broken is None and not self.life.dead:
@@ -102,7 +102,7 @@ class End:
             self.network.forget(self)
 
     def abort(self) -> None:
-        """The other side hears of it when a reset gets there; what is on its way may still arrive before."""
+        """Sends a reset. Bytes in flight may still arrive before it."""
         if not self.closed:
             self.closed = True
             self.network.tell_reset(self, self.other)
@@ -149,7 +149,7 @@ class SimNetwork:
         return seconds
 
     def cut(self, source: str, target: str) -> None:
-        """Nothing gets from source to target; what is under way waits."""
+        """Blocks traffic from source to target. Bytes in flight wait."""
         self._cuts.add((source, target))
 
     def mend(self, source: str, target: str) -> None:
@@ -237,7 +237,7 @@ class SimNetwork:
         self._ends.pop(end, None)
 
     def gone(self, life: Life, *, power: bool) -> None:
-        """A process is dead. Its machine closes its connections; without power nobody does."""
+        """Handles a dead process. Its machine closes its connections, unless it has lost power."""
         for end in [end for end in self._ends if end.life is life]:
             if power:
                 end.lose_what_is_on_its_way(self.rng)
@@ -247,7 +247,7 @@ class SimNetwork:
             self.forget(end)
 
     def power_back(self, name: str) -> None:
-        """A machine is on again: what waits for it gets there, and is refused."""
+        """Turns a machine on again. Traffic that waited for it arrives, and is refused."""
         self.off.discard(name)
         self._go_on(lambda end: end.peer == name)
 

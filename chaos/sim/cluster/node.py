@@ -295,7 +295,7 @@ class SimNode:
         self.world.timeline.after(0.0, self._end, "halt")
 
     def _unhandled(self, error: BaseException) -> None:
-        """An exception that nobody took: in production a line in the log, here a violation."""
+        """Handles an uncaught exception: in production a log line, here a violation."""
         if isinstance(error, PowerCut) or self.life is None or self.life.dead:
             return
         if self.world.loud:
@@ -333,7 +333,7 @@ class SimNode:
         self.world.network.power_back(self.name)
 
     def rot(self, rng: random.Random, prefix: str = "/data/") -> str | None:
-        """A bit of a file flips. What and where; None when there is nothing to rot."""
+        """Flips a bit of a file and says where. Returns None if there is nothing to rot."""
         found = self.disk.rot(rng, prefix)
         if found is not None:
             self.rotten = self.excused = True
@@ -365,5 +365,5 @@ class SimNode:
 
     # ---------------------------------------------------------------- clients
     def call(self, op: str, args: dict[str, Any], done: Done) -> None:
-        """One request of a client; `done(None)`: the connection broke, nobody knows."""
+        """Sends one request of a client. `done(None)`: the connection broke, and the outcome is unknown."""
         self.calls.call(op, args, done)

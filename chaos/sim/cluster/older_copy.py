@@ -1,8 +1,8 @@
-"""All nodes lose power, and one boots from an older copy of its disk: what was acknowledged is there, or a node says
-that the others lack it.
+"""All nodes lose power, and one boots from an older copy of its disk. Either all acknowledged writes survive, or a node
+reports that the others lack them.
 
-Nobody can prevent it: the two that boot first are a majority, and neither has ever seen the last writes. Only the
-journal of the third knows that they were committed.
+The loss can't be prevented: the two nodes that boot first are a majority, and neither has the last writes. Only the
+third node's journal shows that they were committed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ BOOT_S = 10.0
 
 
 def run_older_copy(seed: int) -> str | None:
-    """What went wrong; None when nothing was lost without a word."""
+    """Returns the violation; None if no write was lost silently."""
     rng = random.Random(f"older/{seed}")
     with World(Scenario(), seed) as world:
         world.start()
@@ -35,7 +35,7 @@ def run_older_copy(seed: int) -> str | None:
         for _ in range(rng.randint(1, 5)):
             _write(world, world.names, b"\1")
         _stop(world, behind)
-        last = 1 + rng.randint(2, 8)  # nobody can know of the very last one: its commit is on no disk yet
+        last = 1 + rng.randint(2, 8)  # no node can know of the very last one: its commit is on no disk yet
         for value in range(2, last + 1):
             _write(world, [whole.name, set_back.name], bytes([value]))
         world.run(rng.choice([0.0, 0.01, 0.5]))

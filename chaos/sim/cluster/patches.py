@@ -9,7 +9,7 @@ _MISSING: Final = object()
 
 
 class Patches:
-    """A context; what was set in it is undone at its end, newest first."""
+    """Context manager that undoes its patches at its end, newest first."""
 
     def __init__(self) -> None:
         self._undo: list[tuple[Any, str, Any]] = []

@@ -1,4 +1,4 @@
-"""Planted bugs between the nodes: what is promised, counted, believed and passed on too early."""
+"""Planted bugs in consensus: nodes promise, count, believe or forward something too early."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs of transfers that lose nothing but work: what came is forgotten, asked for twice, counted too early."""
+"""Planted bugs in transfers that only waste work: received data is forgotten, requested twice, or counted too early."""
 
 from __future__ import annotations
 

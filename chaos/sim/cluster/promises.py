@@ -115,9 +115,10 @@ class Promises:
                 checker.bad("1 durable", f"{node.name} counts {peer.id} for entry {index}, it has none of term {there}")
 
     def applied_first(self, node: SimNode, index: int, term: int, raw: bytes, newest: int) -> bool:
-        """Nobody applies what is not committed: durable at a majority of the configuration before it, or a later one.
+        """Checks that an applied entry is committed: durable on a majority of the configuration before it, or of a
+        later one.
 
-        `newest` was applied before, here or elsewhere. False when the entry is not part of the truth.
+        `newest` was applied before, on any node. Returns False if the entry is not part of the truth.
         """
         world = self._checker.world
         if world is None or node.replica is None:

@@ -28,7 +28,7 @@ QUIET_S = 0.5  # of rest before everything is compared
 
 
 class Verdict(NamedTuple):
-    """What a run found: (virtual time, invariant, text), and what happened, for the summary."""
+    """Result of a run: violations as (virtual time, invariant, text), and counts for the summary."""
 
     seed: int
     violations: list[tuple[float, str, str]]

@@ -1,4 +1,4 @@
-"""What one run is made of: sizes, speeds and faults, drawn from the seed so that seeds differ in kind."""
+"""Parameters of one run: sizes, speeds and faults. They are drawn from the seed, so that seeds differ in kind."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Scenario:
     checkpoint_interval_ms: int = 700
     heap_step_bytes: int = 32 * KIB
     spaces_ahead: int = 64  # imaged in one tick ahead of a checkpoint
-    objects_max: int = 1_000  # spaces that stay objects: all others are packed as soon as nobody has them in hand
+    objects_max: int = 1_000  # spaces that stay objects; all others are packed as soon as they are not in use
     transfer_frame_bytes: int = 8 * KIB
     disk_bytes: int = 32 << 20
     batch_bytes_max: int = 8 * KIB
@@ -56,7 +56,7 @@ class Scenario:
     hop_s: tuple[float, float] = (0.0005, 0.003)
     work_s: tuple[float, float] = (0.0001, 0.004)  # until a worker thread begins
     clock_drift: float = 0.02
-    look_ms: float = 0.01  # what a look at the clock costs: jobs take several slices where it is large
+    look_ms: float = 0.01  # cost of reading the clock; if it is large, jobs take several slices
     # ---- of the workload and the nemesis
     space_count: int = 3
     client_count: int = 4
@@ -76,7 +76,7 @@ class Scenario:
         return 2 * (self.segment_bytes + self.undo_segment_bytes) + on_their_way
 
     def limits(self) -> StateLimits:
-        """What the cluster's first entry says."""
+        """Returns the limits for the cluster's first entry."""
         return StateLimits(
             undo_bytes_total=self.undo_bytes_total,
             undo_records_max=self.undo_records_max,

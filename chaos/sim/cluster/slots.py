@@ -1,7 +1,7 @@
-"""Invariant 3 on one life of a node: slots of the durable checkpoint and of the one being written are left alone.
+"""Checks invariant 3 for one life of a node: it changes no slot of the durable checkpoint or of the one being written.
 
-Nobody can see a store into a mapping, so bytes are compared: when a checkpoint is frozen, when it is durable, when the
-next one begins, and when the node goes. Slots that are handed out again are seen at once.
+Stores into a mapping can't be observed, so this compares bytes: when a checkpoint is frozen, when it is durable, when
+the next one begins, and when the node ends. It detects at once if such a slot is allocated again.
 """
 
 from __future__ import annotations

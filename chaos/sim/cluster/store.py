@@ -1,9 +1,8 @@
-"""The checkpoint store on a simulated disk: the twin of `node.checkpoint_store.CheckpointStore`.
+"""Fake of `node.checkpoint_store.CheckpointStore` on a simulated disk.
 
-As LMDB does: what a transaction writes goes beside what the last one wrote and is synced; then one small page, which
-lies in one sector, says which of the two counts. A crash leaves the old checkpoint or the new one. Contents are held to
-the same behaviour by tests/contract/test_checkpoint_store.py. `in_place` is a planted bug: the living image is
-overwritten.
+Like LMDB, a transaction writes its data beside the previous data and syncs it. Then one small page within one sector
+says which of the two is current, so a crash leaves the old checkpoint or the new one. Both stores pass
+tests/contract/test_checkpoint_store.py. `in_place` is a planted bug that overwrites the current image.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ class SimCheckpointStore:
         self._transaction = 0
         self._tables: dict[str, dict[bytes, bytes]] = {name: {} for name in tables}
         self._load()
-        for file in (*self._images, self._meta):  # what is found may be in the cache only, as in the real store
+        for file in (*self._images, self._meta):  # the data may be only in the cache, as in the real store
             file.fdatasync()
 
     def _load(self) -> None:
@@ -125,8 +124,8 @@ class SimCheckpointStore:
         try:
             self._meta.fdatasync()
         except OSError:
-            # The cache still has the new head, and calls it clean: LMDB puts the old one back, so that nobody takes
-            # for a checkpoint what the next power cut takes away (mdb_env_write_meta).
+            # The cache still has the new head, marked clean. LMDB restores the old head (mdb_env_write_meta), so that
+            # no reader trusts a checkpoint that the next power cut would remove.
             self._meta.pwrite(before, META_AT[transaction % 2])
             raise
         self._transaction = transaction

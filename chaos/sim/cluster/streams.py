@@ -104,7 +104,7 @@ class SimSocketStream:
         if self._end.broken is not None:
             raise self._end.broken
 
-    # ---------------------------------------------------------------- what StreamSession wants
+    # ---------------------------------------------------------------- interface for StreamSession
     async def receive(self) -> Message:
         message = await self.next()
         return Message(WSMsgType.CLOSED, None) if message is None else Message(WSMsgType.BINARY, message)
@@ -170,7 +170,7 @@ class SimDialler:
 
 
 class SimApi:
-    """What listens on a node's HTTP address: streams of other nodes only. Clients go through `SimNode.call`."""
+    """Listener on a node's HTTP address, only for streams of other nodes. Clients use `SimNode.call`."""
 
     def __init__(
         self,

@@ -32,7 +32,7 @@ class Waiter:
 
 
 class SimThreads:
-    """Threads of one life. `failed` gets what a thread raised and nobody took."""
+    """Threads of one life. `failed` gets their uncaught exceptions."""
 
     def __init__(
         self, life: Life, rng: random.Random, start_s: tuple[float, float], failed: Callable[[BaseException], None]

@@ -1,11 +1,11 @@
-"""What an install may ask for again, watched in every run: invariant 7 of transfers, "no progress is lost".
+"""Checks invariant 7 in every run: an install loses no progress.
 
-- A page that was verified is never asked for again by the same transfer, whatever was cut or killed. A power cut takes
-  what was not durable, a disk that rots or fails to sync takes what it likes.
-- A page is asked for again only when whoever owed it was lost, refused, lacked it, or sent something else.
-- What an earlier process left is not dropped.
-- What is asked for again is at most a window (1 MiB) for each such interruption.
-- `done_bytes` never falls while a process lives, is at most what was verified, and at most `total_bytes`.
+- A transfer never requests a verified page again, even after cuts and kills. But a power cut may lose pages that were
+  not durable, and a disk that rots or fails to sync may lose any.
+- The receiver requests a page again only if its sender was lost, refused, lacked the page, or sent wrong bytes.
+- Each such interruption repeats at most one window (1 MiB).
+- A restarted receiver keeps the progress of the earlier process.
+- `done_bytes` never falls while a process lives, and exceeds neither the verified bytes nor `total_bytes`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Owed:
 
 @dataclass
 class InstallSeen:
-    """What is known of the transfer towards one node, over all its lives."""
+    """Observations of the transfer to one node, over all its lives."""
 
     verified: set[Page] = field(default_factory=set)
     durable: set[Page] = field(default_factory=set)
@@ -169,7 +169,7 @@ class TransferLimits:
         on, ask = BulkClient.on, BulkClient.ask
 
         def lives(client: BulkClient) -> bool:
-            """False while what is left of a killed process unwinds: its last words reach nobody."""
+            """False while a killed process unwinds, because its last messages are never delivered."""
             return client._hello.node in self._stores
 
         def heard(client: BulkClient, event: Any, *arguments: Any) -> None:
@@ -223,7 +223,7 @@ class TransferLimits:
             install.interruptions += 1
             install.owed = {request: owed for request, owed in install.owed.items() if owed.received}
 
-    # ---------------------------------------------------------------- what is shown
+    # ---------------------------------------------------------------- reported progress
 
     def _progressed(self, name: str, tracked: Tracked) -> None:
         row, store = tracked.row, self._stores.get(name)

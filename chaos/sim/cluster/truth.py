@@ -1,8 +1,8 @@
-"""What the log means: every entry that any node applied first, fed in log order to the model of `chaos/model.py`.
+"""Feeds each entry, when the first node applies it, to the model of `chaos/model.py`, in log order.
 
-In log order nothing has to be searched: each operation and its outcome must be a step of the model, and the bytes that
-the node shows afterwards must be those of the model. Nodes that apply the same entry later are compared with the first
-(`checker.py`). Everything is kept for the whole run, so that what clients saw can be judged against it.
+The order is known, so no search is needed. Each operation and its outcome must be a step of the model, and the node's
+bytes must then equal the model's. `checker.py` compares nodes that apply the entry later with the first. All states are
+kept for the whole run, to check the clients' answers against them.
 """
 
 from __future__ import annotations
@@ -213,7 +213,7 @@ class Truth:
         self._gone(index, truth, space, late)
 
     def _gone(self, index: int, truth: SpaceTruth, space: SpaceState, late: bool) -> None:
-        """Expiry by replicated time, rings and pins: who is gone had to go, who is due is gone."""
+        """Checks expiry by replicated time, rings and pins: exactly the snapshots that had to expire are gone."""
         ring = space.policy.ring
         for identity, (pinned, due_ms) in truth.alive.items():
             if identity in space.snapshots or space.name in self._deleted:
@@ -350,7 +350,7 @@ class Truth:
         self.transactions[outcome.tx_id] = (truth.uid, outcome.lvc)
 
     def _step(self, index: int, truth: SpaceTruth, kind: Any, args: dict[str, Any], result: dict[str, Any]) -> None:
-        """One step of the model; what it can't take is a violation."""
+        """Runs one step of the model. A step that the model refuses is a violation."""
         op = Op(0, kind, truth.name, args, 0.0, 0.0, "ok", result)
         state = truth.model.step(truth.state, op)
         if state is None:
@@ -474,7 +474,7 @@ class Truth:
 
 
 class Read(NamedTuple):
-    """What everybody reads of a space."""
+    """The expected result of reading a space."""
 
     values: tuple[int, ...]
     lvc: int
@@ -485,7 +485,7 @@ class Read(NamedTuple):
         return cls(truth.model.values(truth.state), truth.lvc, truth.state.epoch)
 
     def differs(self, machine: StateMachine, name: str, snapshot: str | None = None) -> str | None:
-        """What a node shows instead. A page that has rotted is refused, as it has to be: rule 9 looks at that."""
+        """Describes how a node's read differs. A read of a rotten page must be refused; invariant 9 checks that."""
         try:
             read = machine.read(name, 0, BYTES, snapshot=snapshot)
         except RottenPage:

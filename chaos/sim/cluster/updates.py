@@ -30,9 +30,10 @@ EVERY: Final = 1 << 32  # above the hash of each name
 
 @dataclass
 class UpdateTruth:
-    """One update. `spaces`: uid of each that it is, or was, over, and the LVC that it goes back to.
+    """One update. `spaces`: the uid of each space that it covers or covered, and the LVC to go back to.
 
-    With a `prefix` it is over all spaces below that with a hash below `high`: who comes meanwhile goes at its end.
+    With a `prefix` it covers all spaces below that whose hash is below `high`. Its rollback deletes spaces created
+    meanwhile.
     """
 
     id: int
@@ -62,7 +63,7 @@ class UpdatesTruth:
     # ---------------------------------------------------------------- an entry
 
     def expire(self, index: int, machine: StateMachine) -> None:
-        """What is due when the entry begins goes back before any of its operations."""
+        """Rolls back the updates that are due at the start of the entry, before any of its operations."""
         now_ms = self._truth.now_ms
         for _, identity in sorted((one.due_ms, one.id) for one in self.open.values() if one.due_ms <= now_ms):
             info = machine.registry.updates.find(identity)
@@ -120,7 +121,7 @@ class UpdatesTruth:
         ]
         many = self._truth.many
         gone = [one for one in many.gone if one.name.startswith(prefix) and low <= hash_of(one.name) < high]
-        below = {space.uid for space in [*many.below(prefix, low, high), *gone]}  # who is deleted may come back
+        below = {space.uid for space in [*many.below(prefix, low, high), *gone]}  # deleted spaces may come back
         return [one.id for one in others if one in near or below & one.spaces.keys()]
 
     def _opened(self, index: int, asked: OpenUpdateOp, outcome: Any) -> None:
@@ -208,8 +209,8 @@ class UpdatesTruth:
             self._bad(index, f"update {update.id} was {update.state} before, and now it is {how}")
 
     def _go_back(self, index: int, update: UpdateTruth, info: UpdateInfo) -> None:
-        """All spaces of the update, into new epochs: one by one, or all into the same. Who came meanwhile is gone, and
-        who was deleted is back."""
+        """Rolls all spaces of the update back, each into a new epoch of its own or all into the same. Spaces created
+        meanwhile are deleted, and deleted ones are restored."""
         truth, epoch = self._truth, info.epoch or 0
         made = [one for one in truth.living.values() if update.covers(one.name) and one.uid not in update.spaces]
         if len(made) != (info.made or 0):

@@ -1,4 +1,4 @@
-"""What a world tells of its nodes while it runs. The checker listens; nothing here may change a run."""
+"""Callbacks by which a world reports on its nodes to the checker. They must not change a run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Watch:
         """All up to `index` is applied here; called in the loop's tick in which that happened."""
 
     def durable(self, node: SimNode, base: Base) -> None:
-        """A checkpoint is committed; what only the one before referred to may be reused from now on."""
+        """A checkpoint is committed. Slots that only the previous one used may be reused from now on."""
 
     def installed(self, node: SimNode, base: Base) -> None:
         """A state that came from a peer has become this node's."""

@@ -47,7 +47,7 @@ class Workload:
         mix["write"] = max(mix["write"], MIX["write"])
         mix["read"] = max(mix["read"], 6)
         mix["update"], mix["many"], mix["keys"] = scenario.updates, scenario.many, scenario.keys
-        self.keys_acked = 0  # index of the newest change of keys that somebody knows of
+        self.keys_acked = 0  # index of the newest change of keys that any client knows
         self._mix = mix
         self._probe: str | None = None  # what the write after the heal waits for; None: not begun
 

@@ -1,4 +1,4 @@
-"""A whole cluster under one seed: virtual time, network, nodes. What works on it and judges it comes from outside."""
+"""A whole cluster under one seed: virtual time, network, nodes. The caller adds the workload and the checker."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STEP_S = 0.25  # the run looks for violations so often
 
 
 class Violation(Exception):
-    """Raised by nobody: violations are collected."""
+    """Never raised: violations are collected."""
 
 
 class World:
@@ -107,7 +107,7 @@ class World:
         while self.timeline.now < stop_s and not self.violations:
             self.timeline.run_until(min(stop_s, self.timeline.now + STEP_S))
 
-    # ---------------------------------------------------------------- what is known of it
+    # ---------------------------------------------------------------- observations
     def trace(self, text: str) -> None:
         line = f"{self.timeline.now:9.4f} {text}"
         self.lines.append(line)
@@ -136,7 +136,7 @@ class World:
 
 
 class LogLines:
-    """The nodes' logs as lines of the trace, when somebody looks at it."""
+    """Adds the nodes' logs to the trace, if the run is traced."""
 
     def __init__(self, world: World) -> None:
         self._world = world
