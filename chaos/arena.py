@@ -1,7 +1,7 @@
-"""A cluster under faults for the length of one run: nodes, proxies, time, chance and a voice.
+"""A cluster under faults for one run: its nodes, proxies, clock, random generator and output.
 
-Scenarios call these methods from the event loop; what blocks (signals, the proxy's control pipe, starting processes)
-runs in a thread, so that the clients' clock never stands still.
+Scenarios call these methods from the event loop. Blocking work (signals, the proxy's control pipe, starting processes)
+runs in a thread, so that it never stalls the clients.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import ask, cluster_view
 
 LEADER_WAIT_S = 15.0
-CUTS = ("cut-off", "cut", "deaf", "mute", "chain", "ring", "flapping")  # what a heal ends
+CUTS = ("cut-off", "cut", "deaf", "mute", "chain", "ring", "flapping")  # faults that a heal ends
 FILL_SPACE = "chaos-fill"
 FILL_CHUNK = 256 * 1024
 FILL_SPAN = 96 * FILL_CHUNK
 
 
 class NobodyLeads(Exception):
-    """Nobody led for longer than any scenario may wait."""
+    """The cluster had no leader for longer than any scenario may wait."""
 
 
 class ArenaDrill:
@@ -135,8 +135,8 @@ class ArenaDrill:
         return self.machines_or_none
 
     async def kill(self, node_id: str) -> None:
-        """SIGKILL; returns when the process is gone. What a frozen process or one on a frozen disk does with the signal
-        waits for the thaw, so it thaws after the signal."""
+        """Sends SIGKILL and returns when the process is gone. A frozen process, or one on a frozen disk, dies only
+        after a thaw, so a thaw follows the signal."""
         self.timeline.begin("killed", [node_id])
         await asyncio.to_thread(self.cluster.signal, node_id, signal.SIGKILL)
         if self.machines_or_none is not None:
@@ -171,7 +171,7 @@ class ArenaDrill:
         return self.machines_or_none.broken() if self.machines_or_none is not None else []
 
     def ended(self) -> list[str]:
-        """Nodes that do not run and that nobody has stopped."""
+        """Returns the nodes that have exited unexpectedly."""
         return [node_id for node_id in self.ids if self.cluster.pid_of(node_id) is None and node_id not in self.may_end]
 
     def pid(self, node_id: str) -> int | None:

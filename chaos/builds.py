@@ -26,7 +26,7 @@ CANARY: Final = "canary-"
 
 
 def release_of(level: int) -> str:
-    """What the test build of that level says of itself."""
+    """Returns the release name that the test build of that level reports."""
     return f"{level}.0-test"
 
 

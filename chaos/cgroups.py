@@ -131,7 +131,7 @@ class Groups:
 
 
 def probe(name: str) -> dict[str, str]:
-    """What is missing: {"freeze": reason, "cpu": reason}, empty strings where all is well. Tried on a child."""
+    """Tries control groups on a child. Returns {"freeze": reason, "cpu": reason}; a reason is empty if that works."""
     missing = {"freeze": "", "cpu": ""}
     child = subprocess.Popen(["sleep", "60"])
     groups = Groups(name)

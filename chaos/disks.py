@@ -1,9 +1,9 @@
-"""Every node's data on an ext4 of its own, in a file, mounted through a loop device: disks that lose their power,
-fill up, hang, or turn read-only, without a second machine.
+"""Gives each node its own ext4 in a file, mounted through a loop device. These disks can lose power, fill up, hang, or
+turn read-only, without a second machine.
 
-Power is cut by EXT4_IOC_SHUTDOWN without flushing the journal: all that was not synced is gone after the next mount,
-renames without a sync of their folder too. What a disk with a volatile cache of its own may lose beyond that (blocks
-that were written but not flushed) is not shown.
+EXT4_IOC_SHUTDOWN cuts the power without flushing the journal. After the next mount all unsynced data is gone, including
+renames whose folder was not synced. This does not show the further losses of a disk with a volatile cache (blocks that
+were written but not flushed).
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class NodeDisk:
         sh("mount", "-o", "loop,errors=remount-ro", str(self.image), str(self.mount))
 
     def detach(self) -> None:
-        """Unmounts. Nobody may have a file open; one who was just killed may take a moment to let go."""
+        """Unmounts. No file may be open. Retries, because a killed process may take a moment to close its files."""
         self.thaw()
         for attempt in range(UMOUNT_TRIES):
             try:
@@ -58,7 +58,7 @@ class NodeDisk:
                 time.sleep(0.05)
 
     def remount(self) -> None:
-        """Off and on again: what the power cut left is what is there. The owner must be dead."""
+        """Unmounts and mounts, so that only the data that survived the power cut is left. The node must be dead."""
         self.detach()
         self.attach()
 

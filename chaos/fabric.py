@@ -23,9 +23,9 @@ __all__ = ["LISTENERS", "Fabric", "FabricError"]
 
 
 def bound_socket() -> socket.socket:
-    """Bound to a port that nobody else uses, but not listening.
+    """Returns a socket that is bound to an unused port, but not listening.
 
-    A port that the kernel chose would be given back as soon as a link stops to listen; one that was asked for stays.
+    A port that the kernel chose would be released as soon as a link stops listening. An explicitly requested one stays.
     """
     while True:
         sock = socket.socket()
@@ -55,7 +55,7 @@ class Fabric(BaseFabric):
         return made
 
     def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
-        """For LocalCluster.create: what `node_id` is to dial, proxies for the others and its own for itself."""
+        """Returns the addresses that `node_id` dials, for LocalCluster.create: proxies for the others, and its own."""
         self.nodes = [node.id for node in nodes]
         peers = []
         for node in nodes:
@@ -107,7 +107,7 @@ class Fabric(BaseFabric):
         self._rules(pairs, listeners, cut=True)
 
     def heal(self) -> None:
-        """Ends every cut and every promised one; delays and rates stay. What was held arrives now."""
+        """Ends all present and scheduled cuts, and delivers the held bytes. Delays and rates stay."""
         self._rules(self.pairs(), LISTENERS, cut=False, cut_after=None)
 
     def shape(
@@ -136,7 +136,7 @@ class Fabric(BaseFabric):
         self._rules(self.pairs(), LISTENERS, cut=False, cut_after=None, delay_ms=0, rate=0)
 
     def reset(self, one: str, other: str, *, listeners: Iterable[str] = LISTENERS) -> None:
-        """RST on every connection between the two, whoever dialled."""
+        """Resets every connection between the two, in both directions."""
         links = [[a, b, listener] for a, b in ((one, other), (other, one)) for listener in listeners]
         self._ask({"reset": links})
 

@@ -108,7 +108,7 @@ class BaseFabric(ABC):
 
     @abstractmethod
     def reset(self, one: str, other: str) -> None:
-        """RST on the connections between the two, whoever dialled."""
+        """Resets every connection between the two, in both directions."""
 
     # ------------------------------------------------------------------ shapes of cuts
 

@@ -1,8 +1,7 @@
-"""What clients did and saw: the only evidence that the checkers judge by.
+"""History of the clients' operations and their results, which is the checkers' only evidence.
 
-All times come from one monotonic clock of one process. Three outcomes: `ok`; `fail`, which says that nothing happened;
-and `info`, where nobody knows. After an `info` the process id is never used again, because its operation may take
-effect at any later time.
+All times come from one monotonic clock of one process. The outcome is `ok`, `fail` (nothing happened) or `info`
+(unknown). After an `info` the process id is never used again, because its operation may take effect at any later time.
 """
 
 from __future__ import annotations

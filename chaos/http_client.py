@@ -34,7 +34,7 @@ class JudgeReply:
 
     @property
     def retryable(self) -> bool:
-        """Whether another attempt may do better: nobody answered, or the node said so."""
+        """True if a retry may succeed: no answer came, or the node said so."""
         known = CODES.get(self.code)
         return self.outcome != "ok" and (known is None or known.retryable or not known.outcome_known)
 

@@ -1,6 +1,6 @@
-"""The verdict on a run: what the clients saw against the model, and the nodes against each other.
+"""Judges a run: compares the clients' history with the model, and the nodes with each other.
 
-Every judgement is a `Finding`; a run holds only when all of them do. What could not be found out does not hold.
+Each check gives a `Finding`, and a run holds only if all of them do. An inconclusive check counts as failed.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ CARRIED_PIECES: Final = 4  # after so many pieces an operation of unknown outcom
 
 @dataclass
 class _Space:
-    """What is known of one space up to the last cut."""
+    """The known state of one space up to the last cut."""
 
     seen: SpaceSeen
     past: PastOperations
@@ -99,7 +99,7 @@ class _Space:
 
 @dataclass
 class HistoryPiece:
-    """What the judgement of one piece found. `broken` is empty when it holds."""
+    """Result of judging one piece. `broken` is empty if it holds."""
 
     ops: int = 0
     steps: int = 0
@@ -109,10 +109,9 @@ class HistoryPiece:
 
 
 class Judge:
-    """Judges a run: `cut` at every quiet point, at least once, then `findings` at the end.
+    """Judges a run. Call `cut` at every quiet point, at least once, and `findings` at the end.
 
-    After a piece that does not hold, the spaces it was found in are not judged any further: what follows from nonsense
-    says nothing.
+    After a violation in a space, that space is not judged any further, because later findings would mean nothing.
     """
 
     def __init__(self, door: JudgeClient, spaces: Iterable[SpaceSeen]) -> None:
@@ -191,7 +190,8 @@ class Judge:
         return broken
 
     def _carry_on(self, space: _Space, ops: list[Op], order: Sequence[Op]) -> None:
-        """Replays the order that explains the piece; what has not happened in it may still happen."""
+        """Replays the order that explains the piece. Operations that are not in that order may still take effect
+        later."""
         model = SpaceModel()
         state = model.resume(space.past)
         happened = set()
@@ -245,7 +245,7 @@ class Judge:
     # ------------------------------------------------------------------ the end
 
     async def _of_history(self) -> list[Finding]:
-        """What the clients saw, in the whole run."""
+        """Returns the findings about the clients' history of the whole run."""
         broken = {row.name: row for piece in reversed(self.pieces) for row in piece.broken}
         ops, steps = sum(self.counts.values()), sum(piece.steps for piece in self.pieces)
         whole = f"{ops} operations on {len(self._spaces)} spaces in {len(self.pieces)} pieces, {steps} steps"
@@ -264,7 +264,7 @@ class Judge:
         return [*await self._of_history(), await self.equal_nodes(), await self.unchanged_snapshots()]
 
     async def _still_there(self) -> Finding | None:
-        """What earlier pieces saw in the log is in it now, as far back as it reaches."""
+        """Checks that the log still has the records that earlier pieces saw, as far back as it reaches."""
         for name, space in self._spaces.items():
             rows, _ = await read_log(self._door, name, 0)
             now = {row["tx_id"]: row["lvc"] for row in rows if row.get("tx_id")}
@@ -329,7 +329,7 @@ class Judge:
         return Finding(name, True, f"{count} looked at again")
 
     async def _look(self, node: str, space: SpaceSeen, op: Op) -> tuple[str, tuple[int, ...] | None]:
-        """(what is wrong or "", the values or None when the snapshot has ended its life)."""
+        """Reads a snapshot. Returns (error or "", its values or None if it has expired)."""
         number = op.result["id"]
         path = f"/v1/spaces/{space.name}/snapshots/{number}"
         shown = await self._on(node, path)
@@ -355,10 +355,11 @@ class Judge:
 
 
 def _claims(rows: Iterable[dict[str, Any]], ops: Iterable[Op]) -> dict[int, dict[str, int]]:
-    """Which rollback of unknown outcome each record of the log stands for, by `id()`: the earliest to the same target.
+    """Matches rollback records of the log to rollbacks of unknown outcome, by `id()`: the earliest with the same
+    target.
 
-    Without it a later piece could start from a state that no client had looked at and that never was: two rollbacks of
-    unknown outcome explain one LVC equally well until somebody reads (tests/unit/chaos/test_rolling.py).
+    Without this, a later piece could start from a state that never existed and that no client had read. Two rollbacks
+    of unknown outcome explain one LVC equally well until a client reads (tests/unit/chaos/test_rolling.py).
     """
     open_ops = sorted((op for op in ops if op.kind == "rollback" and op.outcome == "info"), key=lambda op: op.called)
     claims: dict[int, dict[str, int]] = {}

@@ -1,10 +1,10 @@
-"""What the nodes of a run stand on, as far as it can be hurt: network namespaces, disks, shims, control groups.
+"""Machines for the nodes of a run, with the parts that can fail: network namespaces, disks, shims, control groups.
 
     machines = Machines(folder, nodes=3, seed=7, missing=capabilities.missing())
     cluster = LocalCluster.create(folder, host_of=…, launch=machines.launch, …)
     machines.build(cluster)
 
-Blocking calls; the arena runs them in threads. Faults end by `make_whole`, whatever was open.
+Blocking calls; the arena runs them in threads. `make_whole` ends all open faults.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Machines:
             del self._broken[node_id]
 
     def save_disk(self, node_id: str, target: Path) -> None:
-        """A copy of the data folder, for whoever looks at what went wrong."""
+        """Copies the data folder, for debugging."""
         if node_id in self._data:
             shutil.copytree(
                 self._data[node_id], target, dirs_exist_ok=True, ignore=shutil.ignore_patterns("lost+found")

@@ -1,8 +1,8 @@
-"""What one space is to a client: registers, an LVC, an epoch, snapshots, rollbacks. The sequential truth.
+"""Sequential model of one space as a client sees it: registers, an LVC, an epoch, snapshots, rollbacks.
 
 A register is a run of bytes that crosses a page boundary and repeats one number, so that a torn write shows. A state is
-(moment, epoch, catalogue): `moment` stands for the whole past of (LVC, registers) because a rollback may go to any LVC,
-`catalogue` for the snapshots. Both are interned, so that states are three small numbers.
+(moment, epoch, catalogue). `moment` stands for the whole past of (LVC, registers), because a rollback may go to any
+LVC. `catalogue` stands for the snapshots. Both are interned, so a state is three small numbers.
 """
 
 from __future__ import annotations
@@ -52,8 +52,11 @@ class ModelState(NamedTuple):
 
 
 class PastOperations(NamedTuple):
-    """Where a history goes on: the newest moments as (LVC, registers), the present one last; the newest snapshots as
-    (id, LVC, registers). What is older is forgotten: nothing may refer to it any more."""
+    """Starting point for the next piece of a history. Operations must not refer to anything older.
+
+    `moments`: the newest ones as (LVC, registers), the present one last. `snapshots`: the newest ones as (id, LVC,
+    registers).
+    """
 
     moments: tuple[tuple[int, tuple[int, ...]], ...]
     epoch: int
@@ -82,7 +85,7 @@ class SpaceModel:
         return ModelState(moment, past.epoch, catalogue)
 
     def past(self, state: ModelState, *, moments_max: int, snapshots_max: int) -> PastOperations:
-        """What `resume` takes, with no more than these of the newest."""
+        """Returns the input for `resume`, with at most these numbers of the newest moments and snapshots."""
         moments, moment = [], state.moment
         while moment >= 0 and len(moments) < moments_max:
             moment, lvc, values = self._moments[moment]
@@ -173,7 +176,7 @@ class SpaceModel:
         return ModelState(self._moment(state.moment, lvc + 1, to[1]), state.epoch + 1, state.catalogue)
 
     def _fence(self, state: ModelState, op: Op) -> ModelState | None:
-        """What was decided for many spaces: a higher epoch, and back to an LVC if this one has changed since."""
+        """Applies a bulk operation: raises the epoch, and rolls back to an LVC if the space has changed since."""
         _, lvc, _ = self._moments[state.moment]
         epoch, to_lvc = op.result["epoch"], op.args["lvc"]
         if epoch <= state.epoch or op.result["from_lvc"] != lvc:

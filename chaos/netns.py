@@ -63,7 +63,7 @@ class NamespaceFabric(BaseFabric):
         return [Peer(node.id, node.raft, node.bulk, node.http) for node in nodes]
 
     def start(self) -> None:
-        """Raises FabricError; what was built by then goes with the namespace."""
+        """Raises FabricError. Anything built until then disappears with the namespace."""
         try:
             sh("ip", "link", "add", BRIDGE, "type", "bridge")
             sh("ip", "addr", "add", f"{CLIENTS}/24", "dev", BRIDGE)

@@ -17,7 +17,7 @@ import msgspec
 VALUE = bytes(range(64))
 TICK_S = 0.01
 MESSAGE_OPS_MAX = 128
-OPEN_MAX = 1024  # of a stream, as the contract has it: what would be more is turned away here and counted as `late`
+OPEN_MAX = 1024  # the limit of a stream; further requests are not sent, and count as `late`
 DRAIN_S = 15.0
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -26,7 +26,7 @@ _decode = msgspec.msgpack.Decoder(list[tuple[int, int, msgspec.Raw]]).decode
 
 @dataclass
 class Load:
-    """What one run of the load saw. Latencies in seconds, by status. `late` were due and not sent."""
+    """Results of one run. Latencies in seconds, by status. `late`: requests that were due but not sent."""
 
     sent: int = 0
     late: int = 0
@@ -88,7 +88,7 @@ class _Stream:
         await self._socket.send_bytes(_encode(rows))
 
     async def closed_loop(self, depth: int, seconds: float) -> None:
-        """`depth` requests at a time, the next ones when all are answered: what the server can do."""
+        """Measures the server's capacity: sends `depth` requests, and the next ones when all are answered."""
         ends = perf_counter() + seconds
         while perf_counter() < ends:
             await self._send(depth)

@@ -38,7 +38,7 @@ class ProxyFlow:
         self.trips = 0
         self.count = 0
         self.pipes: set[Pipe] = set()
-        self.longest_s = 0.0  # without a byte from `src`, since somebody asked for it
+        self.longest_s = 0.0  # longest time without a byte from `src`, since the last query
         self._heard_at: float | None = None
         self._tokens = 0.0
         self._filled_at = 0.0
@@ -65,7 +65,7 @@ class ProxyFlow:
         return int(self._tokens)
 
     def spend(self, count: int, arrived: int) -> None:
-        """`count` bytes have used the link; nobody was there any more for those that did not arrive."""
+        """Counts `count` bytes against the link's rate. Only `arrived` of them still had a receiver."""
         self.count += arrived
         self._tokens -= count
 
@@ -75,13 +75,13 @@ class ProxyFlow:
 
 
 class Pipe:
-    """One direction of one connection: what came in and may not go out yet."""
+    """One direction of one connection, with the received bytes that may not be forwarded yet."""
 
     def __init__(self, net: Net, flow: ProxyFlow, source: Side, sink: Side) -> None:
         self._net, self._flow, self._source, self._sink = net, flow, source, sink
         self._queue: deque[tuple[float, bytes]] = deque()
         self._queued = 0
-        self._ended: str | None = None  # "eof" or "lost": what follows after the queue
+        self._ended: str | None = None  # "eof" or "lost": passed on after the queue
         self._timer: asyncio.TimerHandle | None = None
         flow.pipes.add(self)
 
@@ -146,7 +146,7 @@ class Side(asyncio.Protocol):
     def __init__(self, link: ProxyLink) -> None:
         self._link = link
         self.transport: asyncio.Transport | None = None
-        self.out: Pipe | None = None  # what this side receives goes here
+        self.out: Pipe | None = None  # forwards the bytes that this side receives
         self.other: Side | None = None
         self._early: list[bytes] = []
         self._holds: set[str] = set()
@@ -207,7 +207,7 @@ class Side(asyncio.Protocol):
             self.transport.resume_reading()
 
     def send(self, chunk: bytes) -> int:
-        """Returns how many bytes somebody is there to take."""
+        """Returns the number of bytes sent: 0 if the connection is closed."""
         if self.transport is None or self.transport.is_closing():
             return 0
         self.transport.write(chunk)

@@ -47,7 +47,8 @@ OF_TIME = frozenset(
 
 @dataclass
 class Report:
-    """What a run found. `holds` only when every finding does. `missing`: what could not be done here, and why."""
+    """Findings of a run. It `holds` only if every finding does. `missing`: capabilities that this machine lacks, and
+    why."""
 
     scenario: str
     seed: int
@@ -80,7 +81,7 @@ class Report:
 
 @dataclass
 class _Stage:
-    """What one run consists of, made once and handed around."""
+    """The parts of one run, made once and passed around."""
 
     scenario: Scenario
     cluster: LocalCluster
@@ -105,11 +106,11 @@ def run_scenario(
     result: Path | None = None,
     plant: str | None = None,
 ) -> Report:
-    """Runs it on a temporary cluster. The folder stays, with history and logs, when something did not hold.
+    """Runs a scenario on a temporary cluster. Keeps its folder, with history and logs, if a check fails.
 
-    `result`: a folder for history, timeline, report and logs, whatever the verdict. Scenarios that need machines of
-    their own are to be run inside `chaos.namespaces`; what they need and is not there makes them skipped.
-    `plant`: a bug that every node has, see planted.py.
+    `result`: a folder for history, timeline, report and logs, regardless of the verdict. `plant`: a bug that every node
+    gets, see planted.py. Scenarios that need machines of their own must run inside `chaos.namespaces`, and are skipped
+    if a capability is missing.
     """
     report = Report(scenario.name, seed, result=result)
     if scenario.needs is not None:
@@ -218,7 +219,7 @@ async def _hurt_and_judge(stage: _Stage) -> None:
             await clients
             sampler.cancel()
             append(stage.history, workload.history.ops, origin=timeline.started)
-        with suppress(LocalClusterError):  # what is not ready does not answer below either, and is named there
+        with suppress(LocalClusterError):  # a node that is not ready is reported below, when it does not answer
             await asyncio.to_thread(cluster.wait_ready, timeout_s=30.0)
         silent = await workload.read_everywhere(within_s=_catch_up(stage))
         report.findings.append(_come_back(silent, urls))
@@ -319,7 +320,7 @@ def _record_logs(stage: _Stage) -> None:
 
 
 def _keep_disks(cluster: LocalCluster, machines: Machines) -> None:
-    """What was on the disks, for whoever looks at what went wrong; the disks themselves go away."""
+    """Copies the contents of the disks for debugging, because the disks themselves are removed."""
     for node_id in cluster.ids:
         with suppress(OSError, NamespaceError):
             machines.save_disk(node_id, cluster.folder / node_id / "data-kept")

@@ -1,4 +1,4 @@
-"""Looks at the cluster once a second for the timeline: who leads, how far each node lags, what the clients get done."""
+"""Samples the cluster once a second for the timeline: the leader, the lag of each node, and the clients' throughput."""
 
 from __future__ import annotations
 

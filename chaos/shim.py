@@ -1,4 +1,4 @@
-"""What one process sees of its disk and its wall clock, changed while it runs: a preloaded library and a shared page.
+"""Injects disk and wall clock faults into a running process, by a preloaded library and a shared page.
 
     library = build(folder)                      # gcc, once
     page = ShimPage(folder / "n1.page")

@@ -6,7 +6,7 @@ import signal
 
 
 def end_on_sigterm() -> None:
-    """SIGTERM becomes an ordinary exception, so that whoever stops the run does not leave its nodes behind."""
+    """Turns SIGTERM into an exception, so that a stopped run does not leave its nodes behind."""
 
     def leave(number: int, _frame: object) -> None:
         raise SystemExit(128 + number)

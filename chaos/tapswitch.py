@@ -25,7 +25,7 @@ IFF_TAP: Final = 2
 IFF_NO_PI: Final = 0x1000
 FRAME_BYTES_MAX: Final = 65_536
 FRAMES_A_TICK: Final = 64
-BACKLOG_S_MAX: Final = 0.4  # of a slow link; what comes later is dropped, as a real queue does
+BACKLOG_S_MAX: Final = 0.4  # of a slow link; further packets are dropped, as in a real queue
 
 
 def open_tap(name: str) -> int:

@@ -1,4 +1,4 @@
-"""What happened in a run and when, one JSON object a line, written while it happens. Read by `lastgood chaos report`.
+"""Writes the events of a run as they happen, one JSON object per line, for `lastgood chaos report`.
 
 Every row has `at` (seconds since the start of the run, as in history.jsonl) and `kind`; docs/testing.md has the table.
 """
@@ -13,7 +13,8 @@ from typing import Any, TextIO
 
 
 class FaultTimeline:
-    """`path` None: nothing is kept. Written from one thread, flushed line by line: what a crash leaves is readable."""
+    """Writes to `path`, or nowhere if that is None. For one thread. Flushes each line, so a crash leaves a readable
+    file."""
 
     def __init__(self, path: Path | None = None, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock

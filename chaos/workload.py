@@ -1,8 +1,8 @@
-"""Clients that write unique values, write under conditions, read, snapshot and roll back, and write down what they saw.
+"""Clients that write unique values, write under conditions, read, snapshot and roll back, and record their results.
 
-Each client has a home node and tries others only when it gets no answer, so that a node that is cut off, paused or
-deposed keeps being asked: that is where stale reads show. Half of the changes are repeated under one Idempotency-Key
-until somebody knows the outcome.
+Each client has a home node, and tries others only if it gets no answer. So a node that is cut off, paused or deposed
+still gets requests, which exposes stale reads. Half of the changes are retried under one Idempotency-Key until their
+outcome is known.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ OUTCOMES = {"ok": "ok", "refused": "fail", "unknown": "info"}
 
 @dataclass(slots=True)
 class SpaceSeen:
-    """What the clients know of one space; a guess that others outdate."""
+    """The clients' last view of one space, which may be outdated."""
 
     name: str
     registers: int
@@ -84,7 +84,7 @@ class Workload:
         self._gate.set()
         self.acknowledged_at = clock()  # of the newest acknowledged write
         self.acknowledged = 0  # writes
-        self.finished: list[tuple[str, str, float]] = []  # (kind, outcome, seconds); taken away by whoever reads it
+        self.finished: list[tuple[str, str, float]] = []  # (kind, outcome, seconds); the reader removes them
 
     async def prepare(self) -> None:
         """Makes the spaces and reads what they start from. Raises RuntimeError when a healthy cluster refuses that."""

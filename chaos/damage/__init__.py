@@ -1,1 +1,1 @@
-"""Damaged files between the kill and the restart of a node: what each kind of damage to each file comes to."""
+"""Damages files between the kill and the restart of a node, and checks the outcome for each kind of damage and file."""

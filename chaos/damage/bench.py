@@ -75,7 +75,7 @@ class Bench:
         self.store.close()
         self.cluster.stop(grace_s=5)
 
-    # ------------------------------------------------------------ what clients do
+    # ------------------------------------------------------------ clients
 
     def write(self, count: int) -> None:
         """Acknowledged writes, of which the bench remembers every byte; the last is kept as a snapshot too."""
@@ -92,7 +92,7 @@ class Bench:
             del self.snapshots[min(self.snapshots)]
 
     def check_answers(self, node_id: str) -> None:
-        """What this node says is what was acknowledged. Raises Wrong."""
+        """Checks that this node returns the acknowledged data. Raises Wrong."""
         newest = max(self.snapshots)
         for path, expected in (
             (f"/v1/spaces/{SPACE}/data", self.bytes),
@@ -185,7 +185,8 @@ class Bench:
         return self.folder / "leftovers" / whose
 
     def _keep_leftovers(self, node_id: str, other: str) -> None:
-        """Once: what a killed install left here, and what one left on another node; both come back after it."""
+        """Saves, once, the files that a killed install leaves on this node and on another. Both nodes come back
+        afterwards."""
         for whose, name in ((node_id, node_id), (other, "other")):
             place = self._kept(name) / LEFTOVER
             if place.exists():

@@ -1,4 +1,4 @@
-"""What can become of a file while its node is down, and which files of a data folder there are."""
+"""Kinds of damage to a file while its node is down, and the files of a data folder."""
 
 from __future__ import annotations
 

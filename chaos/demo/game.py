@@ -11,7 +11,7 @@ SEED: Final = 11_945  # three rounds of v3 show the bug
 
 
 class Game:
-    """What a game server has in memory. `state` is all that it saves."""
+    """The memory of a game server. It saves only `state`."""
 
     def __init__(self) -> None:
         self._rng = random.Random(SEED)

@@ -20,12 +20,12 @@ from lastgood_server.tools.probe import ask
 
 ROOM: Final = "room-17"
 COMMAND: Final = (sys.executable, "-m", "lastgood_server.tools.cli.main")
-ANSWER_S_MAX: Final = 60.0  # of one node, which somebody may just have killed
+ANSWER_S_MAX: Final = 60.0  # of one node, which may just have been killed
 
 
 @dataclass
 class Shown:
-    """One step of the demo: what it does, what was measured, and what had to hold."""
+    """One step of the demo: its description, measurements and checks."""
 
     title: str
     said: str = ""
@@ -70,7 +70,7 @@ class DemoStage:
         return self.room_or_none
 
     async def step(self, title: str, act: Callable[[DemoStage, Shown], Awaitable[None]]) -> Shown:
-        """Says what begins, plays it, and says what came of it. What it raises is its failure, and the last step's."""
+        """Announces a step, plays it, and prints its result. An exception fails the step and makes it the last one."""
         shown = Shown(title)
         self.steps.append(shown)
         self.say(f"\n{len(self.steps)}. {title}")
@@ -78,7 +78,7 @@ class DemoStage:
         try:
             await act(self, shown)
         except Exception as error:
-            # Whatever went wrong, the viewer is told and the cluster is cleaned up.
+            # After any error, tell the viewer and clean the cluster up.
             shown.claim(f"{type(error).__name__}: {error}", False)
         shown.seconds = time.monotonic() - started
         if shown.said:
@@ -96,7 +96,7 @@ class DemoStage:
         return bool(self.steps) and all(shown.holds for shown in self.steps)
 
     async def command(self, *words: str) -> str:
-        """What `lastgood` prints, run as an operator would. Raises RuntimeError when it fails."""
+        """Runs `lastgood` as an operator would, and returns its output. Raises RuntimeError if it fails."""
         self.note(f"$ lastgood {' '.join(words)}")
         process = await asyncio.create_subprocess_exec(
             *COMMAND,

@@ -106,7 +106,7 @@ async def _play(
         ):
             shown = await stage.step(title, act)
             if not shown.holds:
-                break  # what follows would only repeat the failure in other words
+                break  # further steps would only repeat the failure
         return stage.holds
 
 
@@ -144,7 +144,7 @@ def _end(
 
 
 def next_commands() -> list[str]:
-    """What to type next; where the shell does not find `lastgood`, first what makes it."""
+    """Returns the commands to try next. If `lastgood` is not on the PATH, the first one puts it there."""
     bin_folder = Path(sys.executable).parent
     activate = bin_folder / "activate"
     if shutil.which("lastgood") is None and activate.exists():

@@ -1,4 +1,4 @@
-"""Single faults by name: what the nemesis draws from and what the scenarios of machines repeat."""
+"""Single faults by name. The nemesis draws from them, and the scenarios of machines repeat them."""
 
 from __future__ import annotations
 

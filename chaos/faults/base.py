@@ -1,4 +1,4 @@
-"""What a fault is: it starts on some nodes, and what it returns ends it."""
+"""Definition of a fault: a function that starts it on some nodes, and returns a function that ends it."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ ANY_S: Final = (2.0, 4.0)
 
 @dataclass(frozen=True)
 class Fault:
-    """`who` it hurts: the leader, a follower, one node (every second time the leader), up to a minority, or all.
+    """A fault. Two of one kind never run at the same time, because ending one would end the other.
 
-    Two faults of one kind never run at the same time, because the end of one would end the other. `hold_s`: how long it
-    goes on."""
+    `who`: its victims: the leader, a follower, one node (every second time the leader), up to a minority, or all.
+    `hold_s`: its duration.
+    """
 
     name: str
     about: str
@@ -33,7 +34,7 @@ class Fault:
 
 
 async def victims_of(arena: ArenaDrill, fault: Fault, *, besides: list[str], leader: str | None) -> list[str]:
-    """Nodes for this fault, drawn by the arena's chance; empty when nobody is left. `leader` as far as known."""
+    """Draws the nodes for this fault at random; empty if none is left. `leader`: the leader, if known."""
     free = [node_id for node_id in arena.ids if node_id not in besides]
     if fault.who == "all":
         return list(arena.ids)

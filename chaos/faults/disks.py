@@ -14,16 +14,16 @@ from lastgood_server.chaos.faults.processes import kill
 
 DISKS: Final = frozenset({"namespaces", "disks"})
 SHIM: Final = frozenset({"namespaces", "shim"})
-LEFT_BYTES: Final = (0, 256 << 10)  # what a full disk has left
+LEFT_BYTES: Final = (0, 256 << 10)  # free on a full disk
 SLOW_S: Final = 0.05
 SLOW_BEFORE_S: Final = 0.4
 STOPS_WITHIN_S: Final = 5.0  # after the first sync that fails; generous, for a machine that is busy
-SYNCS_FAILED_MAX: Final = 8  # those that were on their way in other threads; a retry goes on and on
+SYNCS_FAILED_MAX: Final = 8  # syncs in flight in other threads; retries would exceed this
 
 
 async def cut_power(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """The disks first, then the processes, in the same instant; what was not synced is gone. Every second time syncs
-    have been slow for a moment before, so that much is on its way when it happens."""
+    """Cuts the power of the disks and kills the processes right after, so that unsynced data is lost. Half of the time
+    it slows syncs down first, so that much is in flight."""
     pages = [] if "shim" in arena.missing else [arena.machines.page(victim) for victim in victims]
     if pages and arena.rng.random() < 0.5:
         for page in pages:

@@ -24,14 +24,14 @@ async def isolate(arena: ArenaDrill, victims: list[str]) -> Undo:
 
 
 async def deaf(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """They are heard but hear nobody."""
+    """The victims can send, but receive nothing."""
     pairs = [(other, one) for one in victims for other in arena.ids if other != one]
     await arena.cut_pairs(pairs, "deaf")
     return arena.heal
 
 
 async def mute(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """They hear but nobody hears them."""
+    """The victims can receive, but nothing that they send arrives."""
     pairs = [(one, other) for one in victims for other in arena.ids if other != one]
     await arena.cut_pairs(pairs, "mute")
     return arena.heal

@@ -1,4 +1,5 @@
-"""What clients and operators do while other things go wrong: floods that make a node install, leaders that move."""
+"""Load from clients and operators during other faults: floods that force an install, and handovers of the
+leadership."""
 
 from __future__ import annotations
 
@@ -16,7 +17,8 @@ MOVES: Final = 4
 
 
 async def lag(arena: ArenaDrill, victims: list[str]) -> Undo:
-    """Away until the log that it needs is gone. What comes next hits a node that installs, or who it installs from."""
+    """Isolates a node until the log that it needs is compacted. The next fault then hits an install's receiver or
+    sender."""
     heal = await isolate(arena, victims)
     with suppress(NobodyLeads, TimeoutError):  # the other fault may have taken the majority
         await asyncio.wait_for(arena.fill(FLOOD_BYTES), FLOOD_S_MAX)
@@ -35,7 +37,7 @@ async def move(arena: ArenaDrill, victims: list[str]) -> Undo:
 
 
 async def _nothing() -> None:
-    """What was done is over by itself."""
+    """Ends a fault that needs no undo."""
 
 
 FAULTS: Final = (

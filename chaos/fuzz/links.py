@@ -1,4 +1,4 @@
-"""Bytes that come from another member, or from whoever reached the port."""
+"""Fuzz targets for bytes from another member, or from any stranger who reaches the port."""
 
 from __future__ import annotations
 

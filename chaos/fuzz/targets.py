@@ -1,7 +1,7 @@
-"""What is fuzzed: one function a decoder. It takes any bytes and returns; an exception that it lets out is a finding.
+"""Fuzz targets: one function for each decoder. It takes any bytes, and any exception that escapes it is a finding.
 
-Where a checksum would keep a fuzzer out, the target puts the right one on, so that what lies behind it is reached too:
-a checksum is no proof of good intentions. A refusal is one of the exceptions that the decoder's docstring names.
+A target adds correct checksums, so that the fuzzer reaches the code behind them: an attacker can compute them too. A
+decoder may refuse input only with the exceptions that its docstring names.
 """
 
 from __future__ import annotations

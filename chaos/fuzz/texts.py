@@ -1,4 +1,4 @@
-"""What clients and people write: arguments, headers, stream messages, configuration."""
+"""Fuzz targets for input from clients and operators: arguments, headers, stream messages, configuration."""
 
 from __future__ import annotations
 

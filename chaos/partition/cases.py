@@ -1,6 +1,6 @@
-"""What may happen to an install, one case at a time, and what it cost as the proxies counted it.
+"""Interruptions of an install, one case at a time, with their cost as the proxies count it.
 
-Limits are in the tests and `lastgood chaos run transfer-partition`, figures in `python -m benchmarks transfer`.
+The tests and `lastgood chaos run transfer-partition` check limits. `python -m benchmarks transfer` prints figures.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ def compose_command() -> list[str]:
 
 
 def missing() -> str:
-    """What keeps this from running here; empty when nothing does."""
+    """Returns the reason why this can't run here; empty if it can."""
     if not (ROOT / "docker-compose.yml").exists():
         return "docker-compose.yml is in a checkout only"
     if os.geteuid() != 0:
@@ -140,7 +140,7 @@ def _container(node: str) -> str:
 
 @contextmanager
 def _trust() -> Iterator[Secrets]:
-    """What the containers made for their clients."""
+    """Yields the credentials that the containers made for their clients."""
     ca, token = (_run("docker", "exec", _container("n1"), "cat", f"{SECRETS}/{name}") for name in CREDENTIALS)
     with tempfile.NamedTemporaryFile("w") as file:
         file.write(ca)

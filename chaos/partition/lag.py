@@ -34,7 +34,7 @@ SETTINGS: Final = {
 
 
 class TooLate(RuntimeError):
-    """What a case waits for did not come in time."""
+    """A case has timed out."""
 
 
 def resent_bytes_max(row: dict[str, Any], cuts: int) -> int:
@@ -53,7 +53,7 @@ class Install:
         self.arena, self.victim, self.known = arena, victim, known
 
     async def row(self) -> dict[str, Any] | None:
-        """Returns the transfer as the victim shows it, None if there is none yet or nobody answers."""
+        """Returns the transfer as the victim shows it; None if there is none yet, or the victim does not answer."""
         reply = await self.arena.door.get(self.victim, "/v1/transfers", timeout_s=1.0)
         rows = reply.body if reply.outcome == "ok" else ()
         fresh = (row for row in rows if row["direction"] == "in" and row["id"] not in self.known)
@@ -172,11 +172,11 @@ class Lag(Install):
                 await self._counting
         await asyncio.to_thread(self.arena.fabric.clear)
 
-    # ------------------------------------------------------------------ what was verified and when
+    # ------------------------------------------------------------------ progress over time
 
     def first_byte_s(self) -> float | None:
-        """From the end of the last fault to the first look at more verified bytes than before; None: never, or there
-        was nothing left to come. What proxies held during a cut is no progress."""
+        """Returns the time from the end of the last fault until more bytes were seen verified. None if that never
+        happened, or nothing was left to send. Bytes that proxies held during a cut don't count as progress."""
         if self.healed is None:
             return None
         held = self._held()

@@ -1,1 +1,1 @@
-"""`lastgood chaos report`: what a run left behind as one HTML page."""
+"""`lastgood chaos report`: renders the files of a run as one HTML page."""

@@ -1,4 +1,4 @@
-"""The plot of a run as one SVG: who led, what was done to whom, how far each node lagged, what clients got.
+"""Plots a run as one SVG: leaders, faults and their victims, the lag of each node, and the clients' results.
 
 All lanes share the time axis. Every mark has a title that a browser shows under the pointer.
 """
@@ -197,7 +197,7 @@ def _nice(step: float) -> float:
 
 
 def _states(run: RunRecord, node: str) -> list[FaultSpan]:
-    """What a node said of itself, from one look to the next."""
+    """Returns the states that a node reported, as spans between samples."""
     spans: list[FaultSpan] = []
     before = 0.0
     for sample in run.samples:

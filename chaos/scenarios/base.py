@@ -1,4 +1,4 @@
-"""What a fault scenario is. Each is a coroutine that hurts an `ArenaDrill` until its time is over."""
+"""Definition of a fault scenario: a coroutine that injects faults into an `ArenaDrill` until its time is over."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Scenario:
     hurts: bool = True  # a run in which no fault happened proves nothing
     needs: frozenset[str] | None = None  # capabilities (chaos/capabilities.py); None: runs on proxies, anywhere
     rolling: bool = False  # the scenario cuts the history at quiet points, and it is judged piece by piece
-    seconds: float = 20.0  # how long it hurts unless somebody says otherwise
+    seconds: float = 20.0  # default duration
 
 
 # Writes so large that journals roll over and a node that was away for some seconds has to install.

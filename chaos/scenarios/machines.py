@@ -31,7 +31,7 @@ NO_PROGRESS: Final = frozenset(
 )
 # A leader that keeps its place would stop writes for as long as the fault goes on.
 GAPS_S_MAX: Final = {"disk-full-leader": 6.0}
-# The names of proxy scenarios are taken: those faults are named otherwise here.
+# Other names for the faults whose own names belong to proxy scenarios.
 NAMES: Final = {
     "kill": "net-kill",
     "kill-all": "net-kill-all",

@@ -40,7 +40,7 @@ async def mixed(arena: ArenaDrill) -> None:
 
 
 async def calm(arena: ArenaDrill) -> None:
-    """No fault at all: what this finds, every other scenario would blame on its faults."""
+    """Injects no fault. It finds the bugs that every other scenario would blame on its faults."""
     while arena.time_left() > 0:
         await arena.pause_between(1.0, 1.0)
 
