@@ -47,7 +47,7 @@ def main() -> int:
     for name in given.names or SUITES:
         report.note(name)
         import_module(f"benchmarks.{name}").run(report, given.folder, full=given.full)
-        report.save(given.results)  # what is measured is not lost by Ctrl-C
+        report.save(given.results)  # Ctrl-C must not lose the results so far
     return 0
 
 

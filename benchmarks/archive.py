@@ -1,6 +1,6 @@
-"""What it takes to keep each second of a space: bytes and processor time a save, and of going back a day.
+"""Measures the archive: bytes and processor time for each save, and the time to go back a day.
 
-The first part plays hours at high speed on a node's own parts, without consensus; the second one saves to real nodes.
+The first part simulates hours at high speed on a node's components, without consensus. The second saves to real nodes.
 """
 
 from __future__ import annotations

@@ -112,7 +112,7 @@ def _touch_and_go_back(arena: Arena, touched: int, seconds: float) -> list[float
 
 
 def _memory(report: Report) -> None:
-    """In a process of its own: what it has at most, beyond what it had before the ring began to fill."""
+    """Measures in a separate process how far memory grows at most while the ring fills."""
     here, there = CONTEXT.Pipe()
     child = CONTEXT.Process(target=_measure_memory, args=(there,))
     child.start()

@@ -1,7 +1,7 @@
-"""What the interpreter, the disk and the loopback allow: three processes that replicate writes and do nothing else.
+"""Baseline for the interpreter, the disk and the loopback: three processes that replicate writes and do nothing else.
 
-Frames over TCP, one fdatasync for what has gathered, a majority, before-images in memory. No elections, no recovery, no
-conditions, no checks: the distance between this and `writes` is what lastgood does.
+They send frames over TCP, run one fdatasync for each batch, wait for a majority, and keep before-images in memory. They
+have no elections, recovery, conditions or checks. The difference from `writes` is the cost of lastgood.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ NAMES: Final = ("n0", "n1", "n2")
 
 
 def missing() -> str:
-    """What is not there of etcd; empty when all is."""
+    """Names the missing programs of etcd; empty if none is missing."""
     lacking = [name for name in ("etcd", "etcdctl") if shutil.which(name) is None]
     return f"{' and '.join(lacking)} not on the PATH" if lacking else ""
 
@@ -64,7 +64,7 @@ class EtcdNodes:
         raise TimeoutError(f"no leader of etcd within {READY_S:.0f} s")
 
     def statuses(self) -> dict[int, dict[str, Any]]:
-        """What each node that answers says of itself."""
+        """Returns the status of each node that answers."""
         found = {}
         for at in self._processes:
             asked = self.ctl(at, "endpoint", "status", "--write-out", "json")

@@ -1,4 +1,4 @@
-"""What many spaces cost: processor time of writes spread over them, and a consistent snapshot of them all."""
+"""Measures the cost of many spaces: processor time of writes spread over them, and a consistent snapshot of all."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What all benchmarks share: a local cluster on the disk, medians of several runs, lines `name: value unit`."""
+"""Shared parts of all benchmarks: a local cluster on the disk, medians of several runs, lines `name: value unit`."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def made_folder(text: str) -> str:
 
 
 def options(name: str, description: str | None, results: str) -> argparse.ArgumentParser:
-    """What most of these programs take."""
+    """Returns a parser with the options that most benchmarks take."""
     parser = argparse.ArgumentParser(prog=f"python -m benchmarks {name}".strip(), description=description)
     parser.add_argument("--runs", type=int, default=3, help="the median of so many is printed (default 3)")
     parser.add_argument("--folder", type=made_folder, help="where all data goes; a disk, for honest figures")
@@ -142,7 +142,7 @@ def leader_of(cluster: LocalCluster) -> LocalNode:
 
 
 def resident_mib(node: LocalNode | None = None) -> float:
-    """What the process of a node, or this one, holds for itself, without files that it maps."""
+    """Returns the resident memory of a node, or of this process, without mapped files."""
     return int(Path(f"/proc/{node.pid if node else 'self'}/status").read_text().split("RssAnon:")[1].split()[0]) / 1024
 
 

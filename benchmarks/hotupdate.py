@@ -24,7 +24,7 @@ from lastgood_server.tools.local import LocalCluster
 BEGIN: Final = "<!-- hot updates: made by `make bench-hotupdate` -->"
 END: Final = "<!-- end of hot updates -->"
 PARTS: Final = ("arena", "rollback", "room")
-ROWS: Final = (  # what, its figure, its unit
+ROWS: Final = (  # title, name of the figure, unit
     ("rollback of 1 GiB, 15 % changed, p99", "rollback_1024MiB_15pct_changed_p99", "ms"),
     ("rollback over 10,000 writes", "rollback_to_lvc_10000_back", "ms"),
     ("bad update of a game room: longest gap that players saw, p99", "room_gap_p99", "ms"),

@@ -1,4 +1,4 @@
-"""What lastgood costs where nothing happens: processor and memory of idle nodes, and the time of a command."""
+"""Measures processor time and memory of idle nodes, and the time of a command."""
 
 from __future__ import annotations
 

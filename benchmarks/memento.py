@@ -128,7 +128,7 @@ def changed(change: str) -> tuple[Fields, dict[str, str]]:
 
 
 def tried(make: Callable[[Fields, int, dict[str, str]], Made], change: str) -> str:
-    """What reading does: `read`, or `refused`. Anything else is a fault."""
+    """Returns the outcome of reading after that change: `read` or `refused`. Any other outcome is a bug."""
     fields, renamed = changed(change)
     old, build = make(FIELDS, 1, {})
     new, build_new = make(fields, 2, renamed)

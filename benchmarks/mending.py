@@ -56,7 +56,7 @@ class _Game:
         await room.save(await room.load() | {"gold": -1})
 
     async def play(self, number: int) -> None:
-        """Saves turn after turn in rooms that only this writer has. What was taken back meanwhile is loaded again."""
+        """Saves turn after turn in rooms that only this writer uses. Reloads a room after its rollback."""
         chance, names = random.Random(number), self.names[number::WRITERS]
         while True:
             name = chance.choice(names)

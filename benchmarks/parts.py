@@ -1,4 +1,4 @@
-"""What the processor time of writes, reads and snapshots is made of, in the leader and in a follower."""
+"""Breaks down the processor time of writes, reads and snapshots, in the leader and in a follower."""
 
 from __future__ import annotations
 

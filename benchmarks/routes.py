@@ -1,4 +1,4 @@
-"""What it costs to choose the version that a user meets: no cluster, no network."""
+"""Measures the cost of choosing a user's version, without a cluster or a network."""
 
 from __future__ import annotations
 

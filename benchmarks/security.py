@@ -1,6 +1,6 @@
-"""What tokens and TLS cost: durable writes of 256 B on the stream and by HTTP, on three clusters in turn.
+"""Measures the cost of tokens and TLS: durable writes of 256 B on the stream and by HTTP, on three clusters in turn.
 
-The turns are interleaved, so that whatever else the machine does meets all three alike: compare the ratios.
+The turns are interleaved, so that other load on the machine affects all three alike. Compare the ratios.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""What three nodes with very many small spaces do: memory, starts, an update over all of them that goes back, and a
-rollback to a time.
+"""Measures three nodes with very many small spaces: memory, starts, an aborted update of all, a rollback to a time.
 
-`--part fill` makes a cluster in `--folder`, or goes on where it was interrupted; `--part measure` uses what is there.
+`--part fill` makes a cluster in `--folder`, or continues an interrupted fill. `--part measure` uses that cluster.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ def some_of(rng: random.Random, count: int, many: int) -> list[str]:
 
 
 async def write_some(cluster: LocalCluster, count: int) -> None:
-    """What a write costs the leader: to a few spaces, and to any that were not used lately."""
+    """Measures the leader's cost of a write: to a few spaces, and to spaces that were not used lately."""
     rng = random.Random(time.time_ns())
     async with lastgood.connect(cluster.endpoints) as store:
         leader = cluster.node((await store.cluster()).leader or "")

@@ -1,7 +1,7 @@
-"""What one node pays for very many small spaces: memory, starts, and how long a step holds up everything else.
+"""Measures one node with very many small spaces: memory, starts, and how long a step blocks all other work.
 
-One state machine on real files in this process, driven as a node drives it, without a network: at 1,000,000 spaces
-three nodes and a client would say more about this machine than about the program.
+It drives one state machine on real files in this process, as a node does, without a network. At 1,000,000 spaces, three
+nodes and a client would measure the machine more than the program.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Node:
 
     def tick(self, what: str, step: Callable[[], Any]) -> Any:
         """One tick of the loop."""
-        began = time.thread_time()  # what others take of the machine is not meant
+        began = time.thread_time()  # leaves out the load of other processes
         found = step()
         self.longest_ms[what] = max(self.longest_ms.get(what, 0.0), (time.thread_time() - began) * 1000)
         return found

@@ -27,7 +27,7 @@ def _sample(number: int, frame: FrameType | None) -> None:
             if part in place and not place.endswith("/node_main.py"):
                 _counts[name] += 1
                 return
-        frame = frame.f_back  # the standard library works for whoever called it
+        frame = frame.f_back  # time in the standard library counts for its caller
     _counts["event loop"] += 1
 
 

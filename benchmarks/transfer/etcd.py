@@ -61,7 +61,7 @@ def rejoin(results: Results, folder: str | None, size_mib: int) -> None:
 
 
 class EtcdWrites(Writes):
-    """The same on etcd, whose leader's port is `where`. What was done is known at the end."""
+    """`Writes` for etcd. `where` is the leader's port. The results are known only at the end."""
 
     async def _run(self) -> None:
         loop, numbers, ended = asyncio.get_running_loop(), itertools.count(), asyncio.Semaphore(0)

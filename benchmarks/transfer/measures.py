@@ -1,4 +1,4 @@
-"""What the transfer benchmarks share: results with all their values, a look at a transfer, writes that go on beside."""
+"""Shared parts of the transfer benchmarks: results with all their values, a transfer's status, concurrent writes."""
 
 from __future__ import annotations
 

@@ -8,7 +8,8 @@ from typing import Any, Final
 BEGIN: Final = "<!-- transfer: made by `make bench-transfer` -->"
 END: Final = "<!-- end of transfer -->"
 STORES: Final = ("lastgood", "etcd", "Redis", "rsync")
-ROWS: Final[tuple[tuple[str, tuple[str | None, ...]], ...]] = (  # what, and the figure of each store; None: it has none
+# Title, and the figure of each store; None if that store has none..
+ROWS: Final[tuple[tuple[str, tuple[str | None, ...]], ...]] = (
     (
         "an empty node copies {size} MiB, MB/s",
         (
