@@ -40,9 +40,9 @@ def known_of(space: Space) -> tuple[int, int, int] | None:
     return known if known is not None and (known[0] >= space.uid or not space._afresh) else None
 
 
-async def follows_undone(space: Space) -> bool:
+async def follows_undone(space: Space, *, guarded: bool) -> bool:
     """Tells whether a space is the empty successor of one that the program knows, and that a rollback or a failed
-    update has deleted."""
+    update has deleted. `guarded`: a guard of the program covers the space, so it tries a failed update again."""
     known = _known.get(space._key)
     if known is None or known_of(space) is not None:
         return False
@@ -50,7 +50,7 @@ async def follows_undone(space: Space) -> bool:
         found = await space._ask(ListDeletedSpaces(uid=known[0]))
     except BadRequest:  # nodes of an older release
         return False
-    return any(one.update or one.undo for one in found)
+    return any((one.update and not guarded) or one.undo for one in found)
 
 
 class Memory:

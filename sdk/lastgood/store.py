@@ -55,7 +55,7 @@ from lastgood.routes.state import service_prefix
 from lastgood.routing import Route, Routes, SyncRoute, SyncRoutes
 from lastgood.space import Space, SyncSpace, check_namesake
 from lastgood.stream import ELSEWHERE, Socket, Stream, Timing
-from lastgood.updates import Guard, SyncGuard, Updates, Window, block_that_went_back, opening
+from lastgood.updates import Guard, SyncGuard, Updates, Window, block_that_went_back, guard_over, opening
 from lastgood.watching import watch, watched
 
 if TYPE_CHECKING:
@@ -371,7 +371,8 @@ class Store:
         handle = Space(store, found)
         if await block_that_went_back(handle) is not None:
             return Space(store, msgspec.structs.replace(found, epoch=found.epoch - 1))  # it can read, and load later
-        return Space(store, found, _undone=True) if await follows_undone(handle) else handle
+        undone = await follows_undone(handle, guarded=guard_over(handle) is not None)
+        return Space(store, found, _undone=True) if undone else handle
 
     async def settled(self, name: str) -> SpaceInfo:
         """Returns the present version of a space. Waits first if a guard whose process died is being rolled back."""

@@ -371,3 +371,13 @@ def test_a_program_that_opens_its_space_and_finds_nothing_begins_anew(running, s
     writer = kind(store, url, f"{prefix}room")
     writer.write()
     assert writer.there() == GOOD
+
+
+def test_a_guard_that_is_tried_again_makes_its_space_again(store) -> None:
+    store.space("retried-old", create=True)
+    with suppress(ValueError), store.guard(prefix="retried-", label="v2", deadline_s=600):
+        store.space("retried-new", create=True).save({"n": -1})
+        raise ValueError
+    with store.guard(prefix="retried-", label="v2", deadline_s=600):
+        store.space("retried-new", create=True).save({"n": GOOD})
+    assert store.space("retried-new").load() == {"n": GOOD}
