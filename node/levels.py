@@ -42,6 +42,8 @@ FLEETS: Final = 4  # snapshots and rollbacks know when they are part of a step o
 WAYS_BACK: Final = 4  # the events of the newest rollbacks of many spaces outlast those of single spaces
 OWN_UPDATE: Final = 4  # for a prefix, the label of an update means the newest one over it, or over each space
 KEYS_UNDONE: Final = 4  # one change of keys can be undone, and other keys stay
+KEYS_FENCE: Final = 4  # a rollback of the keys of a route gives its spaces new epochs
+DELETED_PARTS: Final = 4  # a rollback to before an update over named spaces restores those that were deleted since
 OWN_KEYS: Final = 4  # a rollback of keys leaves those of `lastgood apply` and of a fleet
 
 

@@ -26,12 +26,10 @@ from lastgood_server.node.commands import (
     PurgeOp,
     RaiseLevel,
     RecallSpacesOp,
-    RollbackKvOp,
     SetPolicyOp,
     StagePart,
     TakeSnapshotsOp,
     Tick,
-    UndoKvOp,
 )
 from lastgood_server.node.registry import Registry
 
@@ -50,12 +48,10 @@ QUIET: Final = frozenset(
         PurgeOp,
         RaiseLevel,
         RecallSpacesOp,
-        RollbackKvOp,
         SetPolicyOp,
         StagePart,
         TakeSnapshotsOp,
         Tick,
-        UndoKvOp,
     }
 )
 """They change no space's version."""

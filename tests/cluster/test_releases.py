@@ -518,6 +518,25 @@ async def test_a_route_that_moves_spaces_gives_them_new_epochs(running: LocalClu
         await again.save({"flour": 4})
 
 
+async def test_a_rollback_of_the_keys_of_a_route_takes_its_spaces_from_the_bad_version(running: LocalCluster) -> None:
+    async with lastgood.connect(running.endpoints, **PATIENT) as store:
+        await store.space("kiln-1", create=True)
+        good = (await store.routes.start("kiln", "v1")).index
+        await store.release("kiln", "v2", prefix="kiln-", weights=[100], every_s=0)
+        bad = await (await store.route("kiln")).space("kiln-1", "v2")
+        released = (await store.kv.list("route/kiln/")).index
+        await store.kv.put("route/kiln/note", b"moves nothing")
+        await store.kv.rollback("route/kiln/", released)
+        await bad.write(0, b"bad")
+        done = await store.kv.rollback("route/kiln/", good)
+        with pytest.raises(lastgood.StaleEpoch):
+            await bad.write(0, b"bad")
+        old = await store.space("kiln-1")
+        await store.kv.undo("route/kiln/", done.undo)
+        with pytest.raises(lastgood.StaleEpoch):
+            await old.write(0, b"old")
+
+
 async def test_a_paused_release_stays_and_is_watched(running: LocalCluster) -> None:
     async with lastgood.connect(running.endpoints, **PATIENT) as store:
         await store.routes.start("radio", "v1")
