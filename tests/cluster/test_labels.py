@@ -84,3 +84,12 @@ def test_an_import_is_a_part_of_an_update(user: User, room: str, tmp_path: Path)
     assert user.run("read", space) == "good"
     user.run("import", f"{space}-not", tmp_path / "missing", code=2)
     assert f"{space}-not" not in user.run("space", "list")
+
+
+def test_a_rollback_without_a_prefix_tells_of_other_updates_of_its_label(user: User, room: str) -> None:
+    for count, space in enumerate([f"{room}-1", f"{room}-2"]):
+        user.run("space", "create", space)
+        for _ in range(2):
+            user.run("update", "open", space, "--label", room, "--deadline-s", 600)
+            user.run("update", "confirm", space)
+        assert user.invoke("rollback", "--update", room).stderr.count("--prefix") == count

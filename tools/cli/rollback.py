@@ -16,7 +16,7 @@ import lastgood
 from lastgood.answers import StateDiff
 from lastgood.names import is_space_name, time_of
 from lastgood_server.tools.cli.client import Client, client_options, failure, past_guards
-from lastgood_server.tools.cli.output import moment, named, size_text
+from lastgood_server.tools.cli.output import moment, named, notice, size_text
 from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOMENT, fixed, time_told
 from lastgood_server.tools.cli.state import change_text, difference, tell
 
@@ -182,6 +182,14 @@ async def _check_label(store: lastgood.Store, to: str | None) -> None:
         raise lastgood.Conflict(f"snapshots {to} were taken of several prefixes: say which goes back, {choices}")
 
 
+async def _tell_of_others(store: lastgood.Store, label: str) -> None:
+    """Warns if recent updates of that label covered different spaces: without a prefix only the newest is undone."""
+    updates = [one for one in await store.updates.list() if one.label == label]
+    if len({one.prefix or frozenset(part.space for part in one.spaces) for one in updates}) > 1:
+        text = f"only the newest update {label!r} is meant, number {updates[0].id}. Other spaces had their own"
+        notice({"notice": f"{text}: name them with --prefix"})
+
+
 def _run(
     client: Client, work: Callable[[lastgood.Store], Awaitable[lastgood.SpacesRolledBack]], doing: str, *, dry_run: bool
 ) -> lastgood.SpacesRolledBack:
@@ -201,6 +209,8 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
     async def work(store: lastgood.Store) -> lastgood.SpacesRolledBack:
         if prefix is None:
             await _check_label(store, how["to"])
+            if how["update"] is not None:
+                await _tell_of_others(store, how["update"])
         if dry_run:
             return await store.rollback_dry_run(prefix, **how)
         how["to"], _ = await fixed(store, how["to"])
