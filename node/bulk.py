@@ -258,14 +258,16 @@ class BulkBook:
         return found if stop == EVERY else []
 
     def labelled(self, label: str, prefix: str | None) -> list[BulkSnapshot]:
-        """Returns the newest bulk snapshots of that label that cover everything below the prefix."""
+        """Returns the newest bulk snapshots of that label that cover everything below the prefix, or that a rollback
+        left of some spaces there."""
         found = [
             operation
             for operation in self.operations.values()
             if isinstance(operation, BulkSnapshot) and operation.label == label
         ]
         if prefix is not None:
-            found = [take for take in found if take.whole and prefix.startswith(take.prefix)][-1:]
+            found = [take for take in found if take.whole or (take.uids and isinstance(take, BulkWayBack))]
+            found = [take for take in found if prefix.startswith(take.prefix)][-1:]
         return [take for take in found if take.index == found[-1].index]
 
     def prefixes(self, label: str) -> list[str]:

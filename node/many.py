@@ -6,6 +6,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
@@ -25,7 +26,7 @@ from lastgood_server.node.commands import (
 )
 from lastgood_server.node.follow import brief, live, resolved
 from lastgood_server.node.kv_changes import KeyChanges
-from lastgood_server.node.levels import CUTS, INVERSE, NAMES, OWN_UPDATE, SELECTIVE, UNDONE
+from lastgood_server.node.levels import CUTS, DELETED_PARTS, INVERSE, NAMES, OWN_UPDATE, SELECTIVE, UNDONE
 from lastgood_server.node.registry import PREPARED_TTL, Registry
 from lastgood_server.node.results import NoResult, Refusal, Result, SnapshotsDone, SpacesRolledBack, UpdateInfo
 from lastgood_server.node.snapshots import (
@@ -202,11 +203,13 @@ class ManySpaces:
         if isinstance(keys, Refusal):
             yield keys
             return
+        for uid in () if plan.takes else plan.restored:  # first, because the bulk snapshot below must cover them
+            registry.bring_back(registry.by_uid[uid])
         takes = plan.takes or [(yield from self._bulk_snapshot_of(asked.prefix, plan.listed))]
         undo = f"before-rollback-{catalogue.fleet_step(asked.ident) or registry.bulk.seq + 1}"
         left: Callable[..., BulkSnapshot] = BulkSnapshot
         if registry.level >= INVERSE and len(plan.back) + len(plan.made) + len(plan.restored) <= LISTED_MAX:
-            changed = tuple(sorted({*plan.back, *plan.made}))
+            changed = tuple(sorted({*plan.back, *plan.made}.difference(() if plan.takes else plan.restored)))
             left = partial(BulkWayBack, changed=changed, returned=tuple(plan.restored))
         for take in takes:
             if (over := self._within(take, asked.prefix)) is not None:
@@ -215,7 +218,7 @@ class ManySpaces:
         for uid in plan.made:
             yield from catalogue.set_aside(registry.by_uid[uid])
             yield None
-        for uid in plan.restored:
+        for uid in plan.restored if plan.takes else ():
             registry.bring_back(registry.by_uid[uid])
             yield None
         yield from registry.drop_oldest()
@@ -422,6 +425,21 @@ def _may_have_had(registry: Registry, space: SpaceState, label: str) -> bool:
     return taken > len(known) or any(info is not None and info.label == label for info in known)
 
 
+def _deleted_parts(registry: Registry, info: UpdateInfo, prefix: str, *, each: bool) -> list[int]:
+    """Returns the uids of an update's deleted spaces below the prefix that can go back, and whose names are free.
+    `each`: of all updates with its label."""
+    if registry.level < DELETED_PARTS:
+        return []
+    found: dict[str, int] = {}
+    for one in [one for one in registry.updates.ended.values() if one.label == info.label] if each else [info]:
+        for part in one.parts:
+            is_free = part.space.startswith(prefix) and part.space not in registry.spaces.uids
+            space = registry.by_uid.get(part.uid) if is_free else None
+            if space is not None and part.snapshot in space.snapshots and part.space not in registry.covered:
+                found[part.space] = max(part.uid, found.get(part.space, 0))
+    return sorted(found.values())
+
+
 def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None) -> Iterator[Plan | Refusal | None]:
     """Plans a rollback to snapshots that were taken one by one. Every space that is asked for must have one.
 
@@ -441,7 +459,8 @@ def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None
     else:
         yield Refusal("not_found", f"no snapshots {asked.to!r} were taken of many spaces at once: name a prefix")
         return
-    if not names:  # a bulk snapshot without names would cover all spaces
+    restored = [] if info is None else _deleted_parts(registry, info, asked.prefix or "", each=each)
+    if not names and not restored:  # a bulk snapshot without names would cover all spaces
         deleted = f"all spaces of {asked.to!r} were deleted since"
         yield Refusal("not_found", deleted if asked.prefix is None else f"no space begins with {asked.prefix!r}")
         return
@@ -452,14 +471,13 @@ def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None
         return
     listed, goes, late, taken = [], list[int](), list[SpaceState](), dict[int, int]()
     changed = writes = 0
-    for name in names:
-        found = registry.by_name[name]
+    for found in chain((registry.by_name[name] for name in names), map(registry.by_uid.__getitem__, restored)):
         space = resolved(registry, found)
         if each and not _may_have_had(registry, space, update):
             yield None
             continue
         if other := registry.update_over(found):
-            yield in_progress(other, f"space {name!r}")
+            yield in_progress(other, f"space {space.name!r}")
             return
         target = before_update(registry, space, update) if update else space.find(asked.to)
         if target is None and wide and not space.knows(asked.to):
@@ -488,4 +506,4 @@ def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None
             then = f". {hint_at_time(*taken.values())}" if len(taken) == 1 else ""
             yield Refusal("not_found", f"{detail}{then}")
             return
-    yield Plan([], listed, goes, changed, writes, [], [])
+    yield Plan([], listed, goes, changed, writes, [], restored)

@@ -204,7 +204,12 @@ class ManyTruth:
         if not isinstance(end, BulkEnd) or not uids:
             self._bad(index, f"{asked} answers {outcome}, and there never was such a moment")
             return uids
-        undo, goes = {uid: self._truth.spaces[uid].lvc for uid in uids}, set[int]()
+        back = {space.uid for space in self.gone if space.uid in uids}
+        if outcome.restored != len(back):
+            self._bad(index, f"{asked} answers {outcome}; {back} were deleted")
+        for uid in sorted(back):
+            self.bring_back(self._truth.spaces[uid], outcome.epoch)
+        undo, goes = {uid: self._truth.spaces[uid].lvc for uid in uids if uid not in back}, set[int]()
         for uid in uids:
             space, node = self._truth.spaces[uid], registry.by_uid[uid]
             identity = next(identity for take, identity in node.taken if take in end.to)
@@ -217,7 +222,7 @@ class ManyTruth:
                 goes.add(uid)
             self._truth.fence(index, space, lvc, outcome.epoch)
         high = 0 if asked.prefix is None else 1 << 32
-        self.moments.append(Moment(asked.prefix or "", outcome.undo, undo, high, self._changes(goes, ())))
+        self.moments.append(Moment(asked.prefix or "", outcome.undo, undo, high, self._changes(goes - back, back)))
         return uids
 
 

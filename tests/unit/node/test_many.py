@@ -510,7 +510,7 @@ def test_a_space_that_is_taken_into_an_update_twice_goes_back_to_before_the_firs
 
 def test_nothing_happens_where_all_spaces_of_a_moment_were_deleted(rig: Rig) -> None:
     update = rig.one(OpenUpdateOp("v2", 60_000, spaces=["b1"])).id
-    rig.apply(ConfirmUpdateOp(update), DeleteSpaceOp("b1"))
+    rig.apply(ConfirmUpdateOp(update), DeleteSpaceOp("b1"), CreateSpaceOp("b1"))
     before = [rig.machine.space(name).epoch for name in ("a1", "a2")]
     assert rig.one(RollbackSpacesOp("update:v2")).code == "not_found"
     assert [rig.machine.space(name).epoch for name in ("a1", "a2")] == before
@@ -657,11 +657,32 @@ def test_each_space_goes_back_to_its_own_update_of_a_label() -> None:
     rig.apply(*map(CreateSpaceOp, names))
     for name, label in [("a1", "v8"), ("a1", "v9"), ("a2", "v9"), ("a3", "v7"), ("b", "v9")]:
         guarded(rig, name, label)
-    rig.one(OpenUpdateOp("other", 60_000, ["a3"]))
+    other = rig.one(OpenUpdateOp("other", 60_000, ["a3"])).id
     done = rig.one(RollbackSpacesOp("update:v9", "a"))
     assert done.changed == 2 and [rig.bytes_of(name) for name in names] == [b"v8", b"", b"v7", b"v9"]
-    assert rig.one(RollbackSpacesOp(f"@{done.undo}")).changed == 2
+    rig.one(ConfirmUpdateOp(other))
+    assert rig.one(RollbackSpacesOp(f"@{done.undo}", "a")).changed == 2
     assert [rig.bytes_of(name) for name in names] == [b"v9", b"v9", b"v7", b"v9"]
+
+
+@pytest.mark.parametrize("prefix", [None, "a"])
+def test_named_spaces_that_were_deleted_come_back_with_their_update(prefix: str | None) -> None:
+    rig, names = Rig(), ["a1", "a2", "b"]
+    rig.one(LATEST)
+    rig.apply(*map(CreateSpaceOp, names))
+    rig.apply(*(Tx(name, [(0, memoryview(b"good"))]) for name in names))
+    number = rig.one(OpenUpdateOp("v9", 60_000, names)).id
+    rig.apply(*(Tx(name, [(0, memoryview(b"baad"))]) for name in names))
+    rig.apply(DeleteSpaceOp("a2"), ConfirmUpdateOp(number), DeleteSpaceOp("b"), CreateSpaceOp("b"))
+
+    def states() -> list[bytes | None]:
+        return [rig.bytes_of(name) if name in rig.machine.registry.by_name else None for name in names]
+
+    done = rig.one(RollbackSpacesOp("update:v9", prefix))
+    assert (done.changed, done.restored, states()) == (2, 1, [b"good", b"good", b""])
+    for then in [[b"baad", None, b""], [b"good", b"good", b""]] * 2:
+        done = rig.one(RollbackSpacesOp(f"@{done.undo}"))
+        assert (done.changed, states()) == (1, then)
 
 
 def test_the_refusal_of_too_wide_a_prefix_names_that_of_the_update() -> None:
