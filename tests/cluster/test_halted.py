@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from contextlib import suppress
 from functools import partial
+from http.client import HTTPException
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -52,23 +55,34 @@ def test_a_request_that_halts_every_node_can_be_left_out(started) -> None:
     def halted(least: int) -> bool:
         return sum(path.exists() and bool(path.read_text()) for path in reasons) >= least
 
-    with lastgood.sync.connect(cluster.endpoints, timing=lastgood.Timing(timeout_s=2)) as store:
-        rooms = [store.space(name, create=True) for name in ("poison", "room")]
-        for room in rooms:
-            room.write(0, b"before")
-        with pytest.raises(lastgood.LastgoodError):
-            rooms[0].delete()
-    # The third node may never hear of what was the end of two, and halt only when these are back.
-    for name, least in (("looked at", 2), ("skip-it", 2), ("skip-it", 1), ("skip-it", 1)):
-        assert wait_until(partial(halted, least), timeout_s=30) or name == "skip-it"
-        for path in filter(Path.exists, reasons):
-            assert "can't be applied: KeyError: 'poison'" in path.read_text()
-            path.rename(path.with_name(name))
+    def start_again(name_of) -> None:
+        for node, path in zip(cluster.nodes, reasons, strict=True):
+            if path.exists() and (reason := path.read_text()):
+                cluster.kill(node.id)  # it may not have ended yet
+                (entry,) = re.findall(r"entry (\d+) can't be applied: KeyError: 'poison'", reason)
+                assert not path.with_name(name_of(entry)).exists(), "it has halted at an entry that it was to skip"
+                path.rename(path.with_name(name_of(entry)))
         cluster.start()
-        if name == "skip-it":
-            with suppress(LocalClusterError):
-                cluster.wait_ready()
-                break
+
+    def has_applied_all(url: str) -> bool:
+        with suppress(OSError, HTTPException), urlopen(f"{url}/v1/spaces/room/data", timeout=2):
+            return True
+        return False
+
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        for name in ("poison", "room"):
+            store.space(name, create=True).write(0, b"before")
+    with lastgood.sync.connect(cluster.endpoints, timing=lastgood.Timing(timeout_s=5)) as store:
+        poison = store.space("poison")
+        with pytest.raises(lastgood.LastgoodError):
+            poison.delete()
+    assert wait_until(partial(halted, 2), timeout_s=30)
+    start_again(lambda entry: "looked at")
+    assert wait_until(partial(halted, 2), timeout_s=30)
+    # A node may learn of an entry only when the others are back, and each retry of the client is an entry of its own.
+    while halted(1):
+        start_again(lambda entry: f"skip-{entry}")
+        assert wait_until(lambda: halted(1) or all(map(has_applied_all, cluster.endpoints)), timeout_s=60)
     with lastgood.sync.connect(cluster.endpoints) as store:
         for name in ("poison", "room"):
             room = store.space(name)
