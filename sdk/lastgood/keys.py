@@ -34,6 +34,20 @@ class Keys:
     [('route/lobby/current', b'v2')]
     >>> await store.kv.delete("route/lobby/", recurse=True), await store.kv.get("route/lobby/current")
     (True, None)
+
+    One change can be undone, whatever came after it:
+
+    >>> await store.kv.put("shop/price", b"0")
+    True
+    >>> wrong = (await store.kv.get("shop/price")).modify_index
+    >>> await store.kv.put("shop/open", b"yes")
+    True
+    >>> (await store.kv.undo_dry_run("shop/", wrong)).changes
+    [KeyBack(key='shop/price', value=b'0', then=None)]
+    >>> (await store.kv.undo("shop/", wrong)).keys
+    1
+    >>> [entry.key for entry in (await store.kv.list("shop/")).entries]
+    ['shop/open']
     """
 
     def __init__(self, store: Store) -> None:
