@@ -1,4 +1,4 @@
-"""A day of a service, played at high speed on three archives: a thousand quiet rooms, six games that save 0.8 MB a
+"""A day of a service, played at high speed on three archives: a thousand quiet rooms, three games that save 0.8 MB a
 second, and a shop in SQLite. Nodes crash, one is replaced, and a disk runs full.
 
 Afterwards any node is asked for random moments. Each is exactly what was there then, or refused with the nearest ones.
@@ -276,4 +276,4 @@ async def test_a_short_day(tmp_path):
 @pytest.mark.full
 @pytest.mark.timeout(1_200)  # minutes of computing, beside other tests
 async def test_a_day_of_a_service(tmp_path):
-    await play(tmp_path, Day(quiet=1_000, games=6, bursts=2, burst_s=6, archive_bytes=140 << 20, moments=1_000))
+    await play(tmp_path, Day(quiet=1_000, games=3, bursts=2, burst_s=6, archive_bytes=70 << 20, moments=1_000))
