@@ -16,6 +16,7 @@ import uvloop
 
 import lastgood
 from benchmarks.harness import Report, local_cluster
+from lastgood_server.cluster.datalock import process_ids
 from lastgood_server.tools.local import LocalCluster
 
 AT_ONCE = 256
@@ -82,12 +83,12 @@ async def _take_back(endpoints: list[str]) -> int:
 
 def _spent_s(cluster: LocalCluster) -> float:
     """Processor time of the nodes, of the processes that they have started, and of commands that have ended."""
-    pids = {str(node.pid) for node in cluster.nodes}
+    pids = {node.pid for node in cluster.nodes}
     spent = 0
-    for file in Path("/proc").glob("[0-9]*/stat"):
+    for pid in process_ids():
         with suppress(OSError):  # it has just ended
-            stat = file.read_text().rpartition(")")[2].split()
-            if file.parent.name in pids or stat[1] in pids:
+            stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            if pid in pids or int(stat[1]) in pids:
                 spent += int(stat[11]) + int(stat[12])
     ended = resource.getrusage(resource.RUSAGE_CHILDREN)
     return spent / os.sysconf("SC_CLK_TCK") + ended.ru_utime + ended.ru_stime

@@ -88,12 +88,17 @@ def holder(folder: str | os.PathLike[str]) -> int | None:
 
 def started_with(config: Path) -> int | None:
     """Finds the process whose last arguments are `--config` and that file. Returns its pid, or None."""
-    for entry in Path("/proc").glob("[0-9]*/cmdline"):
+    for pid in process_ids():
         with suppress(OSError):  # the process has ended meanwhile, or names another file
-            words = entry.read_bytes().split(b"\0")
+            words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
             if words[-3:-2] == [b"--config"] and os.path.isabs(words[-2]) and os.path.samefile(words[-2], config):
-                return int(entry.parent.name)
+                return pid
     return None
+
+
+def process_ids() -> list[int]:
+    """Returns the pids of all processes. A glob below /proc would raise if one of them ended at the wrong moment."""
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
 def _ask(fd: int) -> int | None:

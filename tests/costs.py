@@ -15,6 +15,8 @@ from typing import Final
 
 import pytest
 
+from lastgood_server.cluster.datalock import process_ids
+
 FILE: Final = Path(os.environ.get("COSTS", "costs.txt")).absolute()
 TICKS: Final = os.sysconf("SC_CLK_TCK")
 PR_SET_CHILD_SUBREAPER: Final = 36
@@ -25,12 +27,11 @@ def spent(item: pytest.Item) -> int:
     if item.get_closest_marker("cluster") is None:
         return int(sum(os.times()[:4]) * TICKS)
     ticks, below = {}, {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
+    for process in process_ids():
         try:
-            fields = stat.read_text().rpartition(")")[2].split()
+            fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
         except OSError:  # ended just now: whoever waited for it has its ticks
             continue
-        process = int(stat.parent.name)
         ticks[process] = sum(map(int, fields[11:15]))
         below.setdefault(int(fields[1]), []).append(process)
     found = [os.getpid()]

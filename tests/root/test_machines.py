@@ -32,6 +32,7 @@ def run(tmp_path, monkeypatch):
         if done.returncode == 5:
             why = json.loads(done.stdout)["skipped"] if done.stdout else done.stderr.strip()
             pytest.skip(f"not possible here: {why}")
+        assert done.stdout, f"status {done.returncode}: {done.stderr[-4000:]}"
         document = json.loads(done.stdout)
         broken = {row["name"]: row["detail"] for row in document["findings"] if not row["holds"]}
         return done.returncode, broken, document

@@ -1,5 +1,7 @@
 """Local clusters with a stand-in for the node: files, ports, locks, signals. The real ones are in tests/cluster."""
 
+import errno
+import io
 import json
 import os
 import shutil
@@ -184,6 +186,28 @@ def test_a_node_that_has_no_lock_yet_is_seen_and_stopped(tmp_path):
     assert other.stop(["n2"]) == [] and cluster.running() == ["n1"]
     assert other.stop([]) == [] and cluster.running() == ["n1"]
     assert cluster.stop() == []
+
+
+def test_a_process_that_ends_during_the_search_for_nodes_is_passed_over(tmp_path, monkeypatch):
+    def ending(look):
+        """Linux answers ESRCH, not ENOENT, if the process ends while a path below its folder is resolved."""
+
+        def looking(path, *more, **named):
+            if str(path).startswith("/proc/1/"):
+                raise ProcessLookupError(errno.ESRCH, "No such process", str(path))
+            return look(path, *more, **named)
+
+        return looking
+
+    cluster = LocalCluster.create(tmp_path, nodes=2, command=DUMMY, env={"DUMMY_LOADS": "1"})
+    cluster.start(["n2"])
+    try:
+        with monkeypatch.context() as patched:
+            for module, name in ((os, "stat"), (os, "lstat"), (io, "open")):
+                patched.setattr(module, name, ending(getattr(module, name)))
+            assert LocalCluster(tmp_path).running() == ["n2"]
+    finally:
+        cluster.stop()
 
 
 def test_a_start_that_fails_half_way_leaves_nothing_running(tmp_path):
