@@ -1,13 +1,14 @@
 """Desired state of a cluster, written in YAML: spaces with their policies, routes, and schedules of backups.
 
-All values are read as text, and converted as their field needs it. So a space may be called `no` or `007`, and users
-need not know what YAML makes of such words.
+All values but null are read as text, and converted as their field needs it. So a space may be called `no` or `007`, and
+users need not know what YAML makes of such words.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar
@@ -37,7 +38,7 @@ T = TypeVar("T", bound=Struct)
 
 
 class DesiredSpace(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Settings of a space. A setting that is left out is the default for a new space, and unchanged for others."""
+    """Settings of a space. If one is left out, a new space gets the default, and an existing one keeps its value."""
 
     page_size: PageSize | None = None
     max_pages: Positive | None = None
@@ -69,22 +70,22 @@ class DesiredRelease(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
 
     weights: tuple[float, ...] | None = None
     every: Duration | None = None
-    check: str | None = None
+    check: str | None = None  # a URL or PromQL that tells whether the new version is healthy
     prometheus: str | None = None
-    patience: Duration | None = None
-    spaces: str | None = None
-    first: str | None = None
+    patience: Duration | None = None  # how long the check may fail
+    spaces: str | None = None  # prefix of the spaces that move with the route
+    first: str | None = None  # users who get the new version first, such as `group=beta`
     approve: bool = False
 
 
 class DesiredRoute(Rules, frozen=True, kw_only=True):
     """Rules of a route, and the version under which they are stored: by default the one that most users get.
 
-    Without `release` a new default applies at once. Members that are left out must not appear in the JSON: it is used
-    to recognize a route that was applied before.
+    Without `release` a new default applies at once. Unset fields are left out of this object's JSON, because that JSON
+    identifies a route that was applied before.
     """
 
-    version: SpaceName | None = None
+    version: SpaceName | None = None  # no space, but the same syntax
     release: DesiredRelease | None = None
 
 
@@ -105,36 +106,28 @@ def files_of(place: Path) -> list[Path]:
     none."""
     if not place.is_dir():
         return [place]
-    found = [
-        Path(folder, name)
-        for folder, folders, names in os.walk(place)
-        for name in names
-        if not name.startswith(".") and name.endswith(ENDINGS) and _only_seen(folders)
-    ]
+    found: list[Path] = []
+    for folder, folders, names in os.walk(place):
+        folders[:] = [name for name in folders if not name.startswith(".")]  # keeps `os.walk` out of `.git`
+        found += [Path(folder, name) for name in names if not name.startswith(".") and name.endswith(ENDINGS)]
     if not found:
         raise NotDesired(f"{place} has no file that ends in {', '.join(ENDINGS)}")
     return sorted(found)
-
-
-def _only_seen(folders: list[str]) -> bool:
-    """Keeps `os.walk` out of hidden folders, such as `.git`."""
-    folders[:] = [name for name in folders if not name.startswith(".")]
-    return True
 
 
 def read_desired(files: list[Path]) -> Desired:
     """Reads all files. Raises NotDesired for the first mistake."""
     kinds: dict[str, Any] = {"spaces": DesiredSpace, "routes": DesiredRoute, "backups": Schedule}
     found: dict[str, dict[str, Any]] = {kind: {} for kind in kinds}
-    first: dict[Where, str] = {}
+    defined_at: dict[Where, str] = {}
     for path in files:
         for document in _documents(path):
             for kind, entries in document.members((), kinds).items():
                 for name, values in document.members((kind,), None, entries).items():
                     where = (kind, name)
-                    if where in first:
-                        raise document.wrong(where, f"is in {first[where]} already")
-                    first[where] = document.line(where)
+                    if where in defined_at:
+                        raise document.error_at(where, f"is in {defined_at[where]} already")
+                    defined_at[where] = document.line(where)
                     found[kind][name] = document.convert(where, {} if values is None else values, kinds[kind])
     return Desired(**found)
 
@@ -154,16 +147,16 @@ class _Document:
             where = where[:-1]
         return f"{self._path}:{self._lines[where]}"
 
-    def wrong(self, where: Where, why: str) -> NotDesired:
+    def error_at(self, where: Where, why: str) -> NotDesired:
         return NotDesired(f"{self.line(where)}: {'.'.join(where) or 'the document'}: {why}")
 
     def _value(self, node: yaml.Node, where: Where) -> Any:
         self._lines.setdefault(where, node.start_mark.line + 1)
         self._values += 1
         if self._values > VALUES_MAX:
-            raise self.wrong(where, f"more than {VALUES_MAX} values, aliases counted")
+            raise self.error_at(where, f"more than {VALUES_MAX} values, aliases counted")
         if node.tag not in yaml.SafeLoader.yaml_constructors:
-            raise self.wrong(where, f"the tag {node.tag} means nothing here")
+            raise self.error_at(where, f"the tag {node.tag} means nothing here")
         if isinstance(node, yaml.ScalarNode):
             return None if node.tag == f"{_TAGS}null" else node.value
         if isinstance(node, yaml.SequenceNode):
@@ -175,60 +168,62 @@ class _Document:
                 for source in item.value if isinstance(item, yaml.SequenceNode) else [item]:
                     values = self._value(source, where)
                     if not isinstance(values, dict):
-                        raise self.wrong(where, "<< takes a mapping")
+                        raise self.error_at(where, "<< takes a mapping")
                     merged = values | merged
                 continue
             if not isinstance(key, yaml.ScalarNode):
-                raise self.wrong(where, "a key must be a word")
+                raise self.error_at(where, "a key must be a word")
             place = (*where, key.value)
             self._lines[place] = key.start_mark.line + 1
             if key.value in own:
-                raise self.wrong(place, "is there twice")
+                raise self.error_at(place, "is there twice")
             own[key.value] = self._value(item, place)
         return merged | own
 
     def members(self, where: Where, known: dict[str, Any] | None, values: Any = ...) -> dict[str, Any]:
-        """Checks that a value is a mapping with `known` keys, or by default with names as keys. No value counts as
-        empty."""
+        """Returns `values`, by default the whole document, as a mapping; null is an empty one. Its keys must be in
+        `known`, or valid names if `known` is None."""
         values = self.root if values is ... else values
         if values is None:
             return {}
         if not isinstance(values, dict):
-            raise self.wrong(where, f"expected names with a colon behind each, found {_shown(values)}")
+            raise self.error_at(where, f"expected names with a colon behind each, found {_shown(values)}")
         for name in values:
             if known is not None and name not in known:
-                raise self.wrong((*where, name), f"is not known here; known are {', '.join(known)}")
+                raise self.error_at((*where, name), f"is not known here; known are {', '.join(known)}")
             if known is None and not is_space_name(name):
-                raise self.wrong((*where, name), "is no name: letters, digits, '.', '_', '-', at most 128")
+                raise self.error_at((*where, name), "is no name: letters, digits, '.', '_', '-', at most 128")
         return values
 
     def convert(self, where: Where, values: Any, kind: type[T]) -> T:
         """Converts a mapping to that type. Raises NotDesired."""
-        spelled = self._spelled(where, values)
+        parsed = self._parse_units(where, values)
         try:
-            found = msgspec.convert(spelled, kind, strict=False)
+            found = msgspec.convert(parsed, kind, strict=False)
         except msgspec.ValidationError as error:
-            text = explain(error, kind, spelled)
+            text = explain(error, kind, parsed)
             if unknown := _UNKNOWN.fullmatch(text):
                 path = (*(unknown[2] or "").split("."), unknown[1])
-                raise self.wrong((*where, *filter(None, path)), f"is not known here; known are {unknown[3]}") from None
+                raise self.error_at(
+                    (*where, *filter(None, path)), f"is not known here; known are {unknown[3]}"
+                ) from None
             place = _PLACE.search(text)
             path = _steps(place[1]) if place else ()
-            raise self.wrong((*where, *path), text[: place.start()] if place else text) from None
+            raise self.error_at((*where, *path), text[: place.start()] if place else text) from None
         if isinstance(found, Schedule):
-            self._check(where, found)
+            self._check_schedule(where, found)
         if isinstance(found, Rules):
             try:
                 check_rules(found)
             except BadRules as error:
                 member, _, why = str(error).partition(": ")
-                raise self.wrong((*where, *_steps(member)), why) from None
+                raise self.error_at((*where, *_steps(member)), why) from None
         return found
 
-    def _spelled(self, where: Where, value: Any) -> Any:
+    def _parse_units(self, where: Where, value: Any) -> Any:
         """Converts values with units to numbers."""
         if isinstance(value, dict):
-            return {name: self._spelled((*where, name), each) for name, each in value.items()}
+            return {name: self._parse_units((*where, name), each) for name, each in value.items()}
         name = where[-1]
         if isinstance(value, str) and where[0] != "routes":
             try:
@@ -240,14 +235,16 @@ class _Document:
                     return float(value)  # accepts `.5` too
             except ValueError as error:
                 text = str(error).replace("milliseconds", "seconds")
-                raise self.wrong(where, f"{text}, found {_shown(value)}") from None
+                raise self.error_at(where, f"{text}, found {_shown(value)}") from None
         return value
 
-    def _check(self, where: Where, schedule: Schedule) -> None:
+    def _check_schedule(self, where: Where, schedule: Schedule) -> None:
         if bool(schedule.spaces) == (schedule.prefix is not None):
-            raise self.wrong(where, 'name spaces, or give a prefix ("" for all spaces)')
+            raise self.error_at(where, 'name spaces, or give a prefix ("" for all spaces)')
         if not schedule.to.startswith(("/", "s3://")):
-            raise self.wrong((*where, "to"), f"expected /a/whole/path or s3://bucket/prefix, found {schedule.to!r}")
+            raise self.error_at(
+                (*where, "to"), f"expected /an/absolute/path or s3://bucket/prefix, found {schedule.to!r}"
+            )
 
 
 def _steps(place: str) -> Where:
@@ -264,7 +261,8 @@ def _documents(path: Path) -> Iterator[_Document]:
             after = os.fstat(file.fileno())
         if len(raw) > FILE_BYTES_MAX:
             raise NotDesired(f"{path} has more than {FILE_BYTES_MAX} bytes")
-        if (before.st_size, before.st_mtime_ns) != (after.st_size, after.st_mtime_ns) or len(raw) != after.st_size:
+        changed = (before.st_size, before.st_mtime_ns) != (after.st_size, after.st_mtime_ns)
+        if stat.S_ISREG(after.st_mode) and (changed or len(raw) != after.st_size):  # a pipe has no size
             raise NotDesired(f"{path} is being written")
         for root in yaml.compose_all(decode_text(raw), Loader=yaml.SafeLoader):
             yield _Document(path, root)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import msgspec
@@ -101,7 +102,7 @@ def test_json_is_yaml(tmp_path: Path) -> None:
         ("spaces: &a\n  a: *a\n", 1, ""),
         ("backups:\n  b:\n    to: /srv\n", 2, "backups.b: Object missing required field `every`"),
         ("backups:\n  b:\n    to: /srv\n    every: 1h\n", 2, "backups.b: name spaces, or give a prefix"),
-        ("backups:\n  b: {to: srv, every: 1h,\n    prefix: a}\n", 2, "backups.b.to: expected /a/whole/path"),
+        ("backups:\n  b: {to: srv, every: 1h,\n    prefix: a}\n", 2, "backups.b.to: expected /an/absolute/path"),
         ("backups:\n  b:\n    to: /srv\n    spaces:\n      - a\n      - a b\n", 6, "backups.b.spaces.1: "),
         (
             "routes:\n  shop:\n    default: v1\n    weights:\n      - {name: a, percent: 101, target: v2}\n",
@@ -125,6 +126,21 @@ def test_aliases_of_aliases_have_a_bound(tmp_path: Path) -> None:
     rows += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 9)]
     with pytest.raises(NotDesired, match="more than 100000 values"):
         read(tmp_path, "\n".join(rows))
+
+
+def test_hidden_folders_are_left_out_also_where_no_file_lies_beside_them(tmp_path: Path) -> None:
+    for name in ("prod/a.yaml", ".github/workflows/ci.yml", "old/.trash/b.yaml"):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text("")
+    assert files_of(tmp_path) == [tmp_path / "prod/a.yaml"]
+
+
+def test_a_pipe_is_read_like_a_file(tmp_path: Path) -> None:
+    reading, writing = os.pipe()
+    with open(reading, "rb"):
+        with open(writing, "w") as pipe:
+            pipe.write(ORDINARY)
+        assert read_desired(files_of(Path(f"/dev/fd/{reading}"))) == read(tmp_path, ORDINARY)
 
 
 def test_a_folder_is_all_that_one_sees_in_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
