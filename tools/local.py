@@ -52,7 +52,7 @@ TAIL_BYTES: Final = 16_000
 TAIL_LINES: Final = 5
 TAIL_LINE: Final = 300
 LAST_LINE: Final = 2000  # it says what to do
-LAST_WORDS: Final = "lastgood node: "  # begins the line in which cluster/node_main.py says why the node can't start
+FATAL_LINE_PREFIX: Final = "lastgood node: "  # of the line in which cluster/node_main.py says why the node ends
 
 # Changes command and environment of a node's process, to run it in a container or namespace.
 Launch = Callable[[str, Sequence[str], Mapping[str, str]], tuple[Sequence[str], Mapping[str, str]]]
@@ -367,7 +367,7 @@ class LocalCluster:
             tail = self.log_tail(node_id).rstrip()
             # A node that can't start ends with a line for people. The lines before it may be from earlier starts.
             said = tail.rpartition("\n")[2]
-            reason = f" {said.removeprefix(LAST_WORDS)}" if said.startswith(LAST_WORDS) else f"\n{tail}"
+            reason = f" {said.removeprefix(FATAL_LINE_PREFIX)}" if said.startswith(FATAL_LINE_PREFIX) else f"\n{tail}"
             raise LocalClusterError(
                 f"node {node_id} has ended {status}:{reason}\nits log: {self.folder}/{node_id}/node.log"
             )

@@ -20,8 +20,7 @@ from lastgood.inplace import overwrite_in_place
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 IOV_MAX: Final = 1024  # Linux: buffers that one pwritev takes
-_WRITE: Final = 2  # SYNC_FILE_RANGE_WRITE of linux/fs.h
-_WRITE_AND_WAIT: Final = 1 | _WRITE | 4  # also wait before and after
+_WAIT_BEFORE, _WRITE, _WAIT_AFTER = 1, 2, 4  # SYNC_FILE_RANGE_* of linux/fs.h
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -46,11 +45,11 @@ class File(Protocol):
         """Sets the length. Not durable before `fdatasync`."""
 
     def fdatasync(self) -> None:
-        """Makes written bytes and the length durable. If it raises, they may be lost, and later calls may not tell."""
+        """Makes written bytes and the length durable. If it raises, they may be lost even if a retry succeeds."""
 
     def write_back(self, offset: int, nbytes: int, *, wait: bool = True) -> None:
-        """Starts to write this part to the disk, and with `wait` ends when it is written: the next `fdatasync` has less
-        to do.
+        """Starts to write this range to the disk, so that the next `fdatasync` has less to do. With `wait`, blocks
+        until it is written.
 
         Guarantees no durability. If it raises, the bytes may be lost, and the next `fdatasync` may not report that
         again.
@@ -119,7 +118,8 @@ class Disk(Protocol):
         """Size of the file system of `path`."""
 
     def entropy(self, nbytes: int) -> bytes:
-        """Random bytes for salts, so that what is left of an old file is not taken for new data."""
+        """Random bytes for salts, so that what is left of an old file is not taken for new data. They come from
+        the disk so that a simulated run can be repeated."""
 
 
 class RealFile:
@@ -171,8 +171,8 @@ class RealFile:
         os.fdatasync(self._fd)
 
     def write_back(self, offset: int, nbytes: int, *, wait: bool = True) -> None:
-        # Not msync, which would also commit the journal of the file system each time.
-        how = _WRITE_AND_WAIT if wait else _WRITE
+        # Writes mapped pages too. msync would also commit the journal of the file system each time.
+        how = _WAIT_BEFORE | _WRITE | _WAIT_AFTER if wait else _WRITE
         if _libc.sync_file_range(self._fd, ctypes.c_int64(offset), ctypes.c_int64(nbytes), how):
             code = ctypes.get_errno()
             raise OSError(code, os.strerror(code), self.path)
@@ -205,7 +205,7 @@ def _opened(folder: str) -> Iterator[int]:
         os.close(fd)
 
 
-def _file_system(path: str) -> os.statvfs_result:
+def _statvfs(path: str) -> os.statvfs_result:
     """Calls `statvfs` and repeats it after a signal, which can interrupt it on network file systems. Python repeats the
     other calls of this file by itself."""
     while True:
@@ -251,11 +251,11 @@ class RealDisk:
             os.fsync(fd)
 
     def free_bytes(self, path: str) -> int:
-        found = _file_system(path)  # called for each log entry, so it must be fast
+        found = _statvfs(path)  # called for each log entry, so it must be fast
         return found.f_bavail * found.f_frsize
 
     def total_bytes(self, path: str) -> int:
-        found = _file_system(path)
+        found = _statvfs(path)
         return found.f_blocks * found.f_frsize
 
     def entropy(self, nbytes: int) -> bytes:

@@ -26,6 +26,7 @@ from lastgood_server.node.levels import RELEASE
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.node import UNIT_CONFIG
 from lastgood_server.tools.cli.output import announced
+from lastgood_server.tools.local import FATAL_LINE_PREFIX
 from lastgood_server.tools.localfiles import Secrets, default_folder, last_cluster
 from lastgood_server.tools.probe import fetch
 
@@ -52,12 +53,14 @@ def diagnose(
     """Collect diagnostics in one FILE, to send with a request for help. Works while nodes are down too.
 
     Versions, status, settings, metrics, sizes of spaces, results of checks, clock differences and the newest lines of
-    the logs: no secrets, and nothing that is in the spaces. Logs and settings are those of a local cluster, or are
-    named.
+    the logs: no secrets, and nothing that is in the spaces. Logs and settings of a local cluster are included; add
+    others with --log and --config.
     """
     now = datetime.now(UTC)
     with announced(client.waiting), ThreadPoolExecutor(len(client.endpoints)) as threads:
-        nodes = dict(zip(client.endpoints, threads.map(lambda url: _node(client, url), client.endpoints), strict=True))
+        nodes = dict(
+            zip(client.endpoints, threads.map(lambda url: _node_facts(client, url), client.endpoints), strict=True)
+        )
     if client.local and (cluster := last_cluster()) is not None:
         folders = [default_folder() / node.id for node in cluster.nodes]
         configs += tuple(folder / "node.toml" for folder in folders)
@@ -66,9 +69,11 @@ def diagnose(
         configs = (Path(UNIT_CONFIG),)
     found: Any = {
         "made": now.isoformat(timespec="seconds"),
-        "here": _here(),
+        "here": _host_facts(),
         "nodes": nodes,
-        "settings": {str(path): _tried(lambda path: clean_settings(path.read_bytes()), path) for path in configs},
+        "settings": {
+            str(path): _result_or_problem(lambda path: clean_settings(path.read_bytes()), path) for path in configs
+        },
         "logs": {log.name: _tail(log) for log in logs},
     }
     found = without_secrets(found)
@@ -79,23 +84,23 @@ def diagnose(
     text = json.dumps(found, indent=1, ensure_ascii=False) + "\n"
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as written:
         written.write(text)
-    client.out.line({"file": str(path), "bytes": len(text)}, f"wrote {path}: look at it, then send it")
+    client.out.line({"file": str(path), "bytes": len(text.encode())}, f"wrote {path}: look at it, then send it")
 
 
-def _tried(read: Callable[[T], Any], what: T) -> Any:
+def _result_or_problem(read: Callable[[T], Any], what: T) -> Any:
     try:
         return read(what)
     except (OSError, ValueError) as error:
         return {"problem": plain(error) if isinstance(error, OSError) else type(error).__name__}
 
 
-def _here() -> dict[str, Any]:
+def _host_facts() -> dict[str, Any]:
     """Describes this machine, without its name."""
     pages, size = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
     return {
         "lastgood": RELEASE,
         "python": platform.python_version(),
-        "packages": {name: _tried(importlib.metadata.version, name) for name in PACKAGES},
+        "packages": {name: _result_or_problem(importlib.metadata.version, name) for name in PACKAGES},
         "kernel": f"{platform.system()} {platform.release()} {platform.machine()}",
         "cores": os.cpu_count(),
         "memory_bytes": pages * size,
@@ -103,7 +108,7 @@ def _here() -> dict[str, Any]:
     }
 
 
-def _node(client: Client, url: str) -> dict[str, Any]:
+def _node_facts(client: Client, url: str) -> dict[str, Any]:
     """Collects what a node reports about itself and the cluster, as far as it answers."""
     trust = Secrets(client.cacert, client.token)
     asked_s = time.time()
@@ -111,7 +116,7 @@ def _node(client: Client, url: str) -> dict[str, Any]:
     if ready is None:
         return {"answers": False}
     found: dict[str, Any] = {"answers": True, "clock_ahead_s": None, "ready": _json(ready.body)}
-    if date := ready.headers["Date"]:  # to whole seconds
+    if date := ready.headers["Date"]:  # cut to whole seconds, so half a second behind on average
         ahead_s = parsedate_to_datetime(date).timestamp() + 0.5 - (asked_s + time.time()) / 2
         found["clock_ahead_s"] = round(ahead_s, 1)
     for name, path in (
@@ -154,14 +159,13 @@ def _tail(log: Any) -> dict[str, Any]:
 # ------------------------------------------------------------------
 # Removes secrets and users' data from log lines, settings and answers.
 #
-# Each function keeps only what is known to be harmless, instead of searching for what is not. As a last step, anything
-# in the remaining strings that looks like a secret is removed, in case somebody put one in the wrong place.
+# Settings, errors and log lines that may quote users keep only the fields that are known to be harmless. Then anything
+# that looks like a secret is removed from all strings, in case somebody put one in the wrong place.
 
 LINES_MAX: Final = 1_000
 TEXT_CHARS_MAX: Final = 400
-LAST_WORDS: Final = "lastgood node: "  # begins the last line of a node that can't start or continue
 OWN_ERRORS: Final = frozenset({"Corrupt", "FailStop", "StaysHalted", "ConfigError", "FolderBusy", "NewerLevel"})
-SAID_BY_NODES: Final = frozenset({"at", "level", "log", "event", "node", "op", "space", "by"})
+SAFE_LOG_FIELDS: Final = frozenset({"at", "level", "log", "event", "node", "op", "space", "by"})
 SECRETS: Final = re.compile(
     r"""lg_[A-Za-z0-9_-]{16,}              # a token of ours
     | (?<=://)[^/@\s"]+@                   # user and password in a URL
@@ -177,11 +181,11 @@ FRAME: Final = re.compile(r'^ *File "[^"]*?([^/"]+/[^/"]+)", line (\d+), in (\S+
 
 
 def clean_log(lines: Iterable[str]) -> tuple[list[dict[str, Any]], int]:
-    """Returns the newest lines of a node's log, and the number of lines that were left out because they might
-    contain anything."""
+    """Returns the newest lines of a node's log, and how many lines were dropped because they are not in the node's
+    format."""
     kept, left_out = [], 0
     for line in lines:
-        if line.startswith(LAST_WORDS):
+        if line.startswith(FATAL_LINE_PREFIX):
             kept.append({"ended": line.strip()[:TEXT_CHARS_MAX]})
             continue
         try:
@@ -198,13 +202,13 @@ def clean_log(lines: Iterable[str]) -> tuple[list[dict[str, Any]], int]:
 def _facts(line: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yields the harmless facts of a line: numbers, words that nodes chose, names of spaces, and errors of the
     system."""
-    foreign = line.get("log") == "cluster.changes" or line["event"] == "library.message"
+    quotes_users = line.get("log") == "cluster.changes" or line["event"] == "library.message"
     for name, value in line.items():
         if name == "error" and isinstance(value, dict):
             yield name, _error(value)
         elif value is None or isinstance(value, bool | int | float):
             yield name, value
-        elif isinstance(value, str) and (name in SAID_BY_NODES or not foreign):
+        elif isinstance(value, str) and (name in SAFE_LOG_FIELDS or not quotes_users):
             yield name, value[:TEXT_CHARS_MAX]
 
 
@@ -212,13 +216,17 @@ def _error(error: Mapping[str, Any]) -> dict[str, Any]:
     """Returns type and place of an error. Its text is only included if it can't quote users' data."""
     kind = str(error.get("type"))
     known = getattr(builtins, kind, None)
-    told = kind in OWN_ERRORS or (isinstance(known, type) and issubclass(known, OSError))
+    is_safe = kind in OWN_ERRORS or (isinstance(known, type) and issubclass(known, OSError))
     frames = [f"{path}:{line} {name}" for path, line, name in FRAME.findall(str(error.get("trace")))]
-    return {"type": kind, **({"text": str(error.get("text"))[:TEXT_CHARS_MAX]} if told else {}), "frames": frames[-12:]}
+    return {
+        "type": kind,
+        **({"text": str(error.get("text"))[:TEXT_CHARS_MAX]} if is_safe else {}),
+        "frames": frames[-12:],
+    }
 
 
 def clean_settings(raw: bytes) -> dict[str, Any]:
-    """Returns the settings of a `node.toml`. For files it only says whether they are set: somebody may have put a token
+    """Returns the settings of a `node.toml`. Paths, except `data`, become "set": somebody may have pasted a token
     there.
 
     Raises ValueError.
@@ -239,7 +247,7 @@ def without_secrets(value: Any) -> Any:
 
 def without_names(value: Any, names: Iterable[str]) -> Any:
     """Returns the document with these names replaced by `space-1`, `space-2` …"""
-    aliases = {name: f"space-{number}" for number, name in enumerate(sorted(set(names)), 1)}
+    aliases = {name: f"space-{number}" for number, name in enumerate(sorted(set(names) - {""}), 1)}
     if not aliases:
         return value
     longest_first = sorted(aliases, key=len, reverse=True)

@@ -71,7 +71,7 @@ def test_digests_and_metrics_stay() -> None:
 
 def test_names_are_hidden_everywhere() -> None:
     found = {"spaces": [{"name": "room-1"}], "logs": [{"space": "room", "why": "room-1.x, room and room-1; bedroom"}]}
-    names = ["room-1", *names_in(found)]
+    names = ["room-1", *names_in(found), *names_in({"prefix": ""})]
     assert without_names(found, names) == {
         "spaces": [{"name": "space-2"}],
         "logs": [{"space": "space-1", "why": "space-2.x, space-1 and space-2; bedroom"}],
