@@ -355,6 +355,44 @@ async def test_a_version_gets_no_space_before_its_cluster_has_followed_the_route
         assert {await room.read(0, 4) for room in await serving(store, "v1")} == {b"v1  "}
 
 
+async def refused(rooms: list[lastgood.Space]) -> set[bool]:
+    found = await asyncio.gather(*(room.write(0, b"mine") for room in rooms), return_exceptions=True)
+    return {isinstance(one, lastgood.StaleEpoch) for one in found}
+
+
+async def test_a_rollback_of_the_keys_of_a_route_takes_its_spaces_from_the_bad_version(fleet, monkeypatch):
+    async def dies(*_):
+        raise SystemError
+
+    async with lastgood.connect(fleet["b"].endpoints) as store, lastgood.connect(fleet["a"].endpoints) as author:
+        await written(store, b"v1  ")
+        good = (await store.routes.start("game", "v1")).index
+        await store.release("game", "v4", prefix="room-", weights=[100], every_s=0)
+        bad, released = await serving(store, "v4"), (await store.kv.list("route/")).index
+        await store.kv.put("route/game/note", b"moves nothing")
+        assert (await store.kv.rollback("route/", released)).keys == 1 and await refused(bad) == {False}
+        async with next(room for room in bad if room.store.name == "c").guard("busy", deadline_s=60):
+            with pytest.raises(lastgood.UpdateInProgress, match="cluster c"):
+                await store.kv.rollback("route/game/", good)
+        assert (await store.routes.get("game")).version == "v4"
+        done = await store.kv.rollback("route/game/", good)
+        assert await refused(bad) == {True} and await states(store) == {b"mine"}
+        assert not [one.what for one in await store.history() if "fleet/" in one.what]
+        with pytest.raises(lastgood.NotFound):
+            await store.kv.undo("route/none/", done.undo)
+        assert await store.kv.get("fleet/lock") is None
+
+        old = await serving(store, "v1")
+        for one in (store, author):
+            (await one.fleet())._following.cancel()
+        with monkeypatch.context() as patched, pytest.raises(SystemError):
+            patched.setattr("lastgood.fleet.steps.Held.free", dies)  # only the first cluster has done it
+            await author.kv.undo("route/game/", done.undo)
+        assert await refused(old) == {True, False}
+        assert len(await serving(store, "v4")) == len(ROOMS) and await refused(old) == {True}
+        assert (await store.kv.history("route/game/current"))[1].index == done.undo  # it was undone once
+
+
 async def test_changes_are_told_by_all_clusters(fleet):
     async with lastgood.connect(fleet["b"].endpoints) as store:
         watching = store.watch("room-")

@@ -31,7 +31,8 @@ from lastgood.endpoints import Endpoints, parse_endpoints
 from lastgood.errors import BadRequest, Conflict, NoAnswer, NoLeader, NotFound, Refused, Unavailable, UpdateInProgress
 from lastgood.fleet import history
 from lastgood.fleet.map import Map, read_map
-from lastgood.fleet.steps import UNDO, Steps, Taken, chooses, joined, needing, newest, undo_in, whole_of
+from lastgood.fleet.steps import UNDO, Steps, Taken, chooses, joined, needing, newest, overlap, undo_in, whole_of
+from lastgood.routes.state import ROUTES
 from lastgood.store import Store
 from lastgood.updates import Updates
 
@@ -200,8 +201,10 @@ class Fleet:
             cleared = [step.key for step in getattr(args, "steps", ()) if step.verb == "delete-tree"]
             if isinstance(args, requests.PostKeysRollback) and not args.dry_run:
                 cleared.append(args.prefix)
-            if any(key.startswith(FLEET_KEYS) or FLEET_KEYS.startswith(key) for key in cleared):
+            if any(overlap(key, FLEET_KEYS) for key in cleared):
                 raise BadRequest("the fleet needs its own keys, fleet/…: name a prefix that they don't begin with")
+            if isinstance(args, requests.PostKeysRollback) and any(overlap(key, ROUTES) for key in cleared):
+                return await self._repeated(self.steps.roll_back_keys, args)
             return await self.first.stream.ask(args, **how)
         merge = _LISTS.get(type(args))
         if merge is not None:
@@ -262,9 +265,13 @@ class Fleet:
         if len(homes) == 1 and alone:
             with needing(home := homes.pop()):
                 return await self.ask_one(home, args, **how)
+        return await self._repeated(do[type(args)], args)
+
+    async def _repeated(self, step: Callable[[Any], Any], args: Any) -> Any:
+        """Runs a step, and again if another client has taken the lock over."""
         while True:
             try:
-                return await do[type(args)](args)
+                return await step(args)
             except Taken:  # with the old key, clusters would repeat the outcome of the step that another client ended
                 args = replace(args, idempotency_key=self.first.idempotency_key())
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from lastgood import requests
 from lastgood.answers import Happening, Update
 from lastgood.api.events import NAMED, rollback_text
+from lastgood.api.operation import FLEET_KEYS
 from lastgood.calls import PAGE, listed
 from lastgood.fleet.steps import UNDO, undo_in
 from lastgood.store import Store
@@ -49,7 +50,8 @@ async def parts_of(cluster: Store, args: requests.ListHistory, shown: Callable[[
             return Part(row, facts["undo"], facts)
         return Part(row, None, {})
 
-    return [part(row) for row in rows]
+    # A rollback below the fleet's own prefix has no spaces: it only gives new epochs after a rollback of keys.
+    return [one for one in map(part, rows) if one.facts.get("prefix") != FLEET_KEYS]
 
 
 def merged(found: dict[str, list[Part]], copied: int) -> list[Happening]:

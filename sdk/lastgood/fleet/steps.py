@@ -11,7 +11,8 @@ them even after they have ended.
 
 Routes are in the first cluster only. A step that changes a route begins there, with an entry that also records the
 other clusters' work (`_first_then_others`). A version gets a space only after that space's cluster has done this work
-(`settle_route`), so two versions never write to it in one epoch.
+(`settle_route`), so two versions never write to it in one epoch. A rollback of keys can't record work in its own entry,
+so the lock stands for that work until it is recorded (`_keys_then_fence`).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from lastgood import requests
-from lastgood.answers import Cut, KeyEntry, SpacesRolledBack, Update, UpdateHolder
+from lastgood.answers import Cut, KeyEntry, KeysRolledBack, SpacesRolledBack, Update, UpdateHolder
 from lastgood.api.operation import FLEET_KEYS, FLEET_STEP
 from lastgood.calls import PAGE, if_there, listed
 from lastgood.errors import (
@@ -39,12 +40,14 @@ from lastgood.errors import (
     NoLeader,
     NotFound,
     Refused,
+    TooLarge,
     Unavailable,
     UnknownOutcome,
     UpdateInProgress,
 )
 from lastgood.requests import KeyStep
 from lastgood.routes.rules import hash_of
+from lastgood.routes.state import ROUTES, moved_spaces
 
 if TYPE_CHECKING:
     from lastgood.fleet.clusters import Fleet, Member
@@ -66,6 +69,7 @@ OPEN: Final = (Unavailable, NoAnswer, NoLeader, UnknownOutcome)
 """Errors after which a cluster may still have to do a step."""
 UNDO: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
 """Label that a rollback in one cluster leaves. Each numbers its own, so clients add the cluster's name."""
+_FENCE: Final = "fleet-fence"
 _NONE: Final = "no space begins with"
 _NONE_THEN: Final = "there was no space then"
 _NOTHING: Final = re.compile(
@@ -73,7 +77,13 @@ _NOTHING: Final = re.compile(
 )
 """Refusals which say that a cluster has no space that a step is about."""
 
-Args = requests.PostRollbacks | requests.CreateSnapshots | requests.OpenUpdates | requests.ExtendUpdate
+Args = (
+    requests.PostRollbacks
+    | requests.PostKeysRollback
+    | requests.CreateSnapshots
+    | requests.OpenUpdates
+    | requests.ExtendUpdate
+)
 
 
 class Step(Struct, omit_defaults=True):
@@ -85,6 +95,7 @@ class Step(Struct, omit_defaults=True):
     clusters: list[str] | None = None
     kept: bool = False  # for an update whose block never ran: keep other clients' writes since it was opened
     update: int = 0  # of an update that is being opened: its id in the first cluster
+    moved: tuple[str, ...] = ()  # of a rollback of keys: prefixes of the spaces that another version gets
     writes: int = 0  # counts writes of the lock, because a key that gets the same value again keeps its index
 
     def request(self) -> Any:
@@ -93,6 +104,7 @@ class Step(Struct, omit_defaults=True):
 
 _KINDS: Final[dict[str, type[Any]]] = {
     "rollback": requests.PostRollbacks,
+    "keys": requests.PostKeysRollback,
     "snapshot": requests.CreateSnapshots,
     "open": requests.OpenUpdates,
     "extend": requests.ExtendUpdate,
@@ -206,6 +218,8 @@ class Steps:
                 await held.write()  # or its author could still begin to use the update
                 with held.kept():
                     await self._give_up(held)
+            elif held.step.kind == "keys" and held.step.clusters:
+                await self._keys_then_fence(held)
             else:
                 await held.free(*self._later(held.step, await self._each(held.step, self._do)))
 
@@ -234,12 +248,16 @@ class Steps:
         step = replace(held.step, args=msgspec.Raw(msgspec.json.encode(replace(args, steps=[]))), clusters=others)
         asked = replace(await self._for(self._first, args), idempotency_key=f"{FLEET_STEP}{step.number}")
         done = await held.free(*(_noted(name, step) for name in others), *also, within=asked)
+        return {self._first.name: done, **await self._each_noted(step)}
+
+    async def _each_noted(self, step: Step) -> dict[str, Any]:
+        """Runs a step that is recorded as pending work of its clusters. Returns the answer or error of each."""
         found = await self._each(step, self._do)
-        ended = [KeyStep("delete", _noted(name, step).key) for name in others if not _is_late(found[name])]
+        ended = [KeyStep("delete", _noted(name, step).key) for name, one in found.items() if not _is_late(one)]
         if ended:
             with suppress(*OPEN):  # the next client does it
                 await self._first.kv.txn(ended)
-        return {self._first.name: done, **found}
+        return found
 
     async def catch_up(self, member: Member, before: float = inf) -> None:
         """Runs a cluster's pending steps with numbers below `before`, in order."""
@@ -279,6 +297,8 @@ class Steps:
     async def _try(self, member: Member, step: Step, done: KeyStep) -> Any:
         """Makes one attempt at a step. All clients that make the same attempt use the same idempotency key."""
         args, key = step.request(), f"{FLEET_STEP}{step.number}-{done.index}"
+        if step.kind == "keys":
+            return await _fence(member, step.moved, key, done)
         together = step.kind == "extend" or (step.kind == "rollback" and not chooses(args))
         found: Any = None
         try:
@@ -399,6 +419,61 @@ class Steps:
             )  # the number is that of one cluster
         found = {name: one for name, one in answered.items() if one is not None}
         return found, [name for name in self._fleet.members if name not in answered]
+
+    async def roll_back_keys(self, args: requests.PostKeysRollback) -> KeysRolledBack:
+        """Rolls back keys that routes may be among. Spaces that move with them get new epochs in all clusters."""
+        done: KeysRolledBack | Refused
+        async with self._lock("keys", args) as held:
+            would = await self._first.stream.ask(replace(args, dry_run=True, idempotency_key=None))
+            if would.keys > len(would.changes):
+                raise TooLarge(
+                    f"in a fleet at most {len(would.changes):,} keys go back with routes: name a longer prefix"
+                )
+            moved = moved_spaces((await self._first.kv.list(ROUTES)).entries, would.changes)
+            if not moved:
+                done = await self._first.stream.ask(args)
+                with suppress(Taken):
+                    await held.free()
+            else:
+                await self._need_unguarded(moved)
+                await held.write(clusters=self._others, moved=moved)
+                done = await self._keys_then_fence(held)
+        if isinstance(done, Refused):
+            raise done
+        for name, one in (await self._each_noted(held.step)).items():
+            if isinstance(one, LastgoodError) and _is_late(one):
+                self._fleet.down[name] = f"its spaces get new epochs as soon as they can ({one})"
+            elif one is not None:
+                raise one
+        return done
+
+    async def _need_unguarded(self, prefixes: tuple[str, ...]) -> None:
+        """Raises UpdateInProgress if an open update keeps another cluster from giving these spaces new epochs."""
+
+        async def look(member: Member) -> None:
+            if member is self._first:
+                return
+            for one in await member.own.list(limit=PAGE):
+                wide = one.prefix is not UNSET and any(overlap(one.prefix, prefix) for prefix in prefixes)
+                if one.state == "open" and (wide or any(part.space.startswith(prefixes) for part in one.spaces)):
+                    raise UpdateInProgress(f"update {one.label!r} is open over spaces of cluster {member.name}")
+
+        await self._fleet.all(look)
+
+    async def _keys_then_fence(self, held: Held) -> KeysRolledBack | Refused:
+        """Rolls the keys back, records the other clusters' work, and frees the lock. Returns the first cluster's answer
+        or refusal, which is the same for every client that asks."""
+        asked = replace(held.step.request(), idempotency_key=f"{FLEET_STEP}{held.step.number}")
+        done: KeysRolledBack | Refused
+        try:
+            done, work = await self._first.stream.ask(asked), [_noted(name, held.step) for name in self._others]
+        except Refused as error:
+            if error.retryable and not isinstance(error, UpdateInProgress):
+                raise
+            done, work = error, []
+        with suppress(Taken):
+            await held.free(*work)
+        return done
 
     async def snapshot(self, args: requests.CreateSnapshots) -> Cut:
         async with self._lock("snapshot", args) as held:
@@ -633,7 +708,10 @@ class Steps:
     async def settle_route(self, member: Member, keys: str) -> None:
         """Brings a cluster's spaces up to date with the first cluster's changes of the route with these keys."""
         for entry in (await self._first.kv.list(FLEET_KEYS)).entries:
-            if entry.key.startswith(f"{LATER}{member.name}/"):
+            if entry.key == LOCK and member is not self._first and msgspec.json.decode(entry.value, type=Step).moved:
+                await self.finish(entry)
+                await self.settle_route(member, keys)
+            elif entry.key.startswith(f"{LATER}{member.name}/"):
                 await self.catch_up(member)
             elif entry.key.startswith(UPDATES):
                 record = msgspec.json.decode(entry.value, type=OpenUpdate)
@@ -702,11 +780,28 @@ def needing(member: Member) -> Iterator[None]:
         raise Unavailable(f"cluster {member.name} is down: {error}") from None
 
 
+async def _fence(member: Member, prefixes: Iterable[str], key: str, done: KeyStep) -> None:
+    """Gives new epochs to a cluster's spaces below these prefixes, by a rollback to a snapshot of no spaces."""
+    await member.stream.ask(requests.CreateSnapshots(prefix=FLEET_KEYS, label=_FENCE, idempotency_key=f"{key}-none"))
+    for number, prefix in enumerate(prefixes):
+        asked = requests.PostRollbacks(
+            prefix=FLEET_KEYS, to=f"@{_FENCE}", fence=prefix, idempotency_key=f"{key}-{number}"
+        )
+        await member.stream.ask(asked)
+    with suppress(Conflict):  # another client was faster
+        await member.kv.txn([done])
+
+
 def _is_late(found: Any) -> bool:
     """Tells whether a cluster still has to do a step: it did not answer, or can't do it yet."""
     if isinstance(found, Refused):
         return found.retryable or isinstance(found, UpdateInProgress)
     return isinstance(found, BaseException)
+
+
+def overlap(one: str, other: str) -> bool:
+    """Tells whether a name can begin with both prefixes."""
+    return one.startswith(other) or other.startswith(one)
 
 
 def chooses(args: requests.PostRollbacks) -> bool:

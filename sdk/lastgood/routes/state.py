@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from lastgood.answers import Found, KeyEntry
+from lastgood.answers import Found, KeyBack, KeyEntry
 from lastgood.errors import BadRequest, Conflict
 from lastgood.requests import KeyStep
 from lastgood.routes.rules import BadRules, Cohort, Rules, Weight, check_rules, parse_rules
@@ -305,6 +305,21 @@ def states(found: Found) -> Iterator[RouteState]:
                 yield Draft(service, Found(index, entries)).state
             except BadRules:
                 yield RouteState(service, current[0].value.decode("utf-8", "replace"), None, index)
+
+
+def moved_spaces(entries: Iterable[KeyEntry], changes: Iterable[KeyBack]) -> tuple[str, ...]:
+    """Returns the prefixes of the spaces to which a rollback of keys gives new epochs: those of each route whose
+    version or rules it changes. `entries`: all keys of routes before it."""
+    now, then = {one.key: one.value for one in entries}, {one.key: one.then for one in changes}
+
+    def values(key: str) -> set[str]:
+        return {value.decode("utf-8", "replace") for value in (now.get(key), then.get(key)) if value is not None}
+
+    found = set[str]()
+    for service, part, version in filter(None, map(parse_key, then)):
+        if part == "current" or version in values(current_key(service)):
+            found |= values(spaces_key(service))
+    return tuple(sorted(found))
 
 
 def _service(entry: KeyEntry) -> str:
