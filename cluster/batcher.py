@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final
 
-from lastgood_server.node.commands import LogOperation
+from lastgood_server.node.commands import BulkSnapshotOp, LogOperation
 from lastgood_server.node.reserve import takes_room
 
 Reply = Callable[[Any], None]
@@ -138,10 +138,15 @@ class Batcher:
             # Headers are not counted here: an operation with exactly `batch_bytes_max` of data fits alone.
             if operations and total + size > limits.batch_bytes_max:
                 break
+            alone = type(operation) is BulkSnapshotOp  # later operations name it by the index of its entry
+            if alone and operations:
+                break
             queue.popleft()
             operations.append(operation)
             replies.append(reply)
             total += size
+            if alone:
+                break
         self.queued_bytes -= total
         self._taken += len(operations)
         self.in_flight += 1

@@ -321,7 +321,8 @@ class GrowUpdateOp(Struct, array_like=True, tag="ug"):
 
 class BulkSnapshotOp(Struct, array_like=True, tag="mk"):
     """Takes a bulk snapshot of all spaces below `prefix`, as the first step of a rollback to a point in time: see
-    `RecallSpacesOp`. `counter`: only spaces with a uid up to it. Known from level WIDE on."""
+    `RecallSpacesOp`. `counter`: only spaces with a uid up to it. Alone in its command, because later operations name it
+    by the index of its entry. Known from level WIDE on."""
 
     prefix: str
     counter: int

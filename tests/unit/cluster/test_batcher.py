@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.batcher import OPERATION_BYTES, Batcher, BatchLimits, Overloaded, Stamper
-from lastgood_server.node.commands import RollbackOp, Tick, Tx
+from lastgood_server.node.commands import BulkSnapshotOp, OpenUpdateOp, RollbackOp, Tick, Tx
 
 SMALL = BatchLimits(
     batch_bytes_max=1000 + 3 * OPERATION_BYTES,
@@ -52,6 +52,18 @@ def test_no_more_in_flight_than_allowed() -> None:
     assert batcher.take(0) is None
     batcher.finished()
     assert batcher.take(0) is not None
+
+
+def test_the_snapshot_of_a_rollback_to_a_time_has_an_entry_of_its_own() -> None:
+    """Later entries name it by that entry. In a shared one, they would overwrite the snapshots of an update or of
+    another rollback, and the abort of that update would halt all nodes."""
+    batcher = Batcher(replace(SMALL, in_flight_max=8))
+    update = OpenUpdateOp("v2", 1_000, prefix="a-")
+    batches = [[Tick(), update], [BulkSnapshotOp("a-", 1)], [BulkSnapshotOp("b-", 1)], [update, Tick()]]
+    for operations in batches:
+        for operation in operations:
+            batcher.add(operation, 0, ignore)
+    assert [batch.operations for batch in iter(lambda: batcher.take(0), None)] == batches
 
 
 def test_an_operation_larger_than_a_batch_goes_alone() -> None:
