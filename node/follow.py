@@ -18,6 +18,7 @@ from lastgood_server.node.snapshots import (
     settle_snapshot,
     snapshot_older_state,
     take_snapshot,
+    trim_rings,
 )
 from lastgood_server.node.space import SnapshotState, SpaceState
 from lastgood_server.node.window import NoBook
@@ -83,6 +84,7 @@ class Follower:
         if made is not None:
             then = self._reverter.made_of(space, made, made.lvc - 1)  # no other page can have that version
             snapshot = snapshot_older_state(space, then, moment, self._reverter.events, registry.limits)
+            trim_rings(space, moment, self._reverter.events)
         else:
             snapshot = take_snapshot(
                 space,

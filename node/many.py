@@ -36,6 +36,7 @@ from lastgood_server.node.snapshots import (
     expire_snapshot,
     hint_at_time,
     snapshot_older_state,
+    trim_rings,
     unknown_snapshot,
 )
 from lastgood_server.node.space import MOMENT, SnapshotState, SpaceState
@@ -145,6 +146,7 @@ class ManySpaces:
         space.remember(take, snapshot.id, registry.bulk.operations)
         registry.watch_ttl(space, snapshot)
         registry.changed.add(space.uid)
+        trim_rings(space, moment, registry.events)  # last, as 0.3.0 does: `taken` still lists what this drops
 
     def end(
         self,

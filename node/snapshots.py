@@ -120,12 +120,12 @@ def take_snapshot(
 def snapshot_older_state(
     space: SpaceState, then: SpaceState, moment: Moment, events: EventBook, limits: StateLimits
 ) -> SnapshotState:
-    """Adds a snapshot of `then`, an older state of the space, as the target of a rollback to a point in time."""
+    """Adds a snapshot of `then`, an older state of the space, as the target of a rollback to a point in time. The
+    caller trims the rings."""
     then.snapshot_seq = space.snapshot_seq
     snapshot = take_snapshot(then, moment, events, limits, kind="full", reason=MOMENT, ttl_ms=PREPARING_MS)
     space.snapshot_seq = snapshot.id
     space.add_snapshot(snapshot)
-    trim_rings(space, moment, events)
     return snapshot
 
 

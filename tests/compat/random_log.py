@@ -1,0 +1,249 @@
+"""Random logs with every operation of feature level 3, over so few names that the operations meet each other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Any, Final, TypeVar
+
+from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, FLEET_STEP
+from lastgood_server.node import commands as ops
+from lastgood_server.node.levels import Build
+from tests.compat.replay import Replay
+
+T = TypeVar("T")
+NAMES: Final = ("a-1", "a-2", "a-3", "a-x1", "a-x2", "b-1", "b-2", "c", *(f"a-y{number}" for number in range(30)))
+PREFIXES: Final = ("a-", "a-", "a-x", "b-", "")
+LABELS: Final = ("v1", "v2", "v3")
+KEYS: Final = (
+    "k/1",
+    "k/2",
+    "route/game/current",
+    "route/game/spaces",
+    f"{APPLIED_KEYS}file",
+    f"{FLEET_KEYS}step",
+    FLEET_MAP,
+)
+SMALL_LIMITS: Final = {
+    "undo_bytes_total": 60_000,
+    "undo_records_max": 6,
+    "events_max": 8,
+    "chain_max": 3,
+    "update_spaces_max": 2,
+    "updates_kept_max": 4,
+    "keys_max": 20,
+}
+POLICIES: Final[dict[str, tuple[float, ...]]] = {
+    "ring": (1, 3, 16),
+    "labelled": (1, 3),
+    "lvc_delta": (1, 3),
+    "interval_s": (0, 2),
+    "ttl_s": (5, 100),
+    "undo_bytes": (0, 9_000),
+    "dirty_pages_min": (1,),
+}
+
+
+class RandomLog:
+    """Writes a log. It applies each entry at once, so that later ones can name snapshots and updates that exist."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = rng = Random(seed)
+        self.replay = Replay()
+        self.registry = self.replay.machine.registry
+        self.moments = [(0, 0)]  # the counter and replicated time after each entry
+        self.prepared = ("", ops.PastMoment(0, 0, 0))  # of the last `BulkSnapshotOp`, with its prefix
+        self.undos = ["@v1"]
+        self.names = NAMES[: rng.choice((3, 8, 8, len(NAMES)))]
+        self.kinds: list[Callable[[], ops.LogOperation]] = [
+            *[self.write] * 6, self.create, self.create, self.policy, self.delete, self.restore, self.snapshots,
+            self.snapshots, self.change_snapshot, self.rollback, self.adopt, self.prepare, self.recall,
+            self.rollback_many, self.rollback_many, self.open_update, self.grow_update, self.end_update,
+            self.end_update, self.keys, self.rollback_keys, self.rare,
+        ]  # fmt: skip
+        self.weights = [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds]
+
+    def fill(self, entries: int) -> Replay:
+        """Adds about so many entries, and audits between them."""
+        rng, replay = self.rng, self.replay
+        limits = {name: value for name, value in SMALL_LIMITS.items() if rng.random() < 0.3}
+        replay.apply(ops.InitCluster("cluster", {"n1": "one"}, limits))
+        replay.apply(ops.RaiseLevel(Build(2, "0.2.0")))
+        replay.apply(ops.OpenSessionOp(), *map(ops.CreateSpaceOp, self.names))
+        for _ in range(rng.choice((0, 0, 20))):  # a past at level 2
+            self.entry([rng.choice((self.write, self.create, self.snapshots, self.delete, self.keys))()])
+        replay.apply(ops.RaiseLevel(Build(3, "0.3.0")))
+        for _ in range(entries):
+            if rng.random() < 0.02:  # more spaces than follow a rollback with one entry
+                self.entry([ops.Tx(name, self.writes()) for name in self.names])
+            batch = [kind() for kind in rng.choices(self.kinds, self.weights, k=rng.choice((1, 1, 1, 4)))]
+            self.entry([one for one in batch if type(one) is ops.BulkSnapshotOp][-1:] or batch)  # as the batcher does
+        replay.apply(ops.Audit())
+        return replay
+
+    def entry(self, operations: list[ops.LogOperation]) -> None:
+        rng, replay = self.rng, self.replay
+        replay.now_ms += rng.choices((0, 10, 1_000, 600_000, 4 * 86_400_000), (20, 50, 30, 1, 0.3))[0]
+        replay.ahead_ms += rng.choices((0, -5_000, 100_000), (100, 1, 1))[0]
+        for outcome in replay.apply(*operations):
+            if undo := getattr(outcome, "undo", None):
+                self.undos.append(f"@{undo}")
+        self.moments.append((self.registry.counter, replay.now_ms))
+        if rng.random() < 0.4:
+            replay.apply(ops.Audit())
+
+    # ------------------------------------------------------------ arguments
+
+    def maybe(self, value: T, chance: float = 0.3) -> T | None:
+        return value if self.rng.random() < chance else None
+
+    def name(self) -> str:
+        return self.rng.choice(self.names)
+
+    def spaces(self) -> dict[str, Any]:
+        if self.rng.random() < 0.5:
+            return {"prefix": self.rng.choice(PREFIXES)}
+        return {"spaces": self.rng.sample(self.names, self.rng.randint(1, 3))}
+
+    def ident(self) -> ops.Key | ops.Seat | None:
+        number = self.replay.index + self.rng.randrange(40)
+        idents = (ops.Key(f"k{number}", bytes(16)), ops.Key(f"{FLEET_STEP}{number}-1", bytes(16)))
+        return self.maybe(self.rng.choice((*idents, ops.Seat(1, number, max(0, self.replay.index - 9)))))
+
+    def caller(self) -> ops.RequestId | None:
+        return self.maybe(ops.WithCaller("ops", self.ident())) or self.ident()
+
+    def snapshot(self, name: str) -> str:
+        space = self.registry.look_up(self.registry.spaces.uids.get(name, 0))
+        newest = getattr(space, "snapshot_seq", 3)
+        return self.rng.choice((f"@{self.rng.choice(LABELS)}", str(max(1, newest - self.rng.randrange(4)))))
+
+    def update(self) -> int:
+        updates = self.registry.updates
+        return self.rng.choice((*updates.open, *updates.open, max(1, updates.seq - self.rng.randrange(3))))
+
+    def target(self) -> str:
+        label = self.rng.choice(LABELS)
+        return self.rng.choice((f"@{label}", f"update:{label}", f"update:{self.update()}", *self.undos[-2:]))
+
+    def settings(self) -> dict[str, Any]:
+        return {name: self.rng.choice(values) for name, values in POLICIES.items() if self.rng.random() < 0.25}
+
+    def writes(self) -> list[tuple[int, memoryview]]:
+        rng = self.rng
+        offsets = [rng.randrange(rng.choice((100, 100, 20_000, 3_000_000))) for _ in range(rng.choice((1, 1, 3)))]
+        return [(offset, memoryview(rng.randbytes(rng.choice((1, 50, 50, 9_000))))) for offset in offsets]
+
+    def steps(self) -> list[ops.KvStep]:
+        rng = self.rng
+        verbs = rng.choices(("set", "delete", "cas", "delete-tree", "get"), (8, 1, 1, 1, 1), k=rng.randint(1, 2))
+        return [ops.KvStep(verb, rng.choice(KEYS), rng.choice(PREFIXES).encode()) for verb in verbs]
+
+    # ------------------------------------------------------------ operations
+
+    def write(self) -> ops.LogOperation:
+        size = self.maybe(self.rng.randrange(self.rng.choice((200, 30_000))), 0.2)
+        if self.rng.random() < 0.05:
+            return ops.StagePart("stage", 0, self.writes())
+        if self.rng.random() < 0.05:
+            return ops.Tx(self.name(), self.writes(), self.ident(), stage="stage", stage_parts=1)
+        return ops.Tx(self.name(), self.writes(), self.ident(), size=size, epoch=self.maybe(1, 0.03))
+
+    def create(self) -> ops.LogOperation:
+        create = ops.CreateSpaceOp(self.name(), self.ident(), self.maybe(8_192, 0.1), policy=self.settings())
+        create.label = self.maybe(self.rng.choice(LABELS))
+        if origin := self.maybe(self.name()):
+            create.from_space, create.from_snapshot = origin, self.snapshot(origin)
+        return create
+
+    def policy(self) -> ops.LogOperation:
+        return ops.SetPolicyOp(self.name(), self.settings(), self.caller())
+
+    def delete(self) -> ops.LogOperation:
+        return ops.DeleteSpaceOp(self.name(), self.caller())
+
+    def restore(self) -> ops.LogOperation:
+        _, uid, name = self.rng.choice(self.registry.gone or [(0, 1, self.name())])
+        return ops.RestoreSpaceOp(name, self.caller(), self.maybe(uid))
+
+    def snapshots(self) -> ops.LogOperation:
+        return ops.TakeSnapshotsOp(
+            **self.spaces(),
+            ident=self.ident(),
+            label=self.maybe(self.rng.choice(LABELS), 0.8),
+            kind=self.rng.choice(("auto", "auto", "incremental", "full", "import")),
+            ttl_ms=self.maybe(5_000, 0.1),
+            pin=self.maybe("default", 0.03),
+        )
+
+    def change_snapshot(self) -> ops.LogOperation:
+        name = self.name()
+        if self.rng.random() < 0.5:
+            return ops.DeleteSnapshotOp(name, self.snapshot(name), self.caller())
+        return ops.PinSnapshotOp(name, self.snapshot(name), pin=self.rng.random() < 0.2)
+
+    def rollback(self) -> ops.LogOperation:
+        name = self.name()
+        space = self.registry.look_up(self.registry.spaces.uids.get(name, 0))
+        if space is not None and self.rng.random() < 0.4:
+            return ops.RollbackOp(name, to_lvc=max(0, space.lvc - self.rng.randrange(5)), ident=self.caller())
+        return ops.RollbackOp(name, self.maybe(self.target()) or self.snapshot(name), ident=self.caller())
+
+    def adopt(self) -> ops.LogOperation:
+        name, origin = self.name(), self.name()
+        if self.rng.random() < 0.5:
+            return ops.RecallOp(name, origin, self.snapshot(origin), self.caller(), lvc=self.rng.randrange(3))
+        return ops.AdoptOp(name, origin, self.snapshot(origin), self.caller(), label=self.maybe("v1"))
+
+    def prepare(self) -> ops.LogOperation:
+        prefix, (counter, now_ms) = self.rng.choice(PREFIXES), self.rng.choice(self.moments[-40:])
+        self.prepared = prefix, ops.PastMoment(self.replay.index + 1, counter, now_ms)
+        return ops.BulkSnapshotOp(prefix, counter)
+
+    def recall(self) -> ops.LogOperation:
+        prefix, then = self.prepared
+        uids = [*self.registry.spaces.uids.values(), *(uid for _, uid, _ in self.registry.gone)]
+        spaces = [self.registry.look_up(uid) for uid in sorted(uids) if uid <= then.counter and self.maybe(True)]
+        recalled = [
+            ops.Recalled(space.uid, space.lvc, self.rng.randint(1, space.lvc), self.rng.randrange(200), self.writes())
+            for space in spaces
+            if space is not None and space.lvc and space.name.startswith(prefix)
+        ]
+        return ops.RecallSpacesOp(then.snapshot_index, recalled)
+
+    def rollback_many(self) -> ops.LogOperation:
+        rng, keep_new = self.rng, self.rng.random() < 0.3
+        if rng.random() < 0.25:
+            prefix, then = self.prepared
+            return ops.RollbackSpacesOp("14:05", prefix, keep_new, self.caller(), then=then)
+        prefix, fence = self.maybe(rng.choice(PREFIXES), 0.7), self.maybe(rng.choice(PREFIXES), 0.1)
+        steps = self.maybe(self.steps(), 0.1) or []
+        return ops.RollbackSpacesOp(self.target(), prefix, keep_new, self.caller(), fence=fence, steps=steps)
+
+    def open_update(self) -> ops.LogOperation:
+        label, deadline_ms = self.rng.choice(LABELS), self.rng.choice((500, 5_000))
+        holder, keys = self.maybe(ops.HolderRecord("holder", 1_000)), self.maybe(self.rng.choice(("k/", "route/")))
+        if self.rng.random() < 0.1:
+            return ops.OpenUpdateOp(label, deadline_ms, **self.spaces(), ident=self.caller())
+        return ops.OpenHeldUpdateOp(label, deadline_ms, **self.spaces(), ident=self.caller(), holder=holder, keys=keys)
+
+    def grow_update(self) -> ops.LogOperation:
+        rng, names, steps = self.rng, [self.name()], self.maybe(self.steps()) or []
+        if rng.random() < 0.5:
+            return ops.ExtendUpdateOp(self.update(), 3_000, names, rng.random() < 0.5, self.caller(), steps)
+        parts = rng.choice((3_000, 6_000, 10_000))
+        return ops.GrowUpdateOp(self.update(), 3_000, rng.choice(PREFIXES), parts, self.maybe(names) or [], steps=steps)
+
+    def end_update(self) -> ops.LogOperation:
+        return self.rng.choice((ops.ConfirmUpdateOp, ops.AbortUpdateOp))(self.update(), ident=self.caller())
+
+    def keys(self) -> ops.LogOperation:
+        return ops.KvOp(self.steps(), self.caller())
+
+    def rollback_keys(self) -> ops.LogOperation:
+        index = max(0, self.registry.kv.meta.newest - self.rng.randrange(60))
+        return ops.RollbackKvOp(self.rng.choice(("", "k/", "route/")), index, self.caller())
+
+    def rare(self) -> ops.LogOperation:
+        others = (ops.Tick(), ops.OpenSessionOp(), ops.AbsenceOp("n1", 9_000), ops.PurgeOp())
+        return self.maybe(ops.RefoundOp(f"cluster-{self.replay.index}"), 0.02) or self.rng.choice(others)

@@ -1,0 +1,57 @@
+"""At feature level 3, each entry has the same results, events and digests as with release 0.3.0.
+
+Otherwise nodes diverge during a rolling upgrade, or when they replay their journals after it. After a change of apply,
+try more logs than the test suite has time for: `LOGS=1000 pytest tests/compat/test_same_effects.py`.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import pytest
+
+from lastgood_server.node import commands as ops
+from lastgood_server.node.levels import Build
+from tests.compat.random_log import RandomLog
+from tests.compat.replay import Replay
+
+WHEEL: Final = Path(__file__).parent / "a2b52d54" / "lastgood-0.3.0-py3-none-any.whl"
+LOGS: Final = int(os.environ.get("LOGS", "6"))
+
+
+def recall_that_drops_a_snapshot() -> Replay:
+    """The older state for a rollback to a time pushes the snapshot of an earlier such rollback out of its ring."""
+    replay = Replay()
+    replay.apply(ops.RaiseLevel(Build(3, "0.3.0")))
+    replay.apply(ops.CreateSpaceOp("a", policy={"ring": 1}), *[ops.Tx("a", [(0, memoryview(b"new"))])] * 2)
+    for _ in range(2):
+        replay.apply(ops.BulkSnapshotOp("", 1))
+        replay.apply(ops.DeleteSpaceOp("a"), ops.RestoreSpaceOp("a"))
+    replay.apply(ops.RecallSpacesOp(3, [ops.Recalled(1, 2, 1, 3, [(0, memoryview(b"old"))])]), ops.Audit())
+    return replay
+
+
+@pytest.mark.timeout(60 + 3 * LOGS)
+def test_entries_have_the_same_effects_as_with_the_release(tmp_path: Path) -> None:
+    today = {"recall": recall_that_drops_a_snapshot()} | {seed: RandomLog(seed).fill(200) for seed in range(LOGS)}
+    with zipfile.ZipFile(WHEEL) as wheel:
+        wheel.extractall(tmp_path)
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.compat.replay"],
+        input=msgspec.msgpack.encode([replay.raws for replay in today.values()]),
+        stdout=subprocess.PIPE,
+        cwd=Path(__file__).parents[2],
+        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        check=True,
+    )
+    level, released = msgspec.msgpack.decode(done.stdout)
+    assert level == 3, "the release's code has not run"
+    for (log, replay), effects in zip(today.items(), released, strict=True):
+        for index, (raw, now, then) in enumerate(zip(replay.raws, replay.effects, effects, strict=True), 1):
+            assert now == then, (log, index, ops.decode_command(raw))
