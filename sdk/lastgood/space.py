@@ -650,6 +650,7 @@ class SyncSpace(Blocking):
     uid: int = attribute("uid")
     epoch: int = attribute("epoch")
     page_size: int = attribute("page_size")
+    owner: int | None = attribute("owner")
 
     def __init__(self, worker: Worker, space: Space) -> None:
         self._worker, self._twin = worker, space

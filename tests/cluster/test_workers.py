@@ -111,6 +111,7 @@ def test_no_way_to_write_leads_past_the_owner(running, tmp_path, monkeypatch) ->
             new.resync()
             write(new)
             assert new.info().lvc > before
+        assert new.owner == new.info().owner != old.owner
         large = store.space("part")
         with pytest.raises(apsw.ReadOnlyError, match="owner"), closing(lastgood.sqlite.connect(store, large)) as db:
             db.execute("insert into counts values (zeroblob(200000))")
