@@ -6,6 +6,7 @@ import codecs
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from shlex import quote
 from typing import IO, Any, Final
 
@@ -22,6 +23,18 @@ from lastgood_server.tools.cli.state import change_text, difference, tell
 
 SHOWN: Final = 20  # spaces
 UNDO: Final = "@before-rollback-"  # with a number that no other rollback has
+
+
+def _once(context: click.Context, option: click.Parameter, values: tuple[Any, ...]) -> Any:
+    """Returns the value of an option, and refuses several: click would use only the last, and choose other spaces or
+    parts than the user means."""
+    if len(values) > 1:
+        instead = "join the conditions with `and` or `or`" if option.name == "where" else "run one rollback for each"
+        raise click.BadParameter(f"give it once; {instead}")
+    return values[0] if values else None
+
+
+_choice = partial(click.option, multiple=True, callback=_once)
 
 
 @click.command(
@@ -42,10 +55,10 @@ UNDO: Final = "@before-rollback-"  # with a number that no other rollback has
 @click.option(
     "--or-before", is_flag=True, help="Of many, to a time: what is not kept so finely goes to its last state before."
 )
-@click.option("--where", metavar="CONDITION", default=None, help="Only spaces in which this is so (gold < 0).")
-@click.option("--only", metavar="PATH", default=None, help="Only this part of the state, or this table.")
-@click.option("--by", metavar="PROGRAM|TOKEN", default=None, help="Only spaces that this one has changed since.")
-@click.option("--names", type=click.File("rb"), default=None, help="Only the spaces in this file, one a line.")
+@_choice("--where", metavar="CONDITION", help="Only spaces in which this is so (gold < 0).")
+@_choice("--only", metavar="PATH", help="Only this part of the state, or this table.")
+@_choice("--by", metavar="PROGRAM|TOKEN", help="Only spaces that this one has changed since.")
+@_choice("--names", type=click.File("rb"), help="Only the spaces in this file, one a line.")
 @click.option("--reason", default=None, help="Saved in the event.")
 @client_options
 def rollback(
