@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice, pairwise
+from os.path import commonprefix
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
@@ -44,6 +45,7 @@ from lastgood_server.node.registry import Registry
 from lastgood_server.node.replacing import encode_replacements
 from lastgood_server.node.reserve import RESTORED
 from lastgood_server.node.results import Refusal
+from lastgood_server.node.snapshots import UPDATE
 from lastgood_server.node.undone import changes_since, rolled_back
 
 NAMES_A_TICK: Final = 4_096
@@ -178,6 +180,7 @@ class _Search:
         self._seen = self._unknown = self._shortcut_bytes = 0
         label = None if self._target is None else self._target.snapshot
         self._label = label if label is not None and label.startswith("@") else None
+        self._had_moment = False  # some space had a state at the moment to go back to
         self._undoes = False  # undoes a rollback of a part of these states
 
     def _moment(self, at: str | None) -> conditions.Moment | None:
@@ -218,10 +221,22 @@ class _Search:
         if self._where is not None and unknown == len(names):
             detail = f"none of {unknown} spaces has what the condition names: {self._where}"
             raise ProblemError("not_found", f"{detail} (paths are written a/b; a text is not compared with a number)")
+        if self._without and not self._had_moment:
+            self._check_known(commonprefix(names) if args.prefix is None else args.prefix)  # noqa: RUF071
         if not args.dry_run:
             return await self._commit()
         conditions.unwrap(await self._reads.sliced(lambda: _outside_updates(self._machine.registry, self._found)))
         return await self._seen_only()
+
+    def _check_known(self, prefix: str) -> None:
+        """Raises ProblemError if the moment is a label or an update that no space below the prefix has had."""
+        registry, to = self._machine.registry, self._to
+        if self._label is not None:
+            is_known = registry.knows_label(prefix, to)
+        else:
+            is_known = not to.startswith(UPDATE) or registry.updates.named(to.removeprefix(UPDATE), prefix) is not None
+        if not is_known:
+            raise ProblemError("not_found", f"{to!r} is not known over spaces below {prefix!r}, or no longer")
 
     async def _seen_only(self) -> Answer:
         """Answer without a change: for a dry run, or if no space has to change."""
@@ -264,7 +279,10 @@ class _Search:
             for name in names:
                 if name not in registry.by_name:
                     raise ProblemError("not_found", f"there is no space {name!r}")
-            return [name for name in names if name.startswith(args.prefix or "")]
+            below = [name for name in names if name.startswith(args.prefix or "")]
+            if names and not below:
+                raise ProblemError("not_found", f"no space begins with {args.prefix!r} among these names")
+            return below
         if args.prefix is not None:
             return await names_below(registry, args.prefix)
         label = self._label
@@ -385,6 +403,7 @@ class _Search:
             if await self._was_changed_by(pinned, 0):
                 self._without[pinned.space] = _detail(refused)
             return None
+        self._had_moment = True
         if not await self._was_changed_by(pinned, then.lvc):
             return None
         if then.lvc == pinned.lvc:

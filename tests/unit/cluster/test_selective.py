@@ -250,6 +250,17 @@ async def test_back_to_a_label_only_some_and_only_a_part() -> None:
     assert leader.load("a1") == {"gold": 1, "note": "old"} and leader.load("a2")["note"] == "new"
 
 
+async def test_a_space_that_is_newer_than_the_label_is_named_and_stays() -> None:
+    leader = Leader(["a1"])
+    leader.save("a1", {"gold": 1})
+    leader.rig.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.rig.one(CreateSpaceOp("a2"))
+    leader.states["a2"] = []
+    leader.save("a2", {"gold": -1})
+    done = await leader.ask(to="@good", where="gold < 0")
+    assert done.changed == 0 and [one[:3] for one in done.without] == ["a2:"]
+
+
 async def test_to_undo_a_rollback_of_a_part_changes_only_what_that_changed() -> None:
     """Ann has won since, and she keeps it, however often it goes to and fro."""
     leader = Leader(["a1"])
@@ -340,6 +351,10 @@ async def test_a_space_is_named_if_nobody_knows_who_has_changed_it() -> None:
         ({"only": "gold"}, "name a moment"),
         ({"names": ["a1"]}, "name a moment"),
         ({"names": ["a9"], "to": "@good"}, "there is no space 'a9'"),
+        ({"names": ["a1"], "prefix": "b", "to": "@good"}, "no space begins with 'b' among these names"),
+        ({"where": "gold < 0", "to": "@typo"}, "'@typo' is not known"),
+        ({"names": ["a1"], "prefix": None, "to": "@typo"}, "'@typo' is not known"),
+        ({"only": "gold", "update": "typo"}, "'update:typo' is not known"),
         ({"only": "gold", "at": "lvc:3"}, "many spaces go back to a time"),
         ({"names": ["a1", "a1"], "at": "lvc:3"}, "many spaces go back to a time"),
         ({"where": "gold < 0", "keep_new": True}, "nothing but these spaces changes"),
