@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, Protocol, TypeAlias
 
 import apsw
@@ -34,6 +34,7 @@ from lastgood_server.cluster.where import (
     Condition,
     ConditionError,
     Path,
+    Present,
     bindings,
     is_query,
     member_text,
@@ -188,11 +189,11 @@ class _States:
             state = with_members(state, path)
         return state
 
-    def judge(self, content: bytes) -> dict[Binding, bool]:
+    def judge(self, content: bytes, present: Present | None = None) -> dict[Binding, bool]:
         if self.condition is None:
             return {(): True}
         try:
-            return self.condition.judge(self.with_members(content))
+            return self.condition.judge(self.with_members(content), present)
         except (StateRefusal, MementoError, RecursionError):
             return {}
 
@@ -229,7 +230,7 @@ class _Parts:
         self._shared = _shared(condition.lists, only.lists)
         self._anyway = {binding[: self._shared] for binding, is_bad in condition.judge(state).items() if is_bad}
 
-    def judge(self, content: bytes) -> dict[Binding, bool]:
+    def judge(self, content: bytes, present: Present) -> dict[Binding, bool]:
         """See `Judging`."""
         try:
             older = self._read(content)
@@ -241,7 +242,7 @@ class _Parts:
         return {
             binding: is_bad
             for state, anyway in ((self._state, False), (older, True))
-            for binding, is_bad in self._condition.judge(state).items()
+            for binding, is_bad in self._condition.judge(state, present).items()
             if (binding[: self._shared] in self._anyway) == anyway
         }
 
@@ -303,13 +304,11 @@ def _made(job: Job, judge: _States | _Databases, only: Path | None, reader: tabl
     if job.then is not None:
         found = dict.fromkeys(bad, job.then)
     else:
-        of_then: _States | _Databases | _Parts = judge
-        if only is not None and isinstance(judge, _States) and judge.condition is not None:
-            of_then = _Parts(judge.condition, judge, job.content, only)
+        judge_older = _judge_of_older(judge, job.content, only)
         for step, content in enumerate(_older(job)):
             if any(first <= job.steps[step].lvc <= last for first, last in job.rolled_back):
                 continue
-            then = _groups(of_then.judge(content), shared)
+            then = _groups(judge_older(content), shared)
             if good := [group for group in bad if then.get(group) is False and group not in found]:
                 found |= dict.fromkeys(good, content)
                 used.append(step)
@@ -330,6 +329,16 @@ def _made(job: Job, judge: _States | _Databases, only: Path | None, reader: tabl
         return Made(used, without=missing, why=NOT_THERE)
     made = _told(job, new, used, missing, judge.shown)
     return msgspec.structs.replace(made, why=SAME) if made.same and has_condition else made
+
+
+def _judge_of_older(
+    judge: _States | _Databases, content: bytes, only: Path | None
+) -> Callable[[bytes], dict[Binding, bool]]:
+    """Returns the function that judges older versions of `content`."""
+    if not isinstance(judge, _States) or judge.condition is None:
+        return judge.judge
+    older = judge if only is None else _Parts(judge.condition, judge, content, only)
+    return partial(older.judge, present=cache(partial(judge.with_members, content)))
 
 
 def _texts(groups: list[Binding]) -> list[str]:

@@ -73,6 +73,10 @@ class Table(NamedTuple):
             level[last] = dict(zip(self.columns, row[len(self.key) :], strict=True))
         return rows
 
+    def stored(self, row: dict[str, Any]) -> dict[str, Any]:
+        """Returns the values of a row that can be written to this table."""
+        return {name: value for name, value in row.items() if name in self.columns and name not in self.computed}
+
     def flat(self, state: State) -> Flat:
         """Returns the rows that a state has of this table."""
         return dict(_flat(state[self.name], len(self.key)))
@@ -131,9 +135,16 @@ def with_rows(content: bytes, table: Table, now: Flat, new: Flat) -> bytes:
         db.execute("begin")
         for key in now.keys() - new.keys():
             db.execute(f"delete from {quoted(table.name)} where {_is_row(table)}", key)
+        added = {key: table.stored(row) for key, row in new.items() if key not in now}
+        taken_out = {}
         for key, row in new.items():
-            if row != now.get(key):
-                _put(db, table, key, now.get(key), row)
+            if key in now and row != now[key]:
+                try:
+                    _update(db, table, key, now[key], table.stored(row))
+                except apsw.ConstraintError:  # a row that changes later may still have one of its unique values
+                    taken_out[key] = _take_out(db, table, key) | table.stored(now[key] | row)
+        for key, row in (taken_out | added).items():  # in this order, or a new row could get the rowid of another
+            _insert(db, table, key, row)
         db.execute("commit")
 
     return _changed(content, table.name, change)
@@ -151,22 +162,37 @@ def _flat(rows: dict[Any, Any], depth: int) -> Iterator[tuple[tuple[Any, ...], d
             yield from (((key, *rest), row) for rest, row in _flat(below, depth - 1))
 
 
-def _put(
-    db: apsw.Connection, table: Table, key: tuple[Any, ...], before: dict[str, Any] | None, row: dict[str, Any]
+def _insert(db: apsw.Connection, table: Table, key: tuple[Any, ...], row: dict[str, Any]) -> None:
+    """Adds a row. With `or abort`, because a column's `on conflict replace` would delete another one."""
+    values = dict(zip(table.key, key, strict=True)) | row
+    into, marks = f"{quoted(table.name)} ({_names([*values])})", ", ".join("?" * len(values))
+    db.execute(f"insert or abort into {into} values ({marks})", [*values.values()])
+
+
+def _update(
+    db: apsw.Connection, table: Table, key: tuple[Any, ...], before: dict[str, Any], row: dict[str, Any]
 ) -> None:
-    """Writes a row. With `or abort`, because a column's `on conflict replace` would delete another one."""
-    values = {name: value for name, value in row.items() if name in table.columns and name not in table.computed}
-    if before is None:
-        values = dict(zip(table.key, key, strict=True)) | values
-        into, marks = f"{quoted(table.name)} ({_names([*values])})", ", ".join("?" * len(values))
-        db.execute(f"insert or abort into {into} values ({marks})", [*values.values()])
-        return
-    values = {name: value for name, value in values.items() if value != before[name]}
+    """Changes the values of a row that differ. With `or abort`, as in `_insert`."""
+    values = {name: value for name, value in row.items() if value != before[name]}
     if values:
         changes = ", ".join(f"{quoted(name)} = ?" for name in values)
         db.execute(
             f"update or abort {quoted(table.name)} set {changes} where {_is_row(table)}", [*values.values(), *key]
         )
+
+
+def _take_out(db: apsw.Connection, table: Table, key: tuple[Any, ...]) -> dict[str, Any]:
+    """Deletes a row, and returns its rowid as a column if it has one. Raises StateRefusal."""
+    rows = f"from {quoted(table.name)} where {_is_row(table)}"
+    rowid = {"rowid": db.execute(f"select rowid {rows}", key).get} if _has_rowid(db, table.name) else {}
+    db.execute(f"delete {rows}", key)
+    if db.changes() > 1:
+        raise StateRefusal("unsupported_media_type", f"several rows of {table.name} have NULL as their key")
+    return rowid
+
+
+def _has_rowid(db: apsw.Connection, name: str) -> bool:
+    return not db.execute("select wr from pragma_table_list(?) where schema = 'main'", (name,)).get
 
 
 def with_table(now: bytes, then: bytes, table: Table) -> bytes:
@@ -182,8 +208,7 @@ def with_table(now: bytes, then: bytes, table: Table) -> bytes:
         if is_dropped:
             _create(db, name)
         names = [column for column in table.columns if column not in table.computed]
-        (without_rowid,) = next(db.execute("select wr from pragma_table_list(?) where schema = 'main'", (name,)))
-        columns = _names(names if without_rowid or "rowid" in names else ["rowid", *names])
+        columns = _names(["rowid", *names] if _has_rowid(db, name) and "rowid" not in names else names)
         db.execute(f"delete from main.{quoted(name)}")
         db.execute(f"insert or abort into main.{quoted(name)} ({columns}) select {columns} from old.{quoted(name)}")
         db.execute("commit")

@@ -38,6 +38,7 @@ _LIKE_A_NUMBER: Final = re.compile(r"[-+]?\.?\d[\d_,]*\.?[\d,]*")  # 1,000 and .
 Member: TypeAlias = tuple[Any, int | None]  # key of a map, or index in a list of that length
 Binding: TypeAlias = tuple[Member, ...]  # the member that each `*` stands for
 Verdicts: TypeAlias = dict[Binding, bool]  # True: bad. Omits members to which the condition does not apply
+Present: TypeAlias = Callable[[], Any]  # returns the present state
 
 
 class ConditionError(ValueError):
@@ -213,7 +214,7 @@ class Comparison(NamedTuple):
     value: Any
     word: Path | None = None
 
-    def judge(self, state: Any, binding: Binding) -> bool | None:
+    def judge(self, state: Any, binding: Binding, present: Present | None = None) -> bool | None:
         """Raises ConditionError if a number is compared with the name of a field."""
         found, value = self.path.find(state, binding), self.value
         if found is ABSENT:
@@ -245,9 +246,12 @@ class Both(NamedTuple):
     word: str
     terms: tuple[Term, ...]
 
-    def judge(self, state: Any, binding: Binding) -> bool | None:
+    def judge(self, state: Any, binding: Binding, present: Present | None = None) -> bool | None:
         decisive = self.word == "or"
-        found = [term.judge(state, binding) for term in self.terms]
+        found = [term.judge(state, binding, present) for term in self.terms]
+        if decisive and present is not None and set(found) == {False, None}:
+            unknown = (term for term, verdict in zip(self.terms, found, strict=True) if verdict is None)
+            return False if all(term.judge(present(), binding) is None for term in unknown) else None
         return decisive if decisive in found else None if None in found else not decisive
 
 
@@ -262,10 +266,13 @@ class Condition(NamedTuple):
     lists: tuple[str, ...]
     tables: frozenset[str]
 
-    def judge(self, state: Any) -> Verdicts:
+    def judge(self, state: Any, present: Present | None = None) -> Verdicts:
         """Returns a verdict for each combination of members that `*` stands for; without `*`, one for the state, with
-        the key `()`."""
-        found = {binding: self.term.judge(state, binding) for binding in bindings(state, self.lists)}
+        the key `()`.
+
+        `present` is given with an older state: `or` then ignores terms that apply to neither of the two states.
+        """
+        found = {binding: self.term.judge(state, binding, present) for binding in bindings(state, self.lists)}
         return {binding: verdict for binding, verdict in found.items() if verdict is not None}
 
 

@@ -138,6 +138,16 @@ def test_a_part_comes_from_where_it_makes_the_present_state_good(where: str, gol
     assert unpack_anything(read_placed(new).memento) == {"gold": gold, "level": 6}
 
 
+@pytest.mark.parametrize("only", [None, "*/gold"])
+@pytest.mark.parametrize("debt", [{}, {"debt": None}])
+def test_a_field_that_a_member_does_without_does_not_hide_its_good_states(only: str | None, debt: dict) -> None:
+    history = [{"ann": {"gold": -1, **debt}}, {"ann": {"debt": 1}}, {"ann": {"gold": 5, "debt": 99}}]
+    history.append({"ann": {"gold": 17, **debt}})
+    _, new = mended(job_of([saved(one) for one in history]), "*/gold < 0 or */debt > 9", only)
+    gold = 17 if only is None else 5  # the debt does not come back with the gold
+    assert unpack_anything(read_placed(new).memento) == {"ann": {"gold": gold, **debt}}
+
+
 def test_keys_that_are_no_texts_and_values_that_json_does_not_know() -> None:
     good = {"players": {7: {"gold": 5, "at": (1, 2)}, (1, 2): {"gold": 1, "at": {3}}}, "log": b"\x00"}
     bad = copy.deepcopy(good)
@@ -365,6 +375,34 @@ def test_no_row_gives_way_to_a_value_that_comes_back() -> None:
     job = job_of([database(*made, "update p set seat = -1", "insert into p values (2, 5)"), database(*made)])
     told, new = mended(job, "p/*/seat < 0", "p/*/seat")
     assert new == job.content and "UNIQUE" in told.why
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "p(id integer primary key, seat unique, note)",
+        "p(id text primary key, seat unique on conflict replace, note)",
+        "p(id primary key, seat unique, note) without rowid",
+        "p(id, seat unique, note)",
+    ],
+)
+def test_unique_values_go_back_that_rows_have_passed_on(table: str) -> None:
+    """Each value is free only when another row has gone back."""
+    made = f"create table {table}", "insert into p values ('7', 1, 'old'), ('8', 2, 'old'), ('9', 3, 'old')"
+    ring = "update p set seat = -seat", "update p set seat = -seat % 3 + 1"
+    good, bad = database(*made), database(*made, *ring)
+    query = "select * from p" if "without" in table else "select rowid, * from p"
+    _, new = mended(Job(database(*made, *ring, "update p set note = 'new'"), PAGE, [], good), None, "p/*/seat")
+    assert rows(new, query) == rows(database(*made, "update p set note = 'new'"), query)
+    _, undone = mended(Job(good, PAGE, [], bad, good), None, "p")
+    assert rows(undone, query) == rows(bad, query)
+
+
+def test_a_row_comes_back_whose_unique_value_another_one_gives_up() -> None:
+    made = "create table p(a, b, seat unique, primary key(a, b))", "insert into p values (1, 1, 5), (2, 1, 6)"
+    good, bad = database(*made), database(*made, "delete from p where a = 1", "update p set seat = 5")
+    _, new = mended(Job(bad, PAGE, [], good, bad), None, "p")
+    assert rows(new, "select * from p order by a") == [(1, 1, 5), (2, 1, 6)]
 
 
 @pytest.mark.parametrize("only", ["notes", "notes/*/body"])
