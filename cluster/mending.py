@@ -517,8 +517,14 @@ def _reverted(now: Any, done: Any, then: Any) -> Any:
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    """Compares values, of which `true` is not 1, and NaN is NaN."""
-    return type(one) is type(other) and (one == other or repr(one) == repr(other))
+    """Compares values, of which `true` is not 1, and NaN is NaN, at any depth."""
+    if type(one) is not type(other):
+        return False
+    if isinstance(one, dict):
+        return one.keys() == other.keys() and all(map(_is_same, one.values(), map(other.get, one)))
+    if isinstance(one, list):
+        return len(one) == len(other) and all(map(_is_same, one, other))
+    return bool(one == other) or repr(one) == repr(other)
 
 
 if __name__ == "__main__":

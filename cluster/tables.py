@@ -138,7 +138,7 @@ def with_rows(content: bytes, table: Table, now: Flat, new: Flat) -> bytes:
         added = {key: table.stored(row) for key, row in new.items() if key not in now}
         taken_out = {}
         for key, row in new.items():
-            if key in now and row != now[key]:
+            if key in now and _differs(row, now[key]):
                 try:
                     _update(db, table, key, now[key], table.stored(row))
                 except apsw.ConstraintError:  # a row that changes later may still have one of its unique values
@@ -148,6 +148,11 @@ def with_rows(content: bytes, table: Table, now: Flat, new: Flat) -> bytes:
         db.execute("commit")
 
     return _changed(content, table.name, change)
+
+
+def _differs(row: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Compares rows, in which 1.0 is not 1."""
+    return row != other or [*map(type, row.values())] != [*map(type, other.values())]
 
 
 def _is_row(table: Table) -> str:
@@ -173,7 +178,9 @@ def _update(
     db: apsw.Connection, table: Table, key: tuple[Any, ...], before: dict[str, Any], row: dict[str, Any]
 ) -> None:
     """Changes the values of a row that differ. With `or abort`, as in `_insert`."""
-    values = {name: value for name, value in row.items() if value != before[name]}
+    values = {
+        name: value for name, value in row.items() if value != before[name] or type(value) is not type(before[name])
+    }
     if values:
         changes = ", ".join(f"{quoted(name)} = ?" for name in values)
         db.execute(

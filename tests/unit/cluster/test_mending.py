@@ -398,6 +398,18 @@ def test_unique_values_go_back_that_rows_have_passed_on(table: str) -> None:
     assert rows(undone, query) == rows(bad, query)
 
 
+def test_a_value_goes_back_and_forth_that_differs_only_in_its_type() -> None:
+    made = "create table p(id integer primary key, gold)", "insert into p values (1, 4)"
+    good, bad = database(*made), database(*made, "update p set gold = gold / 1.0")
+    _, new = mended(Job(bad, PAGE, [], good), None, "p/*/gold")
+    assert rows(new, "select typeof(gold) from p") == [("integer",)]
+    _, undone = mended(Job(new, PAGE, [], bad, new), None, "p")
+    assert rows(undone, "select typeof(gold) from p") == [("real",)]
+    good, bad = saved({"ann": {"won": [True]}}), saved({"ann": {"won": [1]}})
+    _, undone = mended(Job(good, PAGE, [], bad, good), None, "ann")
+    assert repr(unpack_anything(read_placed(undone).memento)) == "{'ann': {'won': [1]}}"
+
+
 def test_a_row_comes_back_whose_unique_value_another_one_gives_up() -> None:
     made = "create table p(a, b, seat unique, primary key(a, b))", "insert into p values (1, 1, 5), (2, 1, 6)"
     good, bad = database(*made), database(*made, "delete from p where a = 1", "update p set seat = 5")
