@@ -37,6 +37,7 @@ from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node import commands as ops
 from lastgood_server.node.archive.back import Back
+from lastgood_server.node.bulk import BulkWayBack
 from lastgood_server.node.catalogue import in_progress
 from lastgood_server.node.follow import brief
 from lastgood_server.node.levels import SELECTIVE
@@ -216,9 +217,11 @@ class _Search:
         registry, label = self._machine.registry, self._label
         self._undoes = self._only is not None and label is not None and registry.is_way_back(label)
         names = await self._names()
+        if self._undoes:
+            names = _changed_by(registry, self._to, names)
         await self._look(names)
         self._seen, unknown = len(names), self._unknown
-        if self._where is not None and unknown == len(names):
+        if self._where is not None and names and unknown == len(names):
             detail = f"none of {unknown} spaces has what the condition names: {self._where}"
             raise ProblemError("not_found", f"{detail} (paths are written a/b; a text is not compared with a number)")
         if self._without and not self._had_moment:
@@ -583,6 +586,15 @@ class _Search:
         if isinstance(answer.body, SpacesRolledBack) and not answer.replayed:
             answer.body = await self._told(answer.body)
         return answer
+
+
+def _changed_by(registry: Registry, undo: str, names: list[str]) -> list[str]:
+    """Returns those of these spaces that the rollback with this undo label has changed; all, if it has not listed them.
+    In the others, the first change after the label is a client's."""
+    if not all(take.uids or isinstance(take, BulkWayBack) for take in registry.bulk.labelled(undo[1:], None)):
+        return names
+    changed = set(registry.names_at(undo))
+    return [name for name in names if name in changed]
 
 
 def _outside_updates(registry: Registry, found: dict[int, Found]) -> Iterator[Refusal | bool | None]:

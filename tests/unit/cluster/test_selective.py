@@ -25,6 +25,7 @@ from lastgood_server.node.commands import (
     DeleteSpaceOp,
     OpenUpdateOp,
     RaiseLevel,
+    RollbackSpacesOp,
     StagePart,
     TakeSnapshotsOp,
     Tick,
@@ -271,6 +272,23 @@ async def test_to_undo_a_rollback_of_a_part_changes_only_what_that_changed() -> 
     for bob, prefix in ((-7, "a"), (7, None), (-7, None)):
         done = await leader.ask(prefix=prefix, to=done.undo, only="*/gold")
         assert leader.load("a1") == {"ann": {"gold": 9}, "bob": {"gold": bob}, "cy": {"gold": 1}}
+
+
+@pytest.mark.parametrize("whole", [False, True])
+@pytest.mark.parametrize("spaces", [{"prefix": "a"}, {"prefix": None, "names": ["a1", "a2"]}])
+async def test_the_undo_of_a_part_leaves_spaces_that_the_rollback_had_left(spaces: dict, whole: bool) -> None:
+    leader = Leader(["a1", "a2"])
+    for name in leader.states:
+        leader.save(name, {"gold": 5})
+    leader.rig.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.save("a1", {"gold": -1})
+    if whole:
+        undo = f"@{leader.rig.one(RollbackSpacesOp(prefix='a', to='@good')).undo}"
+    else:
+        undo = (await leader.ask(where="gold < 0", only="gold")).undo
+    leader.save("a2", {"gold": 6})
+    done = await leader.ask(to=undo, only="gold", **spaces)
+    assert (leader.load("a1"), leader.load("a2"), done.without) == ({"gold": -1}, {"gold": 6}, [])
 
 
 async def test_the_long_past_of_a_busy_space_is_read_once() -> None:
