@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from datetime import timedelta
 
 import pytest
 
@@ -79,7 +80,6 @@ async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, mo
             assert why in await run(*words, "--split", code=1)
             assert [(await names(one), await one.kv.list("")) for one in copies.values()] == before
 
-        assert "--split" in await run(*words, code=1)
         await refused("(open) is open in cluster a")
         for one in copies.values():
             await one.updates.confirm((await one.updates.list())[0])
@@ -89,13 +89,17 @@ async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, mo
         await (await copies["b"].space(of_b)).delete()
         await refused(f"cluster a has the space {of_b!r}, but cluster b, where it belongs, has not")
         await copies["b"].restore_space(of_b)
+        for one in copies.values():
+            await write(one, b"then")
+        then = await copies["c"].when(timedelta())  # each copy has all spaces
+        assert "--split" in await run(*words, code=1)
         for name, one in copies.items():  # the same number of writes
             await (await one.space(of_b)).write(0, b"v2 " + name.encode())
         await refused(f"space {of_b!r} of cluster a is not the same in cluster b")
         for one in copies.values():
-            await (await one.space(of_b)).write(0, b"v2  ")
+            await write(one, b"v2  ")
 
-        remove = command._remove
+        remove, split = command._remove, command._split
 
         async def written_meanwhile(store, space):
             if space.name == of_b:
@@ -107,6 +111,10 @@ async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, mo
                 raise lastgood.Unavailable("killed")
             await remove(store, space)
 
+        async def dies_before_the_map(*args):
+            await split(*args)
+            raise lastgood.Unavailable("no map")
+
         with monkeypatch.context() as patched:
             patched.setattr(command, "_remove", written_meanwhile)
             assert f"{of_b!r} was written to during the split" in await run(*words, "--split", code=1)
@@ -116,6 +124,13 @@ async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, mo
             patched.setattr(command, "_remove", dies)
             assert "killed" in await run(*words, "--split", code=3)
         assert "has begun to become cluster a of a, b, c" in await run(*words[:-1], "--split", code=1)
+        with monkeypatch.context() as patched:
+            patched.setattr(command, "_split", dies_before_the_map)
+            assert "no map" in await run(*words, "--split", code=3)
+        for node in cluster.ids:
+            cluster.kill(node)
+        await asyncio.to_thread(cluster.start)
+        await asyncio.to_thread(cluster.wait_ready)
         for _ in range(2):
             await run(*words, "--split")
 
@@ -138,6 +153,7 @@ async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, mo
         assert (await store.rollback(update="v1")).changed == 9 and await has(b"good")
         assert (await store.rollback(to=undo)).changed == 9 and await has(b"oops")
         assert (await store.rollback("room-", to="@good")).restored == len(GONE) and await has(b"good", *GONE)
+        assert (await store.rollback("room-", to=then)).changed == 9 and await has(b"then")
         for name in ROOMS:  # ids of updates are large after `recover`
             assert (
                 await store.updates.abort(await store.updates.open([name], label="v3", deadline_s=60))
