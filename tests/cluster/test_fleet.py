@@ -425,6 +425,25 @@ def test_a_backup_holds_all_clusters_and_is_restored_by_name(fleet, tmp_path):
         assert [one.name for one in store.spaces("room-")] == sorted(ROOMS)
         assert {store.space(name).read(0, 9) for name in ROOMS} == {name.encode().ljust(9) for name in ROOMS}
         assert store.kv.get("motd").value == b"saved"
+    assert (
+        run("backup", "restore", tmp_path, "--all", "--prefix", "room-2", "--drill", *endpoints).count("came back")
+        == 11
+    )
+    assert json.loads(run("receive", "--pending", "--json", *endpoints)) == []
+
+
+def test_streams_that_broke_off_are_found_in_the_cluster_of_their_space(fleet, tmp_path):
+    endpoints, file = ("--endpoints", fleet["b"].endpoints[0]), tmp_path / "cut.lgs"
+    with lastgood.sync.connect(fleet["a"].endpoints) as store:
+        store.space("sent", create=True).write(0, b"sent")
+    for _ in range(4):  # the name of the hidden copy is random
+        run("send", "sent", file, *endpoints)
+    file.write_bytes(file.read_bytes()[:-20])
+    for name in ("r-0", "r-2", "r-4"):  # one of each cluster
+        run("receive", file, "--space", name, *endpoints, code=1)
+    pending = json.loads(run("receive", "--pending", "--json", *endpoints))
+    assert len(pending) == 3 and "thrown away" in run("receive", "--abort", pending[0]["token"], *endpoints)
+    assert json.loads(run("receive", "--pending", "--json", *endpoints)) == []
 
 
 async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path):

@@ -246,7 +246,7 @@ async def _looked_at(store: lastgood.Store, space: str, ref: str | None, base: s
     if ref is None:
         await tell_on_trial(store, [space])
         snapshot = await handle.snapshot(ttl_s=HELD_S)
-        held = await hold(store, snapshot)
+        held = await hold(handle.store, snapshot)
     else:
         snapshot, held = await taken(handle, ref)
     done = False

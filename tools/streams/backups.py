@@ -265,7 +265,7 @@ async def restore(
             store, source, name=name, replace=replace, publish=not drill, progress=teller.progress
         )
     if drill:
-        await (await store.space(whole.space)).delete()
+        await (await (await store.home(name or backup.space)).space(whole.space)).delete()
     return whole, received
 
 

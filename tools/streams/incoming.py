@@ -264,6 +264,8 @@ class Incoming:
 
 async def discard(store: lastgood.Store, identity: bytes) -> bool:
     """Deletes the frames of a stream that have arrived. Returns False if there are none."""
+    if (fleet := await store.fleet()) is not None:  # they are in the cluster of the space that they are to become
+        return any((await fleet.all(lambda cluster: discard(cluster, identity))).values())
     try:
         await (await store.space(arriving_name(identity))).delete()
     except lastgood.NotFound:
@@ -312,6 +314,11 @@ async def arriving(
     store: lastgood.Store,
 ) -> AsyncIterator[tuple[ResumeToken, StreamPosition, lastgood.SpaceInfo, str | None]]:
     """Yields the streams that are arriving in a cluster, and until when each is kept."""
+    if (fleet := await store.fleet()) is not None:
+        for name in await fleet.all(lambda cluster: anext(cluster.spaces(PREFIX), None)):  # those that are up
+            async for one in arriving(fleet.members[name]):
+                yield one
+        return
     async for info in store.spaces(PREFIX):
         space = await store.space(info.name)
         position, newest = await position_of(space), await anext(space.snapshots(), None)
