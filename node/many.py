@@ -319,6 +319,13 @@ def plan_of(registry: Registry, asked: RollbackSpacesOp) -> Iterator[Plan | Refu
         yield from _listed(registry, asked, info)
 
 
+def restores_namesakes(registry: Registry, plan: Plan | Refusal) -> bool:
+    """Tells whether the plan restores two spaces of one name, as it may below level NAMES."""
+    restored = set(plan.restored if isinstance(plan, Plan) else ())
+    names = [name for _, uid, name in registry.gone if uid in restored]
+    return len(set(names)) < len(names)
+
+
 def _prepared(registry: Registry, asked: RollbackSpacesOp, then: PastMoment) -> Iterator[Plan | Refusal | None]:
     """Plans a rollback to a time. Spaces that changed after the leader had resolved it go back to the bulk snapshot
     taken then."""

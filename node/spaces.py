@@ -80,6 +80,12 @@ class Spaces:
         del self.uids[name]
         self.names.remove(name)
 
+    def rename_all(self, uids: dict[str, int]) -> None:
+        """Gives these names to these spaces, and frees all other names."""
+        self.uids.clear()
+        self.uids.update(uids)
+        self.names = Names(uids)
+
     def replace(self, uid: int, image: AnyImage | None) -> None:
         """Replaces the image of a space, or removes it."""
         before = self.images.get(uid)

@@ -36,8 +36,8 @@ from lastgood_server.node import commands as ops
 from lastgood_server.node.archive.deltas import moved, writes_back
 from lastgood_server.node.follow import find
 from lastgood_server.node.kv_changes import Past, before_change, keys_then, past
-from lastgood_server.node.levels import HOLDERS, KEYS_UNDONE, WIDE
-from lastgood_server.node.many import TOO_LATE, at_bulk_snapshot
+from lastgood_server.node.levels import HOLDERS, KEYS_UNDONE, NAMES, WIDE
+from lastgood_server.node.many import TOO_LATE, at_bulk_snapshot, restores_namesakes
 from lastgood_server.node.past_states import PastStates
 from lastgood_server.node.pinned import PinnedVersion, pin_live
 from lastgood_server.node.reserve import RESTORED
@@ -335,6 +335,10 @@ class BulkRollbacks:
         if len(names) > RECALLED_MAX:
             unwrap(too_many(prefix))
         asked = conditions.roll_back_spaces(args, rfc3339(at_ms), since.then)
+        if machine.registry.level < NAMES:
+            plan = await reads.sliced(partial(machine.plan_slices, asked))
+            if restores_namesakes(machine.registry, plan):
+                self._writes.need(NAMES, "a rollback to a time since which two spaces of one name were deleted")
         states = _States(reads, at_ms, or_before=args.or_before)
         if args.dry_run:
             counts: dict[int, tuple[int, bool]] = {}

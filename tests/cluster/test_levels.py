@@ -5,12 +5,13 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import lastgood
 from lastgood_server.chaos.builds import CANARY, release_of
-from lastgood_server.node.levels import LEVEL, RELEASE
+from lastgood_server.node.levels import LEVEL, NAMES, RELEASE
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 from tests.cluster.contract_client import Client
 from tests.cluster.users import Writer, metric
@@ -128,3 +129,19 @@ def test_up_leaves_nodes_of_a_newer_level(clusters: tuple[LocalCluster, LocalClu
     pids = [new.pid_of(node_id) for node_id in IDS]
     assert f"install lastgood >= {release_of(NEXT)}" in up(old)
     assert [new.pid_of(node_id) for node_id in IDS] == pids
+
+
+def test_a_rollback_that_would_restore_two_spaces_of_one_name_waits_for_the_level(started) -> None:
+    cluster = started(nodes=1, settings={"level_max": NAMES - 1})
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        until(lambda: store.cluster().cluster_version == NAMES - 1, "a new cluster stays at the first level")
+        store.space("room", create=True).delete()
+        (first,) = store.deleted_spaces()
+        second = store.space("room", create=True)
+        then = datetime.now(UTC)
+        until(lambda: datetime.now(UTC) > then + timedelta(milliseconds=2), "the clock stands")
+        second.delete()
+        store.restore_space("room", uid=first.uid).delete()
+        with pytest.raises(lastgood.Conflict, match=f"needs feature level {NAMES}.*n1 has level_max"):
+            store.rollback(prefix="room", to=then.isoformat())
+        assert list(store.spaces()) == []

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, FLEET_STEP
 from lastgood_server.node import commands as ops
 from lastgood_server.node.levels import Build
+from lastgood_server.node.many import plan_of, restores_namesakes
 from tests.compat.replay import Replay
 
 T = TypeVar("T")
@@ -77,9 +78,19 @@ class RandomLog:
             if rng.random() < 0.02:  # more spaces than follow a rollback with one entry
                 self.entry([ops.Tx(name, self.writes()) for name in self.names])
             batch = [kind() for kind in rng.choices(self.kinds, self.weights, k=rng.choice((1, 1, 1, 4)))]
-            self.entry([one for one in batch if type(one) is ops.BulkSnapshotOp][-1:] or batch)  # as the batcher does
+            self.entry(self.as_proposed(batch))
         replay.apply(ops.Audit())
         return replay
+
+    def as_proposed(self, batch: list[ops.LogOperation]) -> list[ops.LogOperation]:
+        """Leaves out what a leader would not put into one entry, or would refuse."""
+        for one in batch:
+            if isinstance(one, ops.BulkSnapshotOp):
+                return [one]
+            if isinstance(one, ops.RollbackSpacesOp) and one.then is not None:
+                (plan,) = filter(None, plan_of(self.registry, one))
+                return [ops.Tick() if restores_namesakes(self.registry, plan) else one]
+        return batch
 
     def entry(self, operations: list[ops.LogOperation]) -> None:
         rng, replay = self.rng, self.replay
