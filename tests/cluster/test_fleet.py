@@ -454,6 +454,8 @@ async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path):
         await written(store, b"good")
         await store.snapshot_many(prefix="room-", label="cut")
         await written(store, b"baad")
+        saving = "backup", "run", tmp_path, "--prefix", "room-2", "--full", "--keep-last", "1"
+        await asyncio.to_thread(run, *saving, "--endpoints", fleet["a"].endpoints[0])
         await asyncio.to_thread(fleet["c"].stop)
         with pytest.raises(lastgood.Unavailable, match="cluster c is down"):
             await store.snapshot_many(prefix="room-", label="cut")
@@ -469,8 +471,10 @@ async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path):
         for words, shown in ((("space", "list"), there[0]), (("history",), "b: "), (("status",), "ready")):
             told = await asyncio.to_thread(run, *words, *quick)
             assert "cluster c gave no answer" in told and shown in told
-        told = await asyncio.to_thread(run, "backup", "run", tmp_path, "--prefix", "room-", *quick, code=3)
-        assert "no backup of cluster c" in told and told.count("full backup") == len(there)
+        told = await asyncio.to_thread(run, *saving, *quick, code=3)
+        assert "no backup of cluster c" in told and told.count("full backup") == sum("-2" in name for name in there)
+        # `restore --all` needs the backups of the last complete run.
+        assert "deleted" not in await asyncio.to_thread(run, *saving, *quick, code=3)
         done = await store.rollback("room-", to="@cut")
         await asyncio.to_thread(fleet["c"].start)
         await asyncio.to_thread(fleet["c"].wait_ready)

@@ -436,6 +436,7 @@ class Saving:
         self._client, self._out, self._place = client, client.out, place
         self._chosen, self._rules, self._codec = chosen, rules, codec
         self.failed: list[Failure] = []
+        self._complete: dict[str, str] = {}  # backups of the last complete run, which `restore --all` needs
 
     def run(self, bucket: BucketOptions) -> Failure | None:
         """Runs the backup. Returns the last failure, None if there was none."""
@@ -451,6 +452,7 @@ class Saving:
         prefix, rules = self._chosen.prefix, self._rules
         scope = Scope(await keys.owner_of(store), prefix, self._chosen.spaces)
         last, infos = await last_run(repository, scope), await scope.infos(store)
+        self._complete = {name: one.backup for name, one in last.spaces.items()} if last is not None else {}
         if prefix is not None and (fleet := await store.fleet()) is not None and fleet.down:
             # The run must not count, or the spaces of that cluster would seem to be deleted.
             self.failed.append(stopped(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}")))
@@ -519,7 +521,8 @@ class Saving:
         """
         keep = self._rules.keep
         if rules_changed or (not made.unchanged and (made.backup.base is None or not keep.everything)):
-            gone = await repository.prune(made.backup.origin, keep, now_utc(), made=made.backup.id)
+            spared = self._complete.get(name)
+            gone = await repository.prune(made.backup.origin, keep, now_utc(), made=made.backup.id, spared=spared)
             if gone:
                 self._out.line({"space": name, "deleted": gone}, f"{name}: deleted {len(gone)} that need not stay")
 

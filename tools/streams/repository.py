@@ -270,12 +270,14 @@ class Repository:
 
     # ------------------------------------------------------------ deleting
 
-    async def prune(self, origin: Origin, keep: Keep, now: datetime, *, made: str | None = None) -> list[str]:
+    async def prune(
+        self, origin: Origin, keep: Keep, now: datetime, *, made: str | None = None, spared: str | None = None
+    ) -> list[str]:
         """Deletes old backups of this space by the rules in `keep`, and unfinished ones that were abandoned. Returns
         the ids.
 
-        It never deletes the backup that was just `made`, nor any that is needed by one that stays or is being made.
-        Backups of other spaces with this name, perhaps of another cluster, have their own rules.
+        It never deletes the backup that was just `made`, the `spared` one, nor any that is needed by one that stays or
+        is being made. Backups of other spaces with this name, perhaps of another cluster, have their own rules.
 
         Raises DamagedStream, and deletes no backup, if a backup or an intent can't be read: it may need any of the
         others, and might be repaired.
@@ -286,6 +288,8 @@ class Repository:
         own = [one for one in seen.backups if one.origin == origin]
         old = {one.id for one in own}
         old -= kept([Dated(one.id, moment_of(one.created), one.base) for one in own], keep, made)
+        if spared in old:
+            old -= closure({spared}, {one.id: one.base for one in own})
         unreadable = seen.unreadable if old else {}
         old, half = seen.free(old, lying)
         if old or half:
