@@ -11,7 +11,7 @@ import re
 import stat
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal, NoReturn, TypeVar
 
 import msgspec
 import yaml
@@ -107,12 +107,22 @@ def files_of(place: Path) -> list[Path]:
     if not place.is_dir():
         return [place]
     found: list[Path] = []
-    for folder, folders, names in os.walk(place):
-        folders[:] = [name for name in folders if not name.startswith(".")]  # keeps `os.walk` out of `.git`
+    seen: set[str] = set()
+    for folder, folders, names in os.walk(place, onerror=_refuse, followlinks=True):
+        if (real := os.path.realpath(folder)) in seen:  # a link leads here again
+            folders.clear()
+            continue
+        seen.add(real)
+        folders[:] = sorted(name for name in folders if not name.startswith("."))  # keeps `os.walk` out of `.git`
         found += [Path(folder, name) for name in names if not name.startswith(".") and name.endswith(ENDINGS)]
     if not found:
         raise NotDesired(f"{place} has no file that ends in {', '.join(ENDINGS)}")
     return sorted(found)
+
+
+def _refuse(error: OSError) -> NoReturn:
+    """Fails at a folder that can't be read: `--prune` would delete the spaces that its files name."""
+    raise NotDesired(f"{error.filename}: {error.strerror}")
 
 
 def read_desired(files: list[Path]) -> Desired:

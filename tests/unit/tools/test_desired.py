@@ -135,6 +135,16 @@ def test_hidden_folders_are_left_out_also_where_no_file_lies_beside_them(tmp_pat
     assert files_of(tmp_path) == [tmp_path / "prod/a.yaml"]
 
 
+def test_linked_folders_are_read_once(tmp_path: Path) -> None:
+    """`--prune` would delete the spaces of files that were passed over."""
+    for name in ("conf/a.yaml", "shared/b.yaml"):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text("")
+    for link, target in (("conf/team", "../shared"), ("conf/team2", "../shared"), ("shared/loop", "../conf")):
+        (tmp_path / link).symlink_to(target)
+    assert files_of(tmp_path / "conf") == [tmp_path / "conf/a.yaml", tmp_path / "conf/team/b.yaml"]
+
+
 def test_a_pipe_is_read_like_a_file(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     with open(reading, "rb"):
