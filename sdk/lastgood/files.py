@@ -358,9 +358,9 @@ class Content(NamedTuple):
 
     @property
     def is_written(self) -> bool:
-        """Whether the file was written to since it was opened."""
-        now = os.stat(self.path)
-        return (now.st_mtime_ns, now.st_size) != (self.found.st_mtime_ns, self.found.st_size)
+        """Whether the file was written to since it was opened. Of a pipe a copy is read, which can't change."""
+        now, then = os.stat(self.path), self.found
+        return stat.S_ISREG(now.st_mode) and (now.st_mtime_ns, now.st_size) != (then.st_mtime_ns, then.st_size)
 
     @property
     def is_unfinished(self) -> bool:

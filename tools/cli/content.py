@@ -25,6 +25,7 @@ from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SNAPSHOT, SPACE, SPA
 from lastgood_server.tools.cli.update import tell_on_trial
 
 _JSON_BYTES_MAX: Final = 16 * 1024 * 1024
+_STDOUT: Final = (Path("-"), Path("/dev/stdout"))
 
 
 @click.command(
@@ -82,6 +83,8 @@ def read(
     """
     if [ref, at_lvc, moment].count(None) < 2:
         raise click.UsageError("--snapshot, --at-lvc and --at exclude each other")
+    if output in _STDOUT:
+        output = None
 
     async def work(store: lastgood.Store) -> dict[str, object]:
         handle = await store.space(space)
@@ -176,7 +179,7 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
     The bytes are of one moment. A file appears when it is complete.
     """
     space, ref = source
-    piped = str(file) == "-"
+    piped = file in _STDOUT
     if piped and sys.stdout.isatty():
         raise click.UsageError("these bytes are nothing to look at: pipe them somewhere")
     if not os.path.isdir(file.parent):

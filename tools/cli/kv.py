@@ -40,9 +40,18 @@ def get(client: Client, key: str) -> None:
     client.out.document(found, human)
 
 
+class _TakesDashes(click.Command):
+    """A command whose arguments may begin with a dash, as -5 and -1h do. Click would take any h in them for -h."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.ignore_unknown_options, ctx.help_option_names = True, ["--help"]
+        end = args.index("--") if "--" in args else len(args)
+        return super().parse_args(ctx, ["--help" if word == "-h" else word for word in args[:end]] + args[end:])
+
+
 @kv.command(
     "put",
-    context_settings={"ignore_unknown_options": True},  # so -5 is accepted as a value
+    cls=_TakesDashes,
     epilog="\b\nExample:\n  lastgood kv put route/shop/current v2.3.1\n  lastgood kv put rules - < rules.json",
 )
 @click.argument("key")
