@@ -6,11 +6,12 @@ import asyncio
 import json
 import re
 import shutil
+import subprocess
 import threading
 import time
 import urllib.request
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -506,3 +507,111 @@ def test_all_come_back_by_an_earlier_run(user: User) -> None:
             "good" if root == moments[0][1] else "bad",
         )
     user.run("backup", "restore", "bk", "--all", "--at", "1d ago", code=1)
+
+
+def backups_of(user: User, space: str) -> list[dict[str, object]]:
+    return user.json("backup", "list", "bk", space)
+
+
+def test_a_space_whose_deletion_was_undone_keeps_its_backups(user: User, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = ("backup", "run", "bk", "--prefix", "undone-", "--full-every", "1", "--keep-deleted", "1d")
+    for name in ("undone-1", "undone-2"):
+        user.run("space", "create", name)
+    for text in (b"one", b"two", b"three"):
+        change(user, "undone-1", text)
+        user.run(*run)
+    user.run("space", "delete", "undone-1")
+    user.run(*run)
+    user.run("space", "restore", "undone-1")
+    monkeypatch.setattr("lastgood_server.tools.cli.backup.now_utc", lambda: datetime.now(UTC) + timedelta(days=2))
+    assert "is no more" not in user.run(*run)
+    assert len(backups_of(user, "undone-1")) == 4
+
+
+def test_a_space_that_was_made_again_begins_with_a_full_backup(user: User) -> None:
+    for text in (b"first", b"second"):
+        user.run("space", "create", "again-1")
+        change(user, "again-1", text)
+        user.run("backup", "run", "bk", "--prefix", "again-")
+        user.run("space", "delete", "again-1")
+    assert [(one["life"], one["base"]) for one in backups_of(user, "again-1")] == [(1, None), (2, None)]
+
+
+def test_runs_that_fail_keep_the_last_complete_one_and_save_the_keys(user: User) -> None:
+    run = ("backup", "run", "bk", "fails-1", "fails-2", "--full-every", "1", "--keep-last", "1")
+    for name in ("fails-1", "fails-2"):
+        user.run("space", "create", name)
+    user.run(*run)
+    root = user.root("fails-1")
+    user.run("space", "delete", "fails-2")
+    for text in (b"one", b"two", b"three"):
+        change(user, "fails-1", text)
+        user.run("kv", "put", "fails", text.decode())
+        assert "keys: backup" in user.run(*run, code=1)
+    assert len(backups_of(user, "fails-1")) == 3
+    user.run("backup", "restore", "bk", "--all", "--prefix", "fails-", "--replace")
+    assert user.root("fails-1") == root
+
+
+def test_a_restore_of_all_names_what_only_other_runs_have(user: User) -> None:
+    for name in ("left-1", "right-1"):
+        user.run("space", "create", name)
+        user.run("backup", "run", "bk", "--prefix", name[:-1])
+    drill = ("backup", "restore", "bk", "--all", "--drill")
+    assert "left-1: add --prefix left-" in user.run(*drill)
+    user.run("backup", "run", "bk", "--prefix", "")
+    assert "--prefix" not in user.run(*drill)
+    change(user, "right-1", b"newer")
+    user.run("backup", "run", "bk", "right-1")
+    assert "right-1: restore each by its name" in user.run(*drill)
+
+
+def test_keys_stay_as_long_as_the_rules_of_any_run_say_and_damage_hides_none(user: User) -> None:
+    user.run("space", "create", "rules-1")
+    for value in "abc":
+        user.run("kv", "put", "rules", value)
+        user.run("backup", "run", "bk", "--prefix", "rules-", "--keep-last", "4")
+    for value in "de":
+        user.run("kv", "put", "rules", value)
+        user.run("backup", "run", "bk", "rules-1", "--keep-last", "1")
+    saved = sorted((user.folder / "bk" / "keys").glob("*/*/keys.json"))
+    assert len(saved) == 4
+    saved[-1].write_bytes(b"rotten")
+    restore = ("backup", "restore", "bk", "--keys", "rules", "--replace")
+    assert "delete it to use the one before" in user.run(*restore, code=1)
+    assert user.run("kv", "get", "rules") == "e"
+    saved[-1].unlink()
+    user.run(*restore)
+    assert user.run("kv", "get", "rules") == "d"
+
+
+def test_a_damaged_run_is_reported_and_a_stray_file_ignored(user: User) -> None:
+    for name in ("noted-1", "noted-2"):
+        user.run("space", "create", name)
+    for text in (b"one", b"two"):
+        change(user, "noted-1", text)
+        user.run("backup", "run", "bk", "--prefix", "noted-")
+    newest = max((user.folder / "bk" / "runs").glob("*/*.json"))
+    for stray in (newest.with_name("Thumbs.db"), newest.parent.with_name(".DS_Store")):
+        stray.write_bytes(b"stray")
+    drill = ("backup", "restore", "bk", "--all", "--drill")
+    assert user.run(*drill).count("came back") == 2
+    user.run("backup", "verify", "bk")
+    newest.write_bytes(b"rotten")
+    assert "delete it to use the one before" in user.run(*drill, code=1)
+    assert newest.name in user.run("backup", "verify", "bk", code=1)
+
+
+def test_a_dash_is_a_pipe_or_part_of_a_value(user: User) -> None:
+    with user.start("import", "piped", "-", stdin=subprocess.PIPE) as process:
+        assert not process.communicate(b"hello")[1] and process.returncode == 0
+    for words in (
+        ("read", "piped", "-o", "-"),
+        ("read", "piped", "-o", "/dev/stdout"),
+        ("export", "piped", "/dev/stdout"),
+    ):
+        assert user.invoke(*words).stdout_bytes == b"hello", words
+    for words in (("-1h",), ("-Dpath=/x",), ("--", "-h")):
+        user.run("kv", "put", "dash", *words)
+        assert user.run("kv", "get", "dash") == words[-1]
+    assert "Usage" in user.run("kv", "put", "-h")

@@ -38,8 +38,26 @@ from lastgood_server.tools.streams.backups import check, make
 from lastgood_server.tools.streams.backups import restore as bring_back
 from lastgood_server.tools.streams.begun import AT_ONCE, Begun, Made, begin, living, now_utc
 from lastgood_server.tools.streams.format import DamagedStream
-from lastgood_server.tools.streams.repository import Backup, BackupList, Keep, NoBackup, Origin, Repository, Run
-from lastgood_server.tools.streams.runs import Scope, consistent, deleted_spaces, expire, last_run, note_run, unchanged
+from lastgood_server.tools.streams.repository import (
+    Backup,
+    BackupList,
+    Keep,
+    NoBackup,
+    Origin,
+    Repository,
+    Run,
+)
+from lastgood_server.tools.streams.runs import (
+    Scope,
+    consistent,
+    damaged_runs,
+    deleted_spaces,
+    expire,
+    last_run,
+    note_run,
+    unchanged,
+    with_rules_of_others,
+)
 from lastgood_server.tools.streams.sinks import Progress
 from lastgood_server.tools.streams.telling import CombinedProgress, tell_backed_up
 
@@ -224,6 +242,8 @@ def verify(place: str, ref: tuple[str, str | None] | None, bucket: BucketOptions
         if ref is None:
             async for name, wrong in keys.check(repository):
                 tell(None, name, wrong)
+            async for name, damage in damaged_runs(repository):
+                tell(None, name, damage)
         if not told:
             raise NoBackup(f"{place} has no backup" + (f" of {ref[0]}" if ref is not None else ""))
 
@@ -348,7 +368,8 @@ class Restoring:
 
     async def all(self, store: lastgood.Store, repository: Repository, prefix: str | None) -> None:
         """Restores all spaces as of one moment; without a prefix the keys too."""
-        chosen = await consistent(repository, prefix or "", self._cluster, await keys.owner_of(store), self.at)
+        owner = await keys.owner_of(store)
+        chosen, elsewhere = await consistent(repository, prefix or "", self._cluster, owner, self.at)
         there = {Origin(one.name, one.uid, one.created): one.lvc async for one in store.spaces(prefix or "")}
         large = asyncio.Semaphore(LARGE_AT_ONCE)
 
@@ -367,6 +388,10 @@ class Restoring:
         with paced(self._out, f"restore {len(chosen)} spaces") as progress:
             combined = CombinedProgress(progress)
             await in_parallel(chosen, AT_ONCE, bring_one)
+        for other, names in elsewhere:
+            how = f"add --prefix {other.prefix}" if other.prefix else "restore each by its name"
+            which = f"{len(names)} spaces, such as {names[0]}" if len(names) > 1 else names[0]
+            click.echo(f"warning: another run ({other.id}) has the only or a newer backup of {which}: {how}", err=True)
         if prefix is None:
             await self.keys(store, repository, "", expected=False)
 
@@ -458,7 +483,7 @@ class Saving:
             self.failed.append(stopped(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}")))
             click.echo(self.failed[-1].message, err=True)
         elif not infos and prefix is not None:
-            if not prefix and await self._save_keys(store, repository):
+            if not prefix and await self._save_keys(store, repository, scope):
                 await tell_backed_up(store, scope, repository.objects.place)
                 return
             raise lastgood.NotFound(f"no space begins with {prefix!r}")
@@ -468,6 +493,7 @@ class Saving:
             if await _has_changed(store, old):  # the request was for the present state, all of one moment
                 done |= await self._make_all(store, repository, infos, None)
                 break
+        await self._save_keys(store, repository, scope)
         if self.failed:
             return
         backups = {name: one.backup for name, one in done.items()}
@@ -476,7 +502,6 @@ class Saving:
             for name, ids in (await expire(repository, gone, rules.keep_deleted_s, now_utc())).items():
                 text = f"{name}, which is no more: deleted {len(ids)}, kept the last"
                 self._out.line({"space": name, "deleted": ids}, text)
-        await self._save_keys(store, repository)
         await note_run(repository, scope, last, backups, infos, rules.keep, now_utc(), gone)
         await tell_backed_up(store, scope, repository.objects.place)
 
@@ -526,9 +551,10 @@ class Saving:
             if gone:
                 self._out.line({"space": name, "deleted": gone}, f"{name}: deleted {len(gone)} that need not stay")
 
-    async def _save_keys(self, store: lastgood.Store, repository: Repository) -> bool:
+    async def _save_keys(self, store: lastgood.Store, repository: Repository, scope: Scope) -> bool:
         """Backs up the keys. Returns whether there are any."""
-        saved = await keys.save(store, repository, self._rules.keep, now_utc(), anew=self._rules.anew)
+        keep = await with_rules_of_others(repository, scope, self._rules.keep)
+        saved = await keys.save(store, repository, keep, now_utc(), anew=self._rules.anew)
         if saved is not None and saved.fresh:
             one = saved.backup
             self._out.line({"keys": one.keys, "id": one.id, "index": one.index}, f"{one.keys} keys: backup {one.id}")

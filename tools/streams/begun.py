@@ -356,7 +356,8 @@ async def _base(
     if latest is not None:
         with suppress(NoBackup, DamagedStream):  # then search for another one
             chain = await repository.lineage(handle.name, latest.backup)
-            return chain[-1] if len(chain) < full_every and chain[-1].page_size == handle.page_size else None
+            if chain[-1].uid == handle.uid:  # else another space had the name
+                return chain[-1] if len(chain) < full_every and chain[-1].page_size == handle.page_size else None
     origin = await living(handle.store, handle.name)
     backups = await repository.backups(handle.name)
     doomed = await repository.doomed(handle.name)

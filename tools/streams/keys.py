@@ -83,11 +83,11 @@ def _folder(cluster: str) -> str:
     return blake3(cluster.encode(), derive_key_context="lastgood 2026 backup keys v1").hexdigest(8)
 
 
-async def _shelf(repository: Repository, folder: str = "") -> list[KeysBackup]:
-    """Returns the backups that can be read, oldest first."""
+async def _shelf(repository: Repository, folder: str = "") -> tuple[list[KeysBackup], dict[str, DamagedStream]]:
+    """Returns the backups that can be read, oldest first, and the errors of the others by the name of their object."""
     names = [one.name async for one in repository.objects.find(f"{FOLDER}{folder}") if one.name.endswith("/keys.json")]
-    found, _ = await repository.read_all(names, KeysBackup)
-    return sorted(found, key=lambda one: one.id)
+    found, damaged = await repository.read_all(names, KeysBackup)
+    return sorted(found, key=lambda one: one.id), damaged
 
 
 async def owner_of(store: lastgood.Store) -> Owner:
@@ -103,7 +103,7 @@ async def save(
     keys."""
     owner = await owner_of(store)
     folder = _folder(owner.folder)
-    before = await _shelf(repository, f"{folder}/")
+    before, _ = await _shelf(repository, f"{folder}/")
     found = await if_there(store.kv.list(""))
     if found is not None and any(one.key == FLEET_MAP for one in found.entries):  # else they are a user's keys
         found = Found(found.index, [one for one in found.entries if not one.key.startswith(FLEET_KEYS)])
@@ -153,13 +153,19 @@ async def newest(
     repository: Repository, cluster: str | None, living: Owner, at: datetime | None = None
 ) -> KeysBackup | None:
     """Returns the newest backup of a cluster's keys, see `owner_among`. `at`: the newest at that time. Raises
-    SeveralSpaces."""
-    shelf = await _shelf(repository)
-    if not any(cluster is None or cluster in one.owner for one in shelf):
-        return None
-    owner = owner_among([one.owner for one in shelf], cluster, living, repository.objects.place)
-    found = [one for one in shelf if owner.has(one.owner) and (at is None or ended_by(one.id, at))]
-    return found[-1] if found else None
+    SeveralSpaces, and DamagedStream if an unreadable one may be newer."""
+    shelf, damaged = await _shelf(repository)
+    found: KeysBackup | None = None
+    if any(cluster is None or cluster in one.owner for one in shelf):
+        owner = owner_among([one.owner for one in shelf], cluster, living, repository.objects.place)
+        own = [one for one in shelf if owner.has(one.owner) and (at is None or ended_by(one.id, at))]
+        found = own[-1] if own else None
+    for name, error in damaged.items():
+        folder, _, identity = name.removeprefix(FOLDER).removesuffix("/keys.json").partition("/")
+        is_newer = found is None or (folder == found.space and identity > found.id)
+        if is_newer and (at is None or ended_by(identity, at)):
+            raise DamagedStream(f"{error}; it may have the keys that you mean: delete it to use the one before")
+    return found
 
 
 async def read(repository: Repository, saved: KeysBackup) -> AsyncIterator[_Rows]:

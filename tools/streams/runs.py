@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import astuple
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -13,6 +13,7 @@ import lastgood
 from lastgood.calls import if_there
 from lastgood.files import in_parallel
 from lastgood_server.tools.streams.begun import AT_ONCE, Same
+from lastgood_server.tools.streams.format import DamagedStream
 from lastgood_server.tools.streams.repository import (
     VERSION,
     Backup,
@@ -98,7 +99,12 @@ async def deleted_spaces(
     """Lists spaces that this cluster no longer has, including those whose name now belongs to another space."""
     if last is None:
         return []
-    found = list(last.gone)
+    found = []
+    for one in last.gone:
+        present = backups.get(one.space)
+        before = await repository.look_up(one.space, one.backup) if present is not None else None
+        if present is None or (before is not None and before.origin != present.origin):  # else it was restored
+            found.append(one)
     for name, held in last.spaces.items():
         present = backups.get(name)
         if present is not None and (present.id == held.backup or present.base is not None):
@@ -174,23 +180,63 @@ async def note_run(
         await repository.objects.delete(f"{folder}{one}.json")
 
 
+async def _run_names(repository: Repository) -> list[str]:
+    """Lists the objects of all runs, in each folder oldest first. Other files, such as Thumbs.db, are left out."""
+    found = [one.name async for one in repository.objects.find("runs/")]
+    return [name for name in found if name.count("/") == 2 and is_id(name.split("/")[2].removesuffix(".json"))]
+
+
+def _newest(names: Iterable[str]) -> set[str]:
+    """Returns the last name of each folder."""
+    return set({name.split("/")[1]: name for name in names}.values())
+
+
+async def damaged_runs(repository: Repository) -> AsyncIterator[tuple[str, DamagedStream]]:
+    """Reads all runs. Yields the names of those that can't be read, with the reason."""
+    for name in await _run_names(repository):
+        for damage in (await repository.read_all([name], Run))[1].items():
+            yield damage
+
+
+async def with_rules_of_others(repository: Repository, scope: Scope, keep: Keep) -> Keep:
+    """Returns rules that keep all that `keep` does, and all that the rules of the cluster's runs over other spaces do.
+
+    They are for the keys, which all runs save. A run without rules, as one by hand, does not count.
+    """
+    if keep.everything:
+        return keep
+    others = [name for name in _newest(await _run_names(repository)) if name.split("/")[1] != scope.folder]
+    runs, _ = await repository.read_all(others, Run)
+    rules = [astuple(keep), *(run.keep for run in runs if run.owner == scope.cluster)]
+    return Keep(*map(max, zip(*rules, strict=True)))
+
+
+class OneMoment(NamedTuple):
+    """Ids of backups of one moment, by space. `elsewhere`: runs over other spaces, each with the names for which it has
+    the only backup or a newer one."""
+
+    backups: dict[str, str]
+    elsewhere: list[tuple[Run, list[str]]]
+
+
 async def consistent(
     repository: Repository, prefix: str, cluster: str | None, living: Owner, at: datetime | None = None
-) -> dict[str, str]:
-    """Returns the ids of the newest backups of one moment, by space, for spaces whose names begin with `prefix`.
+) -> OneMoment:
+    """Returns the newest backups of one moment, for spaces whose names begin with `prefix`.
 
     `cluster`: whose backups, see `owner_among`. `at`: only consider runs that had ended by then. Raises NoBackup,
-    SeveralSpaces.
+    SeveralSpaces, DamagedStream.
     """
-    names = [one.name async for one in repository.objects.find("runs/")]
-    newest = {name.split("/")[1]: name for name in names}
-    then = {name.split("/")[1]: name for name in names if at is None or ended_by(name.split("/")[2], at)}
+    names = await _run_names(repository)
+    ended = _newest(name for name in names if at is None or ended_by(name.split("/")[2], at))
     # A cluster counts even if its runs of that time are deleted: those of another cluster would have the wrong state.
-    read, _ = await repository.read_all(sorted({*newest.values(), *then.values()}), Run)
+    read, damaged = await repository.read_all(sorted(_newest(names) | ended), Run)
+    for name in sorted(damaged.keys() & ended):
+        raise DamagedStream(f"{damaged[name]}; it may be the run that you mean: delete it to use the one before")
     runs = [run for run in read if any(name.startswith(prefix) for name in run.spaces)]
     if not runs and cluster is None and at is None:
-        return await _of_one_moment(repository, prefix)
-    place, ended = repository.objects.place, set(then.values())
+        return OneMoment(await _of_one_moment(repository, prefix), [])
+    place = repository.objects.place
     owner = owner_among([run.owner for run in runs], cluster, living, place) if runs or cluster else living
     runs = [run for run in runs if owner.has(run.owner) and f"runs/{run.space}/{run.id}.json" in ended]
     if not runs:
@@ -198,7 +244,18 @@ async def consistent(
         raise NoBackup(f"{place} has no run over such spaces of {owner}{when}")
     # A run over all spaces with this prefix wins over newer ones that cover fewer.
     best = max(runs, key=lambda one: (one.prefix is not None and prefix.startswith(one.prefix), one.id))
-    return {name: held.backup for name, held in best.spaces.items() if name.startswith(prefix)}
+    backups = {name: held.backup for name, held in best.spaces.items() if name.startswith(prefix)}
+    others = [(run, [name for name in _beyond(best, run) if name.startswith(prefix)]) for run in runs]
+    return OneMoment(backups, [(run, names) for run, names in others if names])
+
+
+def _beyond(chosen: Run, other: Run) -> list[str]:
+    """Returns the spaces of which the other run has a newer backup, or which the chosen run does not cover."""
+    if other.id > chosen.id:
+        held = {name: one.backup for name, one in chosen.spaces.items()}
+        return [name for name, one in other.spaces.items() if held.get(name) != one.backup]
+    missing = [name for name in other.spaces if name not in chosen.spaces]
+    return [name for name in missing if chosen.prefix is None or not name.startswith(chosen.prefix)]
 
 
 async def _of_one_moment(repository: Repository, prefix: str) -> dict[str, str]:

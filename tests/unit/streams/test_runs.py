@@ -7,6 +7,7 @@ import random
 import msgspec
 import pytest
 
+from lastgood_server.tools.streams import runs
 from lastgood_server.tools.streams.repository import (
     VERSION,
     NoBackup,
@@ -19,10 +20,13 @@ from lastgood_server.tools.streams.repository import (
     runs_name,
     seal_document,
 )
-from lastgood_server.tools.streams.runs import consistent
 from tests.unit.streams.stored import Memory, at
 
 NEW, ONE, TWO = Owner("new", "k0"), Owner("one", "k1"), Owner("two", "k2")
+
+
+async def consistent(*arguments) -> dict[str, str]:
+    return (await runs.consistent(*arguments)).backups
 
 
 async def note(
