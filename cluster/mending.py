@@ -286,7 +286,13 @@ def judge_of(where: str | None, reader: tables.Reader, only: Path | None) -> _St
     """Makes the judge for a condition or a query. Raises ConditionError."""
     if where is not None and is_query(where):
         return _Databases(where, reader, only)
-    return _States(None if where is None else parse(where), reader, only)
+    condition = None if where is None else parse(where)
+    if condition is not None and only is not None and only.first not in condition.tables:
+        # SQLite takes both for one table, but their `*` would not stand for the same rows: all would go back.
+        for name in condition.tables:
+            if name.lower() == only.first.lower():
+                raise ConditionError(f"where has {name!r} and only has {only.first!r}: write both in the same case")
+    return _States(condition, reader, only)
 
 
 # ------------------------------------------------------------------

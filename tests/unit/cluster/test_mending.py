@@ -451,3 +451,9 @@ async def test_it_runs_in_a_process_that_can_open_nothing() -> None:
         assert made.pages and made.why is None
     finally:
         reader.close()
+
+
+def test_one_table_in_two_spellings_is_refused() -> None:
+    assert do(Check("Players/*/gold < 0", "Players/*/gold")) == b""
+    with pytest.raises(StateRefusal, match="'PLAYERS' and only has 'players'"):
+        do(Check("PLAYERS/*/gold < 0", "players/*/gold"))
