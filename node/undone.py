@@ -69,6 +69,7 @@ def rolled_back(space: Counted, lvc: int) -> list[tuple[int, int]]:
 
 
 def _led(space: Counted) -> dict[int, int]:
-    """Returns the version that each rollback brought back, by the version that it made."""
+    """Returns the version that each rollback brought back, by the version that it made. Leaves out versions that the
+    space did not have yet: a `RecallOp` names one if the space was made again just before it."""
     left = (one.facts for one in space.snapshots.values())
-    return {facts.lvc + 1: facts.led_to for facts in left if not isinstance(facts.led_to, UnsetType)}
+    return {one.lvc + 1: one.led_to for one in left if not isinstance(one.led_to, UnsetType) and one.led_to <= one.lvc}

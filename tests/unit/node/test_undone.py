@@ -6,8 +6,9 @@ import random
 
 import pytest
 
-from lastgood_server.node.commands import CreateSpaceOp, RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.commands import CreateSpaceOp, RaiseLevel, RecallOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.levels import LEVEL, Build
+from lastgood_server.node.undone import rolled_back
 from tests.effort import first
 from tests.unit.node.rig import Rig
 
@@ -40,3 +41,13 @@ def test_changes_are_counted_as_a_person_does(seed: int) -> None:
         assert done.undone == len(made[now] - made[to]), (number, now, to)
         made[now + 1] = made[to]
         snapshots[done.left_snapshot] = now
+
+
+def test_a_rollback_to_a_version_that_the_space_never_had_counts_as_a_change() -> None:
+    """The space was deleted and made again after the leader had chosen the version. Counting would never end."""
+    rig = Rig()
+    rig.one(RaiseLevel(Build(LEVEL, "new")))
+    rig.apply(CreateSpaceOp("a"), CreateSpaceOp("older", label="then"))
+    rig.one(RecallOp("a", "older", "@then", lvc=2))
+    assert rolled_back(rig.machine.registry.by_name["a"], 1) == []
+    assert rig.one(RollbackOp("a", to_lvc=0)).undone == 1
