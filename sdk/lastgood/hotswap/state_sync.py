@@ -117,6 +117,8 @@ class StateSync:
         self._every_s = every_s
         self._state = Saving(room, 0)
         """Separate from that of the room's handle: what the program loads by the handle is not the state in memory."""
+        self._left = 0
+        """Epoch of the state in memory when the host last began to follow the room, for another try if that fails."""
         self._good: tuple[Code, Any] | None = None
         """The last state that is saved for sure, and for which the invariant held."""
         self._before = deque[_Before](maxlen=BEFORE_MAX)
@@ -200,11 +202,14 @@ class StateSync:
 
     async def _send(self, code: Code, memento: Memento) -> None:
         """Saves a state if it has changed. Raises StaleEpoch, Conflict if somebody else has changed the room."""
-        if self._good is None or bytes(memento.payload) != bytes(self._good[1].payload):
-            await self._put(memento)
-            self._good = code, memento
-        elif (await self._ask(self.room.info)).epoch != self._state.memory.epoch:
-            raise StaleEpoch("it went back")
+        if self._good is not None and bytes(memento.payload) == bytes(self._good[1].payload):
+            now, memory = await self._ask(self.room.info), self._state.memory
+            if now.epoch != memory.epoch:
+                raise StaleEpoch("it went back")
+            if now.lvc == memory.lvc:
+                return
+        await self._put(memento)
+        self._good = code, memento
 
     async def _put(self, memento: Memento, limit_s: float | None = None) -> int:
         """Saves a state. Returns its LVC."""
@@ -320,22 +325,22 @@ class StateSync:
 
     async def _follow(self, why: str) -> None:
         """Takes over the state of the room after somebody else's rollback or save. The caller holds `_saving`."""
-        epoch = self._state.memory.epoch
+        epoch = self._left = self._state.memory.epoch or self._left
 
         async def look() -> tuple[Memento, Rollback | None]:
             if self.room.still_served is not None and not await self.room.still_served():
                 raise Conflict(f"another version serves space {self.room.name} now")
             return await self._state.load(Memento, None, NOTHING), await last_rollback(self.room, epoch)
 
-        memento, back = await self._ask(look)
-        if self._is_ours(back):
-            return
-        async with self._host._ticking:
-            try:
+        try:
+            memento, back = await self._ask(look)
+            if self._is_ours(back):
+                return
+            async with self._host._ticking:
                 self._take_over(memento, back, why)
-            except BaseException:
-                self._state.memory.forget()  # the game continues with its old state, which must not be saved
-                raise
+        except BaseException:
+            self._state.memory.forget()  # the game continues with its old state, which must not be saved
+            raise
 
     def _is_ours(self, back: Rollback | None) -> bool:
         """Tells whether a rollback was the end of a swap that had an unknown outcome: play since then counts."""

@@ -10,10 +10,11 @@ import pytest
 
 import lastgood
 from lastgood import hotswap
-from lastgood.hotswap import Host, Phase, Reason
+from lastgood.hotswap import Host, Phase, Reason, state_sync
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.hotswap import plugins
 from tests.unit.sdk.hotswap.test_host import PATIENT, limits, swap
+from tests.unit.sdk.test_updates import turned
 
 RULES = (
     plugins.GOOD
@@ -320,3 +321,49 @@ async def test_what_is_asked_for_wrongly(tmp_path: Path, room: lastgood.Space) -
     code = hotswap.load(plugins.good(tmp_path))
     with pytest.raises(hotswap.HotswapError, match="this host has no room"):
         _ = Host(code, {}, codec=plugins.COUNTER).health
+
+
+async def test_a_game_that_stands_still_follows_a_save(tmp_path: Path, room: lastgood.Space) -> None:
+    """Otherwise it would notice the save by its next move, and lose that move."""
+    async with made(tmp_path, room) as host:
+        await (await room.store.space(room.name)).save({"turn": 500, "by": "hand"})
+        await host._kept.save()
+        assert await host.tick() == "501 of v1"
+    assert await room.load() == {"turn": 501, "by": "v1"}
+
+
+async def test_a_rollback_stays_if_the_cluster_fails_while_it_is_followed(
+    tmp_path: Path, room: lastgood.Space, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: Any) -> None:
+        raise lastgood.Unavailable("no node gave events")
+
+    async with made(tmp_path, room) as host:
+        good = await room.snapshot("good")
+        await host.tick()
+        done = await (await room.store.space(room.name)).rollback(good)
+        cluster.events = [turned(1, done.epoch, room.uid)]
+        with monkeypatch.context() as broken, pytest.raises(lastgood.Unavailable):
+            broken.setattr(state_sync, "last_rollback", fail)
+            await host._kept.save()
+        await host._kept.save()
+        assert host.state == await room.load() == {"turn": 0, "by": ""}
+
+
+async def test_a_second_try_to_follow_a_save_does_not_take_it_for_an_old_rollback(
+    tmp_path: Path, room: lastgood.Space, cluster: FakeCluster
+) -> None:
+    async with made(tmp_path, room) as host:
+        done = await room.rollback(await room.snapshot())
+        cluster.events = [turned(1, done.epoch, room.uid) | {"to_lvc": done.to_lvc}]
+        await host._kept.save()
+        assert (await swap(host, plugins.good(tmp_path, more=RULES.removeprefix(plugins.GOOD))))[0].live
+        other = await room.store.space(room.name)
+        await other.load()
+        await other.save({"turn": -1, "by": "hand"})
+        await host.tick()
+        with pytest.raises(hotswap.BrokenRule):
+            await host._kept.save()
+        await other.save({"turn": 5, "by": "hand"})
+        await host._kept.save()
+        assert await host.tick() == "6 of v2"
