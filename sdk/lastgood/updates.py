@@ -41,6 +41,7 @@ KNOWN_S: Final = 60.0  # a guard asks for so long after the deadline how its upd
 AGAIN_MIN_S: Final = 0.05
 AGAIN_MAX_S: Final = 1.0
 _CALL_BYTES: Final = 1_024
+_CONFIRMED: Final = "lastgood: update {} had been confirmed before, so nothing was rolled back"
 
 
 def opening(
@@ -166,6 +167,21 @@ class Updates:
 
 def _id_of(update: Update | int) -> int:
     return update.id if isinstance(update, Update) else update
+
+
+def _reason_of(error: BaseException) -> str:
+    """Returns the reason for aborting the update of a block that has raised `error`."""
+    if isinstance(error, asyncio.CancelledError | KeyboardInterrupt):
+        return "interrupted"
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:  # its `__str__` is code of the version that failed
+        return type(error).__name__
+
+
+def _sendable(reason: str) -> str:
+    """Returns a reason as the nodes accept it: not too long, and in UTF-8, which a file's name in it may not be."""
+    return reason.encode(errors="backslashreplace").decode()[:REASON_CHARS_MAX]
 
 
 async def _insist(ask: Callable[[], Awaitable[Update]], until: float) -> Update:
@@ -329,7 +345,7 @@ class Window:
     async def abort(self, reason: str) -> Update:
         """Aborts the update, and returns it as it ended: it may have been confirmed before. Raises UnknownOutcome."""
         updates, opened = self._store.updates, self.known
-        return await self._until_known(lambda: updates.abort(opened, reason[:REASON_CHARS_MAX]))
+        return await self._until_known(lambda: updates.abort(opened, _sendable(reason)))
 
     @property
     def known(self) -> Update:
@@ -391,16 +407,15 @@ class Window:
         if error is None:
             await self.confirm()
             return
+        reason = _reason_of(error)
         try:
-            interrupted = isinstance(error, asyncio.CancelledError | KeyboardInterrupt)
-            reason = "interrupted" if interrupted else f"{type(error).__name__}: {error}"[:REASON_CHARS_MAX]
             found = await self.abort(reason)
         except LastgoodError as failed:
             error.add_note(f"lastgood: update {self.known.id} could not be aborted, its deadline will: {failed}")
             return
         if found.state == "confirmed":
-            error.add_note(f"lastgood: update {found.id} had been confirmed before, so nothing was rolled back")
-        elif isinstance(error, StaleEpoch) and found.reason != reason:  # it had gone back before
+            error.add_note(_CONFIRMED.format(found.id))
+        elif isinstance(error, StaleEpoch) and found.reason != _sendable(reason):  # it had gone back before
             raise UpdateRolledBack(self.told(found), update=found) from error
 
 
@@ -464,6 +479,9 @@ class Guard(_Guarded):
             await clock.__aexit__(kind, error, trace)
         except TimeoutError as late:
             found = await self.window.abort("the block was still running at the deadline")
+            if found.state == "confirmed":
+                late.add_note(_CONFIRMED.format(found.id))
+                raise
             raise UpdateRolledBack(self.window.told(found), update=found) from late
         await self.window.finish(error)
 
@@ -480,7 +498,8 @@ def guard(self: Space, label: str, deadline_s: float, holder_s: float = 1.0) -> 
     - If it ends well, the update is confirmed. If the outcome of that is unknown, the client asks until it is known.
       UpdateRolledBack is raised if the deadline came first.
     - If it raises (CancelledError included), the space is rolled back before the exception goes on.
-    - If it still waits for something at the deadline, it is cancelled, and UpdateRolledBack is raised.
+    - If it still waits for something at the deadline, it is cancelled, and UpdateRolledBack is raised; TimeoutError if
+      somebody has confirmed the update meanwhile.
     - If the program dies, the space is rolled back after `holder_s` (0.5 to 3600 s). A program that is only busy keeps
       its guard.
 

@@ -437,3 +437,33 @@ async def test_an_audience_is_counted() -> None:
     assert audience.turn(8) == [] and audience.epoch == 9
     audience.leave("cy")
     assert (len(audience), audience.behind) == (3, [])
+
+
+class Wordless(Exception):
+    def __str__(self) -> str:
+        raise AttributeError("message")
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [(Bad("no file caf\udce9"), r"Bad: no file caf\udce9"), (Wordless(), "Wordless")],
+    ids=["a name that is not UTF-8", "no text"],
+)
+async def test_a_block_goes_back_whatever_its_error_says(room: lastgood.Space, error: Exception, reason: str) -> None:
+    await room.write(0, b"good")
+    with pytest.raises(type(error)):
+        async with room.guard("v2", deadline_s=LONG_S) as update:
+            await room.write(0, b"bad!")
+            raise error
+    assert (update.state, update.update.reason, await room.read()) == ("aborted", reason, b"good")
+
+
+async def test_an_update_that_somebody_has_confirmed_is_not_called_rolled_back(room: lastgood.Space) -> None:
+    with pytest.raises(TimeoutError, match="had been confirmed before"):
+        async with room.guard("v2", deadline_s=LONG_S) as update:
+            await room.write(0, b"new!")
+            await room.store.updates.confirm(update.id)
+            assert update._clock is not None
+            update._clock.reschedule(0)  # the deadline comes
+            await asyncio.Event().wait()
+    assert (update.state, await room.read()) == ("confirmed", b"new!")
