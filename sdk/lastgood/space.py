@@ -782,6 +782,8 @@ class Saving:
                     self.memory.loads += 1
                 self.memory.lvc = found.lvc
                 self._placed = placed
+                if now.uid != space.uid and now.epoch == found.epoch and await space._follows(now.epoch):
+                    space.uid, space.page_size = now.uid, now.page_size  # the name has another space now
                 await self.memory.loaded(found.epoch or 0, found.lvc or 0)
                 return value
         return self._given(memento, kind, default)

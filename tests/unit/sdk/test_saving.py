@@ -368,3 +368,15 @@ async def test_another_event_loop_is_told_before_anything_is_sent(room: lastgood
     with pytest.raises(RuntimeError, match="belongs to another event loop"):
         await asyncio.to_thread(asyncio.run, request())
     assert await room.load(default=None) is None
+
+
+async def test_a_handle_that_loads_from_a_new_space_of_its_name_is_on_that_space(room: lastgood.Space) -> None:
+    await room.save({"turn": 1})
+    await room.delete()
+    new = await room.store.space(room.name, create=True)
+    await new.save({"turn": 50})
+    assert await room.load() == {"turn": 50} and room.uid == new.uid
+    good = await room.snapshot()
+    await room.save({"turn": -1})
+    await room.rollback(good)
+    assert await room.load() == {"turn": 50}
