@@ -36,13 +36,17 @@ SETTING: Final = re.compile(r"\s*pragma\s+(?:main\s*\.\s*)?(busy_timeout|journal
 _FILES: Final = frozenset(f"lastgood.sqlite.{name}" for name in ("live", "pages", "vfs"))
 
 
-def _reason(error: apsw.Error) -> apsw.Error:
+def _reason(error: apsw.Error, handled: BaseException | None) -> apsw.Error:
     """Returns the original error. SQLite makes a new one from an error number; the first has the text and the
-    cluster's error as cause."""
+    cluster's error as cause.
+
+    `handled`: the exception that the program was handling when it called. That is the context of any error, but not its
+    reason.
+    """
     found: BaseException | None = error
-    while found is not None and not isinstance(found.__cause__, LastgoodError):
+    while found is not None and found is not handled and not isinstance(found.__cause__, LastgoodError):
         found = found.__context__
-    return found if isinstance(found, apsw.Error) else error
+    return found if found is not handled and isinstance(found, apsw.Error) else error
 
 
 def _amid_a_statement() -> bool:
@@ -136,7 +140,7 @@ class Connection(apsw.Connection):
         """
         self._close_late()
         alone, patience = not self.in_transaction, self._files.patience
-        until_s = monotonic() + patience.timeout_s
+        until_s, handled = monotonic() + patience.timeout_s, sys.exception()
         around = patience.reads, patience.changes, patience.writes  # of an outer call that this one interrupts
         changes = CHANGES.search(statements) is not None
         reads = not changes and READS.search(statements) is not None
@@ -156,7 +160,7 @@ class Connection(apsw.Connection):
             except apsw.Error as error:
                 if self._files.unproven():
                     continue
-                reason = (isinstance(error, apsw.BusyError) and patience.refused) or _reason(error)
+                reason = (isinstance(error, apsw.BusyError) and patience.refused) or _reason(error, handled)
                 patience.refused = None
                 refused = isinstance(reason.__cause__, Conflict) and alone and not self.in_transaction
                 try:
@@ -187,10 +191,11 @@ class Connection(apsw.Connection):
         return self
 
     def __exit__(self, *raised: Any) -> Any:
+        handled = sys.exception() if raised[0] is None else None  # an error of the block may be the reason
         try:
             return super().__exit__(*raised)
         except apsw.Error as error:
-            raise _reason(error) from _reason(error).__cause__
+            raise _reason(error, handled) from _reason(error, handled).__cause__
 
     def _close_late(self) -> None:
         while self._late:

@@ -135,6 +135,7 @@ class _Lock:
     def __init__(self, only: int | None = None, *, opened: bool = True) -> None:
         self._lock = threading.RLock()
         self._only = only
+        self._handled: list[BaseException | None] = []  # for each entry, the exception that the program was handling
         self.open = opened
 
     def check(self) -> None:
@@ -149,11 +150,13 @@ class _Lock:
     def __enter__(self) -> None:
         self.check()
         self._lock.acquire()
+        self._handled.append(sys.exception())
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        handled = self._handled.pop()
         self._lock.release()
         if isinstance(error, apsw.Error):
-            reason = connection._reason(error)
+            reason = connection._reason(error, handled)
             raise _translated(reason) from reason
         if isinstance(error, RuntimeError) and str(error) == FORKED:  # tells a pool to open a new one
             raise ProgrammingError(f"Cannot operate on a closed database. {FORKED}") from error
@@ -623,9 +626,9 @@ class Blob:
         self._raw.seek(to)
 
     def close(self) -> None:
-        self._guard.check()
-        self._raw.close(True)
-        self._open = False
+        with self._guard:
+            self._open = False
+            self._raw.close(True)  # commits, unless there is a transaction
 
     def __enter__(self) -> Self:
         self._check()

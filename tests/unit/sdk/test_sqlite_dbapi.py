@@ -11,6 +11,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import apsw
 import pytest
 
 import lastgood.sqlite
@@ -565,3 +566,30 @@ def test_as_with_sqlite3(behaviour: str, store: lastgood.sync.Store, tmp_path: P
             found.append((type(error).__name__, name, str(error) if name else "a check before SQLite"))
         db.close()
     assert found[1] == found[0]
+
+
+def test_an_error_while_a_conflict_is_handled_is_not_taken_for_that_conflict(store: lastgood.sync.Store) -> None:
+    db = dbapi.connect(store, "a.db", isolation_level=None, timeout=0.2)
+    db.executescript("create table a(x unique); insert into a values (1); begin; insert into a values (2)")
+    db.space.write(0, db.space.read(0, 24))
+    try:
+        db.commit()
+    except dbapi.OperationalError:
+        with pytest.raises(dbapi.IntegrityError):
+            db.execute("insert into a values (1)")
+        with pytest.raises(apsw.ConstraintError), db.raw:
+            db.raw.execute("insert into a values (1)")
+    else:
+        pytest.fail("there was no conflict")
+    db.close()
+
+
+def test_a_blob_whose_commit_is_refused_raises_an_error_of_sqlite3(store: lastgood.sync.Store) -> None:
+    db = dbapi.connect(store, "a.db", isolation_level=None)
+    db.executescript("create table a(x); insert into a values (zeroblob(4))")
+    with pytest.raises(dbapi.OperationalError, match="somebody else"), db.blobopen("a", "x", 1) as blob:
+        blob.write(b"gold")
+        db.space.write(0, db.space.read(0, 24))
+    with pytest.raises(dbapi.ProgrammingError, match="closed blob"):
+        blob.read()
+    db.close()
