@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec, Protocol, TypeV
 import msgspec
 
 from lastgood.calls import if_there
-from lastgood.errors import Conflict, LastgoodError, NotFound, UnknownOutcome
+from lastgood.errors import BadRequest, Conflict, LastgoodError, NotFound, UnknownOutcome
 from lastgood.memento.frame import HEAD_BYTES, Memento, looks_like_memento, memento_size
 from lastgood.memento.placing import looks_placed, read_placed
 from lastgood.memory import Memory
+from lastgood.names import is_label
 
 if TYPE_CHECKING:
     from lastgood.answers import Snapshot, SpaceInfo
@@ -170,6 +171,8 @@ class Shelf:
         """
         if not label:
             raise ValueError("a kept memento needs a label")
+        if not is_label(label):  # the snapshot would be refused only after the write
+            raise BadRequest(f"label is {label!r}: up to 128 printable characters, no leading @, not all digits")
         self.memory.has_state = True
         frame = bytes(memento) + label.encode()
         for _ in range(ATTEMPTS_MAX):

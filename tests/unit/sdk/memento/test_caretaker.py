@@ -288,3 +288,10 @@ def test_what_is_no_originator() -> None:
     for make in (lastgood.Caretaker, lastgood.sync.Caretaker):
         with pytest.raises(TypeError, match="dict has no save"):
             make(None, {})  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("label", ["17", "@one", "a\nb", "x" * 129])
+async def test_nothing_is_written_under_a_label_that_no_snapshot_can_have(room: lastgood.Space, label: str) -> None:
+    with pytest.raises(lastgood.BadRequest, match="not all digits"):
+        await lastgood.Caretaker(room, Scores(ann=1)).keep(label)
+    assert await room.read() == b""
