@@ -67,17 +67,19 @@ def copy(path: str, to: str) -> None:
         raise OSError(f"{path} can't be copied to {folder} (TMPDIR names another folder): {error}") from error
 
 
-def clear(path: str) -> None:
+def clear(path: str, *, for_database: bool) -> None:
     """Merges the files beside the database at `path` (log, journal) into it, and removes them.
 
     Another file will replace the database, and must not be read with an old log. If this process is killed in between,
-    the old database is still whole.
+    the old database is still whole. If neither file is a database, files with such names are the user's, and stay.
     """
+    is_database = False
     if os.path.exists(path):
         with open(path, "rb", buffering=0) as file:
-            if file.read(len(MAGIC)) == MAGIC and is_written(file.fileno()):
+            is_database = file.read(len(MAGIC)) == MAGIC
+            if is_database and is_written(file.fileno()):
                 raise OSError(_has_open(path))
-    if not any(os.path.exists(path + end) for end in ENDS):
+    if not (is_database or for_database) or not any(os.path.exists(path + end) for end in ENDS):
         return
     if os.path.exists(path):
         import sqlite3
@@ -106,8 +108,8 @@ if __name__ == "__main__":
                 read(path)
             case "copy", path, to:
                 copy(path, to)
-            case "clear", path:
-                clear(path)
+            case "clear", path, coming:
+                clear(path, for_database=coming == "database")
     except BrokenPipeError:  # the reader has enough
         os._exit(0)
     except OSError as error:

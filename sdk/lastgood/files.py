@@ -296,7 +296,7 @@ async def _stage(held: Held, path: str, in_flight_bytes_max: int, progress: Prog
         os.ftruncate(fd, held.snapshot.size)
         await _read_pieces(held, fd, in_flight_bytes_max, progress)
         await asyncio.to_thread(os.fsync, fd)
-        await asyncio.to_thread(clear, path)
+        await asyncio.to_thread(clear, path, os.pread(fd, len(MAGIC), 0))
         os.close(fd)  # closed first: if this process opens the database by its name, a later close would drop its locks
         fd = -1
         os.rename(staged, path)
@@ -417,12 +417,12 @@ def copy_of(path: str) -> BinaryIO:
         return open(copy, "rb")
 
 
-def clear(path: str | os.PathLike[str]) -> None:
+def clear(path: str | os.PathLike[str], head: bytes = b"") -> None:
     """Prepares the file at `path` for being replaced: if it is a database, merges SQLite's log and journal into it.
 
-    Raises OSError if a program has the database open.
+    `head`: how the new content begins, if that may be a database. Raises OSError if a program has the database open.
     """
     path = os.path.realpath(path)
     if any(os.path.isfile(path + end) for end in ("", *ENDS)):
-        with _started("clear", path) as process:
+        with _started("clear", path, "database" if head.startswith(MAGIC) else "other") as process:
             _end(process, path)

@@ -95,7 +95,7 @@ def read(
             piece = await anext(pieces, b"")  # before the file is truncated: this may fail
             shown = held if held is not None else sys.stdout.buffer
             if output is not None:
-                clear(output)
+                clear(output, piece)
             with contextlib.nullcontext(shown) if output is None else open(output, "wb") as sink:
                 while piece:
                     count += len(piece)

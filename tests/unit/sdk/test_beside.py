@@ -183,3 +183,14 @@ async def test_what_can_not_be_opened(room: lastgood.Space, tmp_path: Path) -> N
         await room.import_file(tmp_path / "loop")
     (tmp_path / "empty").touch()
     assert (await room.import_file(tmp_path / "empty")).bytes == 0
+
+
+@pytest.mark.parametrize("there", [False, True])
+async def test_files_beside_what_is_no_database_stay(room: lastgood.Space, tmp_path: Path, there: bool) -> None:
+    await room.write(0, b"gold=17")
+    target, journal = tmp_path / "game", tmp_path / "game-journal"
+    journal.write_text("day 1")
+    if there:
+        target.write_text("gold=16")
+    await room.export_file(target)
+    assert (target.read_text(), journal.read_text()) == ("gold=17", "day 1")
