@@ -107,9 +107,8 @@ def _run(db: lastgood.sqlite.Connection, name: str, style: Style, queries: tuple
     before = db.total_changes()
     try:
         with interruptible(db):
-            scripts: Iterable[Iterable[str]] = [query.splitlines(keepends=True) for query in queries]
-            for lines in scripts or [text_lines(sys.stdin.buffer)]:
-                runner.script(lines, lambda command: shell().process_command(command))
+            texts: Iterable[Iterable[str]] = [query.splitlines(keepends=True) for query in queries]
+            runner.script(lambda command: shell().process_command(command), *(texts or [text_lines(sys.stdin.buffer)]))
     except Stopped as error:
         if isinstance(error.__cause__, apsw.InterruptError):
             raise KeyboardInterrupt from None
@@ -197,7 +196,10 @@ def _short(value: Any) -> str:
 # Compares two databases of one connection, table by table.
 
 OTHER = "before"  # schema name of the earlier database
-TABLES: Final = "select distinct name from pragma_table_list where schema in (?, ?) and type = 'table' order by name"
+# A virtual table counts if it stores rows, as those for full-text search do: it has shadow tables then.
+TABLES: Final = """select distinct name from pragma_table_list one where schema in (?, ?) and (type = 'table' or
+    type = 'virtual' and exists (select 1 from pragma_table_list two
+        where two.type = 'shadow' and instr(two.name, one.name || '_') = 1)) order by name"""
 COLLATIONS: Final = """select distinct coll from pragma_index_list(?1, ?2) one join pragma_index_xinfo(one.name, ?2) two
     where one.origin = 'pk' and two.key"""
 
@@ -327,4 +329,6 @@ def _split(table: Table, columns: Iterable[str], row: tuple[Any, ...]) -> tuple[
 
 
 def _same(keys: list[str]) -> str:
+    if keys == ["rowid"]:  # virtual tables use their index only for =
+        return "one.rowid = two.rowid"
     return " and ".join(f"one.{name_of(key)} is two.{name_of(key)}" for key in keys)

@@ -113,38 +113,51 @@ class Runner:
     def __init__(self, db: apsw.Connection, style: Style) -> None:
         self.db, self.style = db, style
         self.stdout: TextIO = sys.stdout
-        self.each: Callable[[str], bool] = self.run  # called for each statement of a script
+        self.each: Callable[[str], None] = self.run  # called for each statement of a script
         self._changed = False  # by changes that are not committed yet
+        self._commits = 0
         db.set_rollback_hook(self._rolled_back)
 
     def _rolled_back(self) -> None:
         self._changed = False
 
-    def run(self, sql: str, bindings: Any = None) -> bool:
-        """Runs one statement, and prints its answer. Returns True if that has committed changes. Raises an
-        apsw.Error."""
+    def run(self, sql: str, bindings: Any = None) -> None:
+        """Runs one statement, and prints its answer. Raises an apsw.Error."""
         columns, rows, reads = answer(self.db, utf8(sql), bindings)
         if columns == PLAN:
             self.stdout.writelines(_plan(rows))
         elif columns:
             self.stdout.writelines(self.style.text(columns, rows))
-        self._changed |= not reads
-        if self.db.in_transaction or not self._changed:
-            return False
-        self._changed = False
-        return True
+        self.note(changed=not reads)
 
-    def script(self, lines: Iterable[str], command: Callable[[str], None]) -> None:
-        """Runs statements and commands up to the first that fails. Raises Stopped; a transaction may still be open
-        then."""
+    def note(self, *, changed: bool) -> None:
+        """Notes that a statement or a command has ended, and whether it has changed the database."""
+        self._changed |= changed
+        if self._changed and not self.db.in_transaction:
+            self._changed = False
+            self._commits += 1
+
+    def script(self, command: Callable[[str], None], *texts: Iterable[str]) -> None:
+        """Runs the statements and commands in these texts up to the first that fails. Raises Stopped; a transaction may
+        still be open then.
+
+        Changes that are left without COMMIT are an error, unless the caller has begun the transaction.
+        """
         line = kept = 0
+        outer = self.db.in_transaction
         try:
-            for line, sql in statements(lines):
-                if sql.startswith("."):
-                    command(sql)
-                elif self.each(sql):
-                    kept = line
-            if self._changed:
+            for line, sql in chain.from_iterable(map(statements, texts)):
+                commits = self._commits
+                try:
+                    (command if sql.startswith(".") else self.each)(sql)
+                except SystemExit as leaving:  # .quit
+                    if leaving.code or outer or not self._changed:
+                        raise
+                    break
+                finally:
+                    if self._commits > commits:
+                        kept = line
+            if self._changed and not outer:
                 raise apsw.SQLError("the last transaction has no COMMIT")
         except BrokenPipeError:
             raise
@@ -190,17 +203,26 @@ def name_of(table: str) -> str:
 
 @dataclass
 class Style:
-    """Format of answers. `headers`: None uses the default of the mode in `sqlite3`."""
+    """Format of answers. `headers`, `separator`: None uses the default of the mode in `sqlite3`."""
 
     mode: str = "column"
     headers: bool | None = None
     null: str = ""
-    separator: str = "|"
+    separator: str | None = None
     table: str = "table"
 
     def text(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         """Yields the answer in parts. Fetches its rows meanwhile."""
         return MODES[self.mode](self, columns, rows)
+
+    @property
+    def between(self) -> str:
+        """The text between two columns, in the modes that don't align them."""
+        if self.mode == "tabs":
+            return "\t"
+        if self.separator is not None:
+            return self.separator
+        return "," if self.mode == "csv" else "|"
 
     def _named(self) -> bool:
         return self.mode in FRAMES if self.headers is None else self.headers
@@ -222,7 +244,7 @@ class Style:
         ]
 
     def _list(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
-        join = ("\t" if self.mode == "tabs" else self.separator).join
+        join = self.between.join
         if self._named():
             yield join(columns) + "\n"
         for piece in _pieces(rows):
@@ -230,7 +252,7 @@ class Style:
 
     def _csv(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         text = io.StringIO()
-        writer = csv.writer(text, lineterminator="\n")
+        writer = csv.writer(text, delimiter=self.between, lineterminator="\n")
         if self._named():
             writer.writerow(columns)
         for piece in chain([[]], _pieces(rows)):

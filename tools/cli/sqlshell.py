@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import argparse
 import csv
+import io
+import os
 import re
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
@@ -57,17 +59,16 @@ class Shell(apsw.shell.Shell):
         for _, statement in statements(sql.splitlines(keepends=True)):
             self._told(statement)
 
-    def _told(self, sql: str) -> bool:
+    def _told(self, sql: str) -> None:
         """Runs a statement, with the settings of .parameter, .echo, .timer and .changes."""
         db = self.runner.db
         if self.echo:
             self.stderr.write(f"{sql}\n")
         before = db.total_changes()
         with apsw.ext.ShowResourceUsage(self.stderr if self.timer else None, db=db, scope="thread", indent="* "):
-            committed = self.runner.run(sql, self.bindings or None)
+            self.runner.run(sql, self.bindings or None)
         if self.changes and db.total_changes() > before:
             self.runner.stdout.write(f"changes: {db.total_changes() - before}\n")
-        return committed
 
     def process_command(self, command: str) -> None:
         """Runs a command. The beginning of its name is enough, as in `sqlite3`."""
@@ -84,6 +85,8 @@ class Shell(apsw.shell.Shell):
         if not cmd or cmd[0] not in MODES:
             raise self.Error(f"expected a mode: {', '.join(MODES)}")
         self.runner.style.mode = cmd[0]
+        if cmd[0] == "csv":
+            self.runner.style.separator = None
         self.runner.style.table = cmd[1] if len(cmd) > 1 else "table"
 
     def command_header(self, cmd: list[str]) -> None:
@@ -97,7 +100,7 @@ class Shell(apsw.shell.Shell):
         self.runner.style.null = self._one(cmd)
 
     def command_separator(self, cmd: list[str]) -> None:
-        """separator STRING: What stands between columns in list mode, and in files for .import"""
+        """separator STRING: What stands between columns in list and csv mode, and in files for .import"""
         self.runner.style.separator = self._one(cmd)
 
     def _one(self, cmd: list[str]) -> str:
@@ -108,6 +111,8 @@ class Shell(apsw.shell.Shell):
     def command_output(self, cmd: list[str]) -> None:
         """output ?FILE?: Write answers to FILE, or to the terminal again"""
         super().command_output(cmd or ["stdout"])  # type: ignore[no-untyped-call]
+        if self.stdout is not self._original_stdout and isinstance(self.stdout, io.TextIOWrapper):
+            self.stdout.reconfigure(line_buffering=True, errors="surrogateescape")  # nothing closes the last file
         self.runner.stdout = self.stdout
 
     # ------------------------------------------------------------ tables and files
@@ -131,16 +136,27 @@ class Shell(apsw.shell.Shell):
         path = self._one(cmd)
         with open(path, "rb") as file:
             try:
-                self.runner.script(text_lines(file), self.process_command)
+                self.runner.script(self.process_command, text_lines(file))
             except Stopped as error:
                 raise self.Error(f"line {error.line} of {path}: {error.__cause__}") from error
+
+    def command_open(self, cmd: list[str]) -> None:
+        """open: Not here: all SQL runs on the space; use ATTACH"""
+        raise self.Error("all SQL here runs on the space: use ATTACH for another database")
+
+    def command_restore(self, cmd: list[str]) -> None:
+        """restore ?DB? FILE: Replace the database by the one in FILE"""
+        if cmd and not os.path.getsize(cmd[-1]):  # SQLite takes a missing or empty file for a database without tables
+            raise self.Error(f"{cmd[-1]} is empty")
+        super().command_restore(cmd)  # type: ignore[no-untyped-call]
+        self.runner.note(changed=True)
 
     def command_import(self, cmd: list[str]) -> None:
         """import ?OPTIONS? FILE TABLE: Add the rows of a file to TABLE
 
-        A TABLE that is not there is made, with the names in the first row. Columns are separated by commas in csv mode
-        and with --csv; in a file that is named so (.csv) by what its first line has most of: commas, semicolons or
-        tabs; else by the separator. --skip N leaves out the first N rows.
+        A TABLE that is not there is made, with the names in the first row. Columns are separated as in answers (.mode,
+        .separator), and by commas with --csv. Else, in a file that is named so (.csv), by what its first line has
+        most of: commas, semicolons or tabs. --skip N leaves out the first N rows.
         """
         asked = argparse.ArgumentParser(prog=".import", exit_on_error=False)
         asked.add_argument("--csv", action="store_true")
@@ -152,13 +168,20 @@ class Shell(apsw.shell.Shell):
         except (argparse.ArgumentError, SystemExit):
             raise self.Error("expected .import FILE TABLE") from None
         style = self.runner.style
-        separator = "," if given.csv or style.mode == "csv" else "\t" if style.mode == "tabs" else style.separator
+        separator = "," if given.csv else style.between
         with open(given.file, "rb") as file:
             lines = text_lines(file)
             if separator != "," and given.file.lower().endswith(".csv"):
                 first = next(lines, "")
-                separator, lines = max(",;\t", key=_QUOTED.sub("", first).count), chain([first], lines)
-            self._add(given.table, csv.reader(map(utf8, lines), delimiter=separator), given.skip)
+                bare, lines = _QUOTED.sub("", first), chain([first], lines)
+                if separator != style.separator or separator not in bare:
+                    separator = max(",;\t", key=bare.count)
+            reader = csv.reader(map(utf8, lines), delimiter=separator, strict=True)
+            try:
+                self._add(given.table, reader, given.skip)
+            except csv.Error as error:
+                raise self.Error(f"line {reader.line_num} of {given.file}: {error}; check its quotes") from None
+        self.runner.note(changed=True)
 
     def _add(self, table: str, reader: Any, skip: int) -> None:
         """Adds all rows of a file to a table, or none."""

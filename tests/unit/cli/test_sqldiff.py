@@ -69,3 +69,17 @@ def test_tables_of_every_kind(compare: Compare) -> None:
         RowChange("c", "changed", {"rowid": 1}, {"x": "\\xe9"}, {"x": "é"}),
         RowChange("d", "changed", {"name": "bob"}, {"name": "bob"}, {"name": "Bob"}),
     ]
+
+
+def test_virtual_tables_that_store_rows(compare: Compare) -> None:
+    found = compare(
+        """
+        create virtual table notes using fts5(body); insert into notes values ('one'), ('two'), ('same');
+        create virtual table words using fts5vocab(notes, row)
+        """,
+        "delete from notes where rowid = 1; update notes set body = 'three' where rowid = 2",
+    )
+    assert found == [
+        RowChange("notes", "removed", {"rowid": 1}, {"body": "one"}),
+        RowChange("notes", "changed", {"rowid": 2}, {"body": "two"}, {"body": "three"}),
+    ]

@@ -27,11 +27,11 @@ def run(db: apsw.Connection) -> Run:
 
     def run(script: str | bytes, style: Style | None = None) -> str:
         runner = Runner(db, style or Style("list"))
-        runner.stdout = io.StringIO()
+        runner.stdout = printed = io.StringIO()
         shell = Shell(runner, "shop.db")
         raw = script if isinstance(script, bytes) else script.encode()
-        runner.script(text_lines(io.BytesIO(raw)), shell.process_command)
-        return runner.stdout.getvalue()
+        runner.script(shell.process_command, text_lines(io.BytesIO(raw)))
+        return printed.getvalue()
 
     return run
 
@@ -64,6 +64,7 @@ def test_scripts_as_people_save_them(run: Run, encoding: str, ends: str) -> None
         ("begin; insert into a values (1);\ncommit;\nbegin; insert into a values (2);\nx;", 4, 2, [(1,)]),
         ("begin;\ninsert into a values (1);\nrollback;\n-- why\nselect 'open", 5, 0, []),
         ("begin;\ninsert into a values (1);\n", 2, 0, []),
+        ("begin;\ninsert into a values (1);\n.quit\ncommit", 3, 0, []),
         ("drop table none;", 1, 0, []),
         ("create table c(x);\n.nothing", 2, 1, []),
         (b"insert into a values (1);\ninsert into a values ('caf\xe9');", 2, 1, [(1,)]),
@@ -227,6 +228,7 @@ def test_tables_as_spreadsheets_save_them(run: Run, tmp_path: Path, saved: bytes
     [
         ("id,name\r\n1,Zürich\r\n".encode("cp1252"), "0xfc is no UTF-8"),
         (b"id,price\r\n1,3\r\n2,3,50\r\n", "line 3 has 3 columns, and items has 2"),
+        (b'id,size\n1,"12 inch\n2,small\n', "unexpected end of data; check its quotes"),
     ],
 )
 def test_a_table_of_which_something_would_be_lost(run: Run, tmp_path: Path, saved: bytes, says: str) -> None:
@@ -253,3 +255,62 @@ def test_a_file_that_is_read_stops_at_its_first_error(run: Run, tmp_path: Path) 
     with pytest.raises(Stopped) as stopped:
         run(f"select 0;\n.read {tmp_path}/bad.sql")
     assert stopped.value.line == 2 and "line 2 of" in str(stopped.value.__cause__)
+
+
+@pytest.mark.parametrize(
+    ("script", "kept"),
+    [
+        (".import a.csv a\nnonsense", 1),
+        (".read a.sql\nnonsense", 1),
+        (".read half.sql", 1),
+        ("begin;\n.import a.csv a", 0),
+        ("begin;\n.read a.sql", 0),
+        ("begin;\n.read a.sql\ncommit;\nnonsense", 3),
+    ],
+)
+def test_what_commands_change_counts_too(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, kept: int
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("a.csv").write_text("1\n")
+    Path("a.sql").write_text("insert into a values (1);")
+    Path("half.sql").write_text("insert into a values (1); nonsense")
+    run("create table a(x)")
+    with pytest.raises(Stopped) as stopped:
+        run(script)
+    assert (stopped.value.line, stopped.value.kept) == (script.count("\n") + 1, kept)
+
+
+def test_several_queries_are_one_script(db: apsw.Connection) -> None:
+    with pytest.raises(Stopped) as stopped:
+        Runner(db, Style()).script(print, ["begin"], ["create table a(x)"], ["commit"], ["nonsense"])
+    assert stopped.value.kept and db.table_exists("main", "a")
+
+
+@pytest.mark.parametrize("command", [".restore {}/missing", ".restore {}/empty", ".open {}/copy\ndrop table a"])
+def test_commands_that_would_destroy_the_database(run: Run, tmp_path: Path, command: str) -> None:
+    (tmp_path / "empty").touch()
+    run(f"create table a(x); insert into a values (1);\n.backup {tmp_path}/copy\ninsert into a values (2)")
+    with pytest.raises(Stopped):
+        run(command.format(tmp_path))
+    assert run("select x from a") == "1\n2\n"
+    assert run(f".restore {tmp_path}/copy\nselect x from a") == "1\n"
+
+
+def test_the_last_file_for_answers_gets_them_all(run: Run, tmp_path: Path) -> None:
+    run(f".output {tmp_path}/out\nselect 1, cast(x'e9' as text)")
+    assert (tmp_path / "out").read_bytes() == b"1|\xe9\n"
+
+
+@pytest.mark.parametrize(
+    ("settings", "saved", "shown"),
+    [
+        (".mode csv\n.separator ;", "1;a,b,c", "1;a,b,c"),
+        (".separator |", "1|a,b,c", "1|a,b,c"),
+        (".separator |", "1,a", "1|a"),
+        (".separator ;\n.mode csv", "1,a", "1,a"),
+    ],
+)
+def test_a_separator_that_was_chosen(run: Run, tmp_path: Path, settings: str, saved: str, shown: str) -> None:
+    (tmp_path / "a.csv").write_text(saved)
+    assert run(f"create table a(x, y);\n{settings}\n.import {tmp_path}/a.csv a\nselect * from a") == f"{shown}\n"
