@@ -174,6 +174,8 @@ class Watcher:
 
     def look(self) -> None:
         """Fetches the state if it is new, and runs the command. Raises NoLink, Refused."""
+        if self._digest != self._handed and not os.path.exists(self._path):  # a command that failed has moved it
+            self._seen = None
         newest = self._newest()
         if newest is not None and newest != self._seen:
             digest = self._get(newest)
@@ -192,11 +194,17 @@ class Watcher:
             return Version(uid, lvc, f'"{uid}-{found["epoch"]}-{lvc}"') if lvc or found["size"] else None
         for update in self._link.ask("/updates", limit=1):
             if update["state"] == "open":
-                (before,) = (part["snapshot"] for part in update["spaces"] if part["space"] == self._job.space)
+                before = self._before(update)
                 taken = self._link.ask(f"/snapshots/{before}")
                 if self._seen is None or (uid, taken["lvc"]) != (self._seen.uid, self._seen.lvc):
                     return Version(uid, taken["lvc"], f'"{taken["root"]}"', before)
         return self._seen
+
+    def _before(self, update: Any) -> int:
+        """Returns the snapshot from before an update. One of very many spaces does not list them."""
+        listed = (part for part in update["spaces"] if part["space"] == self._job.space)
+        found = next(listed, None) or self._link.ask("/moment", at=f"update:{update['label']}")
+        return int(found["snapshot"])
 
     def _get(self, version: Version) -> str:
         """Fetches that state into the file, and continues an interrupted attempt. Returns the digest of the whole."""
@@ -248,6 +256,7 @@ class Watcher:
         """Runs the command, with the name of the file as last argument, and waits for its end."""
         job, seen, began_s = self._job, self._seen, time.monotonic()
         self._handed = None  # a failed run may have done half: then even the last state counts as new
+        size = os.path.getsize(self._path)
         process = subprocess.Popen(
             [*job.command, self._path], stdin=subprocess.DEVNULL, stdout=sys.stderr if job.as_json else None
         )
@@ -261,8 +270,8 @@ class Watcher:
             self._handed, self._failures = self._digest, 0
         else:
             self._failures += 1
-            self._again_s = time.monotonic() + min(RETRY_S_MAX, job.every_s * 2.0**self._failures)
-        size, took_s = os.path.getsize(self._path), round(time.monotonic() - began_s, 3)
+            self._again_s = time.monotonic() + min(RETRY_S_MAX, job.every_s * 2.0 ** min(self._failures, 16))
+        took_s = round(time.monotonic() - began_s, 3)
         facts = {"space": job.space, "lvc": seen and seen.lvc, "size": size, "sha256": self._digest}
         if job.as_json:
             say(json.dumps({**facts, "exit_status": status, "took_s": took_s}))

@@ -1,0 +1,64 @@
+"""The watcher of `lastgood watch --exec`, with a link that answers from memory."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from typing import IO, Any
+from unittest.mock import Mock
+
+import pytest
+
+from lastgood_server.tools.cli.edge import Job, Link, Watcher
+
+SPACE = {"uid": 1, "lvc": 2, "epoch": 1, "size": 3, "state": "active"}
+DATA = {"/data": (b"new", '"1-1-2"'), "/snapshots/7/data": (b"old", '"root"')}
+
+
+@pytest.fixture
+def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """The documents that the link answers with, by path."""
+    answers: dict[str, Any] = {"": SPACE}
+
+    def fetch(_: Link, into: IO[bytes], whole: Any, path: str, **query: object) -> tuple[str, Any]:
+        content, etag = DATA[path]
+        into.write(content)
+        whole.update(content)
+        return etag, whole
+
+    monkeypatch.setattr(Link, "ask", lambda _, path, **query: answers[path])
+    monkeypatch.setattr(Link, "fetch", fetch)
+    return answers
+
+
+def watcher(folder: Path, script: str) -> Watcher:
+    """Makes a watcher that repeats a failed command at once. The script gets the folder as $0, and the file as $1."""
+    return Watcher(Job("room", ["sh", "-c", script, str(folder)], [], None, None, 1, 0, False, False), str(folder))
+
+
+def test_an_update_that_lists_no_spaces(answers: dict[str, Any], tmp_path: Path) -> None:
+    answers[""] = {**SPACE, "state": "updating"}
+    answers["/updates"] = [{"state": "open", "label": "v2", "spaces": []}]
+    answers["/moment"] = {"snapshot": 7}
+    answers["/snapshots/7"] = {"lvc": 1, "root": "root"}
+    watcher(tmp_path, 'cp "$1" "$0/got"').look()
+    assert (tmp_path / "got").read_text() == "old"
+
+
+@pytest.mark.usefixtures("answers")
+@pytest.mark.parametrize(("status", "got"), [(0, "new"), (1, "newnew")])
+def test_a_command_that_takes_the_file_away(tmp_path: Path, status: int, got: str) -> None:
+    one = watcher(tmp_path, f'cat "$1" >> "$0/got"; rm "$1"; exit {status}')
+    one.look()
+    one.look()
+    assert (tmp_path / "got").read_text() == got
+
+
+@pytest.mark.usefixtures("answers")
+def test_a_command_that_fails_for_days(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    start = Mock(return_value=Mock(wait=lambda: 1))
+    monkeypatch.setattr(subprocess, "Popen", start)
+    one = watcher(tmp_path, "")
+    for _ in range(1100):
+        one.look()
+    assert start.call_count == 1100
