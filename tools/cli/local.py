@@ -235,10 +235,11 @@ def _place(url: str) -> str:
 
 def _asked_to_stop() -> threading.Event:
     """Returns an event that Ctrl-C, SIGTERM and a closed terminal set, so that they never interrupt a start half
-    way."""
+    way. A closed terminal does not under `nohup`."""
     asked = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda *_: asked.set())
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, lambda *_: asked.set())
     return asked
 
 
