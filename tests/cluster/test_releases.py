@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import random
 import signal
 import sys
@@ -608,6 +609,21 @@ def test_a_reload_that_failed_is_made_up_for(running: LocalCluster, tmp_path) ->
         reload.chmod(0o700)
         assert CliRunner().invoke(cli, render).exit_code == status
         assert (tmp_path / "reloads").read_text() == "\n" * reloads
+
+
+def test_a_configuration_behind_a_link_is_replaced(running: LocalCluster, tmp_path) -> None:
+    where = ["--endpoints", running.endpoints[0]]
+    CliRunner().invoke(cli, ["route", "start", "linked", "v1", *where])
+    config, link = tmp_path / "available.conf", tmp_path / "enabled.conf"
+    config.write_bytes(b"# caf\xe9")
+    config.chmod(0o644)
+    link.symlink_to(config)
+    render = ["route", "render", "nginx", "linked", *where]
+    assert CliRunner().invoke(cli, [*render, "-o", str(link)]).exit_code == 0
+    assert link.is_symlink() and "v1" in config.read_text() and config.stat().st_mode & 0o777 == 0o644
+    os.mkfifo(tmp_path / "pipe")
+    for wrong in ([str(link), "--reload", ""], [str(link), "--reload", "nginx '"], [str(tmp_path / "pipe")]):
+        assert CliRunner().invoke(cli, [*render, "-o", *wrong]).exit_code == 2
 
 
 async def test_whoever_interrupts_a_release_is_told_that_it_goes_back(running: LocalCluster) -> None:

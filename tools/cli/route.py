@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
+import stat
 import subprocess
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from hashlib import sha256
 from typing import Final
 
@@ -14,7 +16,7 @@ import click
 
 import lastgood
 from lastgood.routes import nginx
-from lastgood_server.tools.cli.client import Client, Failure, client_options
+from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.tools.cli.refs import SPACE
 from lastgood_server.wal.disk import RealDisk, install_file
@@ -209,6 +211,11 @@ def render_nginx(
     """
     if output is None and (watch or reload_ is not None):
         raise click.UsageError("--watch and --reload need --output")
+    if output is not None and os.path.exists(output) and not os.path.isfile(output):
+        raise click.UsageError(f"--output {output} is no ordinary file; without --output the route is printed")
+    with wrong_usage(ValueError, what="--reload: "):
+        if reload_ is not None and not shlex.split(reload_):
+            raise ValueError("the command is empty")
     pairs = [text.partition("=") for text in attrs]
     if wrong := [text for text, (_, equals, _) in zip(attrs, pairs, strict=True) if not equals]:
         raise click.UsageError(f"--attr {wrong[0]!r}, expected NAME=$VARIABLE")
@@ -245,7 +252,7 @@ def _write(client: Client, text: str, output: str | None, reload_: str | None) -
         return None
     path = os.path.abspath(output)
     if _read(path) != text:
-        install_file(RealDisk(), path, text.encode())
+        _replace(path, text)
         client.out.line({"written": path}, f"wrote {path}")
     if reload_ is None:
         return None
@@ -266,9 +273,20 @@ def _write(client: Client, text: str, output: str | None, reload_: str | None) -
     return None
 
 
+def _replace(path: str, text: str) -> None:
+    """Replaces a file in one step. A link to it stays, and so do its owner and mode, by which NGINX reads it."""
+    path = os.path.realpath(path)
+    old = os.stat(path) if os.path.exists(path) else None
+    install_file(RealDisk(), path, text.encode())
+    if old is not None:
+        with suppress(PermissionError):  # only root gives files away
+            os.chown(path, old.st_uid, old.st_gid)
+        os.chmod(path, stat.S_IMODE(old.st_mode))
+
+
 def _read(path: str) -> str | None:
     try:
-        with open(path, encoding="utf-8") as file:
+        with open(path, encoding="utf-8", errors="replace") as file:
             return file.read()
     except FileNotFoundError:
         return None
