@@ -392,6 +392,8 @@ class Cursor(sqlite3.Cursor):
                         self._describe([column[:2] for column in raw.description])
                 self._rows = raw
                 self._step()
+                if self._ahead is not None and not raw.is_readonly and not self.connection.raw.in_transaction:
+                    self._commit_ahead()
             finally:
                 raw.exec_trace = None
             self.lastrowid = self.connection.raw.last_insert_rowid()
@@ -488,6 +490,13 @@ class Cursor(sqlite3.Cursor):
             self._taken += 1
         elif self._changes:
             self.rowcount = self.connection.raw.changes()
+
+    def _commit_ahead(self) -> None:
+        """Reads all rows of a change with RETURNING, which commits it. If closing the cursor did that, a refused commit
+        would go unnoticed."""
+        self._rows = iter([*self._rows])
+        if self._changes:
+            self.rowcount, self._changes = self.connection.raw.changes(), False
 
     def _undecoded(self) -> Iterator[Any]:
         sql, values = self._asked

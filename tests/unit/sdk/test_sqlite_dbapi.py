@@ -593,3 +593,17 @@ def test_a_blob_whose_commit_is_refused_raises_an_error_of_sqlite3(store: lastgo
     with pytest.raises(dbapi.ProgrammingError, match="closed blob"):
         blob.read()
     db.close()
+
+
+def test_a_change_that_returns_rows_is_committed_before_they_are_fetched(store: lastgood.sync.Store) -> None:
+    """Else a cursor that is closed early would commit, and could not report a refusal."""
+    db, other = (dbapi.connect(store, "a.db", isolation_level=None) for _ in range(2))
+    db.execute("create table a(x)")
+    for number, begin in enumerate(("", "with unused as (select 1)"), 1):
+        cursor = db.execute(f"{begin} insert into a values (1), (2), (3) returning x")
+        assert other.execute("select count(*) from a").fetchone() == (3 * number,)
+        db.execute("delete from a where x = 4")
+        assert (cursor.fetchone(), cursor.fetchall()) == ((1,), [(2,), (3,)])
+        assert cursor.rowcount == (-1 if begin else 3)
+    db.close()
+    other.close()
