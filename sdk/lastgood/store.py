@@ -572,7 +572,7 @@ class Store:
     ) -> Guard:
         """Guards several spaces, as `Space.guard` does one: handles, names, or all whose name starts with `prefix`.
 
-        Handles that you pass follow when the spaces are rolled back.
+        Handles that you pass follow when the spaces are rolled back, unless they had missed an earlier rollback.
         """
         given = None if spaces is None else several(spaces)
         handles = [space for space in given or () if isinstance(space, Space)]

@@ -370,8 +370,14 @@ class Window:
             handle.epoch = max(handle.epoch, found.epoch or 0)
         for part in found.spaces:
             for handle in self._handles:
-                if part.rollback is not None and (handle.name, handle.uid) == (part.space, part.uid):
-                    handle.epoch = max(handle.epoch, part.rollback.epoch)
+                # A rollback adds one to the epoch. A handle that had missed an earlier rollback stays refused.
+                back = part.rollback
+                if back is not None and (handle.name, handle.uid, handle.epoch + 1) == (
+                    part.space,
+                    part.uid,
+                    back.epoch,
+                ):
+                    handle.epoch = back.epoch
         return found
 
     def told(self, found: Update) -> str:

@@ -80,7 +80,7 @@ def confirm(client: Client, which: tuple[str, ...]) -> None:
 @click.option("--reason", default=None, help="Kept with the update and in its events.")
 @client_options
 def abort(client: Client, which: tuple[str, ...], reason: str | None) -> None:
-    """Roll all its spaces back now. A space or a label means the open update that has it."""
+    """Roll all its spaces back now. A space or a label means the open update that has it. A number is always an id."""
     if reason is not None and len(reason) > REASON_CHARS_MAX:
         raise click.UsageError(f"--reason has {len(reason)} characters, at most {REASON_CHARS_MAX}")
     found = _end(client, which, lambda store, number: store.updates.abort(number, reason))

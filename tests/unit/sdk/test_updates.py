@@ -240,6 +240,20 @@ async def test_many_spaces_or_none(store: lastgood.Store, room: lastgood.Space, 
         store.guard(label="v4", deadline_s=LONG_S)
 
 
+async def test_a_handle_that_had_missed_a_rollback_does_not_follow_that_of_its_guard(
+    store: lastgood.Store, room: lastgood.Space, cluster: FakeCluster
+) -> None:
+    await room.write(0, b"good")
+    good = await room.snapshot()
+    await room.write(0, b"bad!")
+    await (await store.space("room")).rollback(good)
+    for _ in range(2):  # a program that tries again
+        with pytest.raises(lastgood.StaleEpoch):
+            async with store.guard([room], label="v2", deadline_s=LONG_S):
+                await room.write(0, b"bad!")
+    assert cluster.spaces["room"].content == b"good"
+
+
 async def test_a_generator_that_is_closed_in_its_block_leaves_it_to_the_deadline(room: lastgood.Space) -> None:
     async def generator() -> Any:
         async with room.guard("v2", deadline_s=LONG_S) as update:
@@ -281,7 +295,7 @@ class Scripted:
 
 
 async def window_of(store: Scripted, deadline_s: float = LONG_S) -> Window:
-    handle = SimpleNamespace(name="room", uid=5, epoch=5)
+    handle = SimpleNamespace(name="room", uid=5, epoch=7)
 
     async def ask() -> Update:
         return an_update("open")
