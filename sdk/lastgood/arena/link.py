@@ -159,6 +159,12 @@ class ArenaLink:
 
     # ------------------------------------------------------------ where the cluster is
 
+    async def check(self) -> None:
+        """Raises Conflict if somebody else has written to the space, StaleEpoch if it was rolled back."""
+        async with self._lock:
+            self._sure = False
+            await self._position()
+
     async def _position(self) -> Position:
         """Returns the state that the cluster has of this arena.
 

@@ -76,8 +76,11 @@ class MemorySync(StateSync):
 
     async def _send(self, code: Code, memento: Any) -> None:
         await self._ask(self._link.flush)
-        if (await self._ask(self.room.info)).epoch != self._position.epoch:
+        now = await self._ask(self.room.info)
+        if now.epoch != self._position.epoch:
             raise StaleEpoch("it went back")
+        if now.lvc != self._position.lvc:
+            await self._ask(self._link.check)  # it may be a commit by the program itself
 
     @property
     def _position(self) -> Position:
@@ -147,11 +150,11 @@ class MemorySync(StateSync):
     # ------------------------------------------------------------ going back
 
     async def _follow(self, why: str) -> None:
-        epoch, at_switch = self._position.epoch, self._at_switch
+        left, at_switch = self._position, self._at_switch
 
         async def look() -> Rollback | None:
             await self.room._follow()
-            return await last_rollback(self.room, epoch)
+            return await last_rollback(self.room, left.epoch)
 
         async with self._host._ticking:  # the memory changes in place
             back = await self._ask(look)
@@ -166,8 +169,9 @@ class MemorySync(StateSync):
             try:
                 self._take_over(await self._get(), back, why)
             except BaseException:
-                self._arena.rollback(before)
                 self._link.forget()  # the game continues with its old state, which must not be saved
+                self._arena.note_committed(left)  # not after a restart either
+                self._arena.rollback(before)
                 raise
 
     def _install(self, code: Code, memento: Any) -> None:

@@ -16,6 +16,7 @@ from tests.unit.sdk.hotswap import plugins
 from tests.unit.sdk.hotswap.test_host import PATIENT, swap
 from tests.unit.sdk.hotswap.test_room import NEVER_S
 from tests.unit.sdk.hotswap.test_threads import swap as threads_swap
+from tests.unit.sdk.test_updates import turned
 
 SIZE = 8 * 4096
 RULES = """
@@ -197,6 +198,48 @@ async def test_a_rollback_by_somebody_else_is_followed(tmp_path: Path, room: las
             await other.write(1, b"\x05")
             await host._kept.save()
             assert arena.memory[1] == 5
+
+
+async def test_a_game_that_stands_still_follows_a_write(tmp_path: Path, room: lastgood.Space) -> None:
+    """Otherwise it would notice the write by its next move, and lose that move."""
+    with arena_of(room, tmp_path) as arena:
+        async with made(tmp_path, arena) as host:
+            await (await room.store.space(room.name)).write(0, b"\x20")
+            await host._kept.save()
+            assert await host.tick() == "33 of v1"
+    assert (await room.read())[0] == 33
+
+
+async def test_a_restart_does_not_save_over_a_state_that_was_refused(tmp_path: Path, room: lastgood.Space) -> None:
+    with arena_of(room, tmp_path) as arena, pytest.raises(hotswap.BrokenRule):
+        async with made(tmp_path, arena) as host:
+            await host.tick()
+            await (await room.store.space(room.name)).write(0, b"\x20\x63")
+    with arena_of(await room.store.space(room.name), tmp_path) as arena:
+        async with made(tmp_path, arena, RULES.replace("< 50", "< 100"), "v3") as host:
+            assert await host.tick() == "33 of v3"
+
+
+async def test_a_second_try_to_follow_a_rollback_returns_to_the_version_before(
+    tmp_path: Path, room: lastgood.Space, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with arena_of(room, tmp_path) as arena:
+        async with made(tmp_path, arena) as host:
+            loading = arena._link.load
+
+            async def fail() -> None:
+                await loading()
+                raise lastgood.Unavailable("no node answers")
+
+            good = await room.snapshot("good")
+            assert (await swap(host, plugins.write(tmp_path, "good.py", RULES)))[0].live
+            done = await (await room.store.space(room.name)).rollback(good)
+            cluster.events = [turned(1, done.epoch, room.uid) | {"to_lvc": done.to_lvc}]
+            with monkeypatch.context() as broken, pytest.raises(lastgood.Unavailable):
+                broken.setattr(arena._link, "load", fail)
+                await host._kept.save()
+            await host._kept.save()
+            assert await host.tick() == "1 of v1"
 
 
 async def test_what_is_asked_for_wrongly(tmp_path: Path, room: lastgood.Space) -> None:
