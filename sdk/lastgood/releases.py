@@ -312,9 +312,10 @@ class _Moving:
                 return draft.weighted(now.percent)
             rules = draft.started(self._version, now.percent, url, released=True)
             cohorts = rules.cohorts if self._cohorts is None else self._cohorts
-            for attr, among in (first or {}).items():
-                one = Cohort(FIRST, Match(attr, tuple(map(str, several(among)))), self._version)
-                cohorts = (one, *(cohort for cohort in cohorts if cohort.name != FIRST))
+            for at, (attr, among) in enumerate((first or {}).items()):
+                name = f"{FIRST}-{at + 1}" if at else FIRST
+                one = Cohort(name, Match(attr, tuple(map(str, several(among)))), self._version)
+                cohorts = (one, *(cohort for cohort in cohorts if cohort.name != name))
             return replace(rules, cohorts=cohorts)
 
         await self._go(decide, now, f"{now.percent:g} %")
@@ -342,9 +343,9 @@ class _Moving:
                 continue
             rules = decide(draft)
             self._check_cohorts(rules)
-            spaces = self._prefix
-            if spaces is not None and (draft.state.spaces or "").startswith(spaces):
-                spaces = draft.state.spaces  # the service has named the longer prefix itself
+            spaces, known = self._prefix, draft.state.spaces
+            if spaces is not None and known is not None and known.startswith(spaces):
+                spaces = known  # the service has named the longer prefix itself
             steps = draft.steps(self._version, rules, spaces=spaces, release=now)
             try:
                 await self._extend(rules, spaces or "", now.percent, steps, reason)

@@ -74,8 +74,7 @@ class Routes:
 
         def decide(draft: Draft) -> Sequence[KeyStep]:
             if draft.runs(version, percent):
-                moved = draft.moved(version, url)
-                return () if moved is None else draft.steps(draft.state.version or version, moved)
+                return draft.moved(version, url)
             if draft.state.rules is None:
                 return draft.steps(version, Rules(default=version, targets=None if url is None else {version: url}))
             if not percent and draft.rules_of(version) is not None:

@@ -197,10 +197,18 @@ class Draft:
         started = any(one.target == version and percent in (0, one.percent) for one in rules.weights)
         return started or version == rules.default
 
-    def moved(self, version: str, url: str | None) -> Rules | None:
-        """Returns rules with a new URL for a running version, None if it has not changed."""
-        targets = self.rules.targets or {}
-        return None if url in (None, targets.get(version)) else replace(self.rules, targets={**targets, version: url})
+    def moved(self, version: str, url: str | None) -> list[KeyStep]:
+        """Returns the steps that give a running version a new URL, also in the rules that a rollback leads to. There
+        are none if it has not changed."""
+        targets, previous = self.rules.targets or {}, self.rules.previous
+        if url is None or url == targets.get(version):
+            return []
+        steps = self.same(replace(self.rules, targets={**targets, version: url}))
+        if previous is not None and previous != self.state.version:
+            back = self.rules_of(previous)
+            if back is not None and back.targets is not None and version in back.targets:
+                steps.insert(0, self.kept(previous, replace(back, targets={**back.targets, version: url})))
+        return steps
 
     def started(self, version: str, percent: float, url: str | None, *, released: bool = False) -> Rules:
         """Returns rules that give a new version its share.

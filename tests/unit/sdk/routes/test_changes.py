@@ -1,0 +1,52 @@
+"""The keys that calls of `Routes` and steps of a release write. Real nodes: tests/cluster/test_releases.py."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+from lastgood.checks import Health
+from lastgood.releases import _Moving
+from lastgood.routes import Router
+from lastgood.routes.state import ReleaseState
+from lastgood.routing import Routes
+from tests.unit.sdk.routes.test_state import Keys
+
+
+def routes_of(keys: Keys) -> Routes:
+    store: Any = SimpleNamespace(kv=SimpleNamespace(txn=AsyncMock(side_effect=lambda steps, _: keys.do(steps))))
+    routes: Any = Routes(store)
+    routes.draft = AsyncMock(side_effect=lambda _: keys.draft())
+    return routes
+
+
+async def first_step(prefix: str | None, first: dict[str, list[str]] | None) -> Keys:
+    """Returns the keys after the first step of a release of v2, at 0 %."""
+    keys = Keys()
+    keys.begin("v1")
+    store: Any = SimpleNamespace(routes=routes_of(keys))
+    window: Any = SimpleNamespace(extend=AsyncMock(side_effect=lambda _, steps, *rest: keys.do(steps)))
+    moving = _Moving(store, "shop", "v2", prefix, window, Health(None, 0), None, _wide=True)
+    await moving.step(ReleaseState("v2", 1), None, first)
+    return keys
+
+
+async def test_users_come_first_by_each_attribute() -> None:
+    router = Router((await first_step(None, {"user": ["ann"], "group": ["beta"]})).draft().rules)
+    met = [router.choose("ann"), router.choose("bob", {"group": "beta"}), router.choose("bob")]
+    assert [one.target for one in met] == ["v2", "v2", "v1"]
+
+
+async def test_a_route_remembers_that_all_spaces_move_with_it() -> None:
+    assert (await first_step("", None)).draft().state.spaces == ""
+
+
+async def test_a_rollback_keeps_the_new_address_of_the_version_before() -> None:
+    routes = routes_of(Keys())
+    await routes.start("shop", "v1", url="http://old")
+    await routes.start("shop", "v2", 10, url="http://b")
+    await routes.start("shop", "v2", url="http://c")
+    await routes.start("shop", "v1", url="http://new")
+    rules = (await routes.rollback("shop")).rules
+    assert rules is not None and rules.targets == {"v1": "http://new"}
