@@ -123,8 +123,15 @@ def pin(client: Client, space: str, ref: str, holder: str) -> None:
 @client_options
 def unpin(client: Client, space: str, ref: str, holder: str) -> None:
     """Remove a pin."""
-    found = client.on(space, lambda handle: handle.unpin(ref, holder))
+
+    async def work(handle: lastgood.Space) -> tuple[bool, lastgood.Snapshot]:
+        before = await handle.get_snapshot(ref)
+        return holder in before.pins, await handle.unpin(before.id, holder)
+
+    had_pin, found = client.on(space, work)
     held = f"is still pinned by {', '.join(found.pins)}" if found.pins else "is not pinned any more"
+    if not had_pin:
+        held = f"had no pin of {holder!r}, and {held}" if found.pins else "was not pinned"
     client.out.line(found, f"snapshot {found.id} {held}")
 
 

@@ -184,13 +184,25 @@ async def _open_one(store: lastgood.Store, word: str) -> int:
     if is_space_name(word):
         with suppress(lastgood.NotFound):
             over = await store.updates.list(space=word, limit=1)
-    labelled = [one for one in await store.updates.list(limit=LIST_MAX) if one.label == word]
+    recent = await store.updates.list(limit=LIST_MAX)
+    labelled = [one for one in recent if one.label == word]
     found = [one for one in over if one.state == "open"] or [one for one in labelled if one.state == "open"]
+    found = found or await _made_during(store, word, recent)
     if not found:
         raise lastgood.NotFound(f"no update is open over space {word!r}, or with that label{_last(over or labelled)}")
     if len(found) > 1:
         raise lastgood.Conflict(f"{len(found)} open updates have the label {word!r}: name one by its id")
     return found[0].id
+
+
+async def _made_during(store: lastgood.Store, name: str, updates: list[lastgood.Update]) -> list[lastgood.Update]:
+    """Returns the open update over a prefix during which that space was made, if any. The space does not list it."""
+    above = [one for one in updates if one.state == "open" and one.prefix is not UNSET and name.startswith(one.prefix)]
+    if above and is_space_name(name):
+        with suppress(lastgood.NotFound):
+            if (await store.space_info(name)).state == "updating":
+                return above
+    return []
 
 
 async def tell_on_trial(

@@ -186,7 +186,9 @@ def test_snapshots(run: Run) -> None:
     assert "2 pages changed (8.0 KiB)" in run("snapshot", "diff", "room", "1").text
     assert "pinned by me" in run("snapshot", "pin", "room", "1", "--holder", "me").text
     assert run("snapshot", "delete", "room", "1").code == 1
+    assert "had no pin of 'default', and is still pinned by me" in run("snapshot", "unpin", "room", "1").text
     assert run("snapshot", "unpin", "room", "1", "--holder", "me", "--json").json["pins"] == []
+    assert "snapshot 1 was not pinned" in run("snapshot", "unpin", "room", "1", "--holder", "me").text
     assert run("snapshot", "delete", "room", "1", "--json").json == {"space": "room", "deleted": "1"}
     assert "`lastgood rollback room lvc:1` still leads there" in run("snapshot", "delete", "room", "2").text
     run("space", "create", "room-2")
@@ -291,6 +293,20 @@ def test_updates(run: Run, cluster: FakeCluster) -> None:
     assert [one["id"] for one in run("update", "list", "room", "--limit", 1, "--json").json] == [2]
     table = run("update", "list").text.splitlines()
     assert table[0].split()[:4] == ["ID", "LABEL", "STATE", "SPACES"] and len(table) == 4
+
+
+def test_a_space_that_was_made_during_an_update_names_it(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run("space", "create", "room-1")
+    run("update", "open", "--prefix", "room-", "--label", "v2", "--deadline", "10m")
+    cluster.updates[0]["prefix"] = "room-"
+    run("space", "create", "room-2")
+    for name in ("room-2", "room-3"):  # one is outside the update's share of the prefix, the other does not exist
+        assert "no update is open" in run("update", "abort", name).err
+    shown = cluster.spaces["room-2"].shown() | {"state": "updating"}
+    monkeypatch.setattr(cluster.spaces["room-2"], "shown", lambda: shown)
+    assert run("update", "abort", "room-2", "--json").json["state"] == "aborted"
 
 
 def test_a_label_that_two_open_updates_have_is_no_name(run: Run, cluster: FakeCluster) -> None:
