@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -34,17 +34,21 @@ from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node import commands as ops
 from lastgood_server.node.archive.deltas import moved, writes_back
+from lastgood_server.node.bulk import BulkWayBack
 from lastgood_server.node.follow import find
 from lastgood_server.node.kv_changes import Past, before_change, keys_then, past
 from lastgood_server.node.levels import HOLDERS, KEYS_UNDONE, NAMES, WIDE
 from lastgood_server.node.many import TOO_LATE, at_bulk_snapshot, restores_namesakes
+from lastgood_server.node.packed import Brief
 from lastgood_server.node.past_states import PastStates
 from lastgood_server.node.pinned import PinnedVersion, pin_live
+from lastgood_server.node.registry import Registry
 from lastgood_server.node.reserve import RESTORED
 from lastgood_server.node.results import Outcome, Refusal, Replayed, SnapshotsDone
 from lastgood_server.node.rollback import outside_window
 from lastgood_server.node.since import RECALLED_MAX, Since, too_many
 from lastgood_server.node.slices import diff_in_slices
+from lastgood_server.node.space import SpaceState
 from lastgood_server.node.undone import changes_since
 
 KEPT_S: Final = 3_600.0  # lifetime of the hidden space, in case its node can't delete it
@@ -266,6 +270,8 @@ class BulkRollbacks:
         if isinstance(to, int):
             return self._once(args, to, reply)
         asked = conditions.roll_back_spaces(args, to)
+        if self._undoes_all(asked, args):
+            asked, reply = replace(asked, prefix=None), partial(_with_prefix, args.prefix, reply)
         if args.dry_run:
             self._reads.dry_run_of_many(asked, reply)
         elif self._is_unsettled(args.prefix, self._host.machine.registry.bulk.seq) and not self._writes.replayed(args):
@@ -273,6 +279,31 @@ class BulkRollbacks:
         else:
             self._writes.roll_back_spaces(asked, args, reply)
         return None
+
+    def _undoes_all(self, asked: ops.RollbackSpacesOp, args: requests.PostRollbacks) -> bool:
+        """True if the request undoes a rollback of only some spaces below its prefix, and of no others. With the
+        prefix, apply would demand a snapshot of every space there. Raises ProblemError if it would refuse a partial
+        undo for that reason: it would advise a rollback of all these spaces."""
+        registry, label, prefix = self._host.machine.registry, asked.to, asked.prefix
+        if prefix is None or not label.startswith("@") or not registry.is_way_back(label):
+            return False
+        if registry.bulk.labelled(label[1:], prefix):
+            return False
+        takes = registry.bulk.labelled(label[1:], None)
+        if all(take.prefix.startswith(prefix) for take in takes):
+            return True
+        if not all(take.uids for take in takes):
+            return False
+        spaces = [*touched_by(registry, label)]
+        below = [space for space in spaces if space.name.startswith(prefix)]
+        if below and len(below) == len(spaces):
+            return True
+        has_others = sum(space.gone is None for space in below) < registry.count(prefix)
+        if has_others and not args.keep_new and (args.dry_run or not self._writes.replayed(args)):
+            told = f"{label!r} is of {len(spaces)} spaces, {len(below)} of them below {prefix!r}, where others are too"
+            way = "without the prefix it undoes all of that rollback; names (--names) undoes it in some spaces"
+            raise ProblemError("not_found", f"{told}: {way}")
+        return False
 
     async def _when_settled(self, asked: ops.RollbackSpacesOp, args: requests.PostRollbacks, reply: Reply) -> None:
         await self._settled(args.prefix)
@@ -431,6 +462,21 @@ class BulkRollbacks:
         await self._staging.run(ops.Tx("", large.writes), commit, found.set_result, prefix=RESTORED)
         if (answer := await found).status != 200:
             raise ProblemError.of(answer)
+
+
+def touched_by(registry: Registry, undo: str) -> Iterator[Brief | SpaceState]:
+    """Yields the spaces that the rollback with this undo label has listed as its own, also deleted ones."""
+    for take in registry.bulk.labelled(undo[1:], None):
+        for uid in {*take.changed, *take.returned} if isinstance(take, BulkWayBack) else take.uids:
+            if (space := registry.look_up(uid)) is not None:
+                yield space
+
+
+def _with_prefix(prefix: str | None, reply: Reply, answer: Answer) -> None:
+    """Replies with the prefix that the request has named."""
+    if isinstance(answer.body, SpacesRolledBack):
+        answer.body = replace(answer.body, prefix=prefix, prefixes=UNSET)
+    reply(answer)
 
 
 class _States:

@@ -29,7 +29,7 @@ from lastgood_server.cluster.sandbox import Sandbox, StateRefusal
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import operation_of
 from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.point_in_time import BulkRollbacks, each
+from lastgood_server.cluster.service.point_in_time import BulkRollbacks, each, touched_by
 from lastgood_server.cluster.service.reads import PIECE_BYTES, Reads, before_lvc
 from lastgood_server.cluster.service.staging import StageQueue
 from lastgood_server.cluster.service.timeline import with_time
@@ -66,6 +66,7 @@ PATIENCE: Final = (1, 1, 4, 16, 64, 64, 64, 64, 64, 64)  # DEFERRED_S and LAST_F
 LAST_FEW: Final = 256
 LAST_GOOD: Final = "the last good state"
 BY_UNKNOWN: Final = "it is no longer known who has changed it"
+DELETED: Final = "it is deleted"
 MEMBERS_TOLD: Final = 5
 INLINE_BYTES_MAX: Final = 256 << 10  # in one entry; more is staged
 REPLACEMENT_BYTES: Final = 40  # besides its content
@@ -183,6 +184,7 @@ class _Search:
         self._label = label if label is not None and label.startswith("@") else None
         self._had_moment = False  # some space had a state at the moment to go back to
         self._undoes = False  # undoes a rollback of a part of these states
+        self._takes: set[int] = set()  # numbers of the bulk snapshots that the moment means
 
     def _moment(self, at: str | None) -> conditions.Moment | None:
         """Checks the request and returns the moment to go back to; None for the last good state. Raises
@@ -219,6 +221,7 @@ class _Search:
         names = await self._names()
         if self._undoes:
             names = _changed_by(registry, self._to, names)
+        self._takes = self._bulk_snapshots()
         await self._look(names)
         self._seen, unknown = len(names), self._unknown
         if self._where is not None and names and unknown == len(names):
@@ -226,10 +229,30 @@ class _Search:
             raise ProblemError("not_found", f"{detail} (paths are written a/b; a text is not compared with a number)")
         if self._without and not self._had_moment:
             self._check_known(commonprefix(names) if args.prefix is None else args.prefix)  # noqa: RUF071
+        if self._undoes:
+            self._name_deleted()
         if not args.dry_run:
             return await self._commit()
         conditions.unwrap(await self._reads.sliced(lambda: _outside_updates(self._machine.registry, self._found)))
         return await self._seen_only()
+
+    def _bulk_snapshots(self) -> set[int]:
+        """Returns the numbers of the bulk snapshots that a full rollback would go back to. Single spaces may have newer
+        snapshots with the same label."""
+        label, prefix = self._label, self._args.prefix
+        if label is None or (prefix is None and self._args.names is not UNSET):
+            return set()
+        return {take.seq for take in self._machine.registry.bulk.labelled(label[1:], prefix)}
+
+    def _name_deleted(self) -> None:
+        """Lists the spaces in which a rollback can't be undone, because they are deleted."""
+        args = self._args
+        named = None if isinstance(args.names, UnsetType) else set(args.names)
+        for space in touched_by(self._machine.registry, self._to):
+            is_meant = space.name.startswith(args.prefix or "") and (named is None or space.name in named)
+            if space.gone is not None and is_meant:
+                self._without[space.name] = DELETED
+                self._seen += 1
 
     def _check_known(self, prefix: str) -> None:
         """Raises ProblemError if the moment is a label or an update that no space below the prefix has had."""
@@ -292,7 +315,7 @@ class _Search:
         if label is None:
             raise ProblemError("bad_request", "name the spaces: a prefix, names, or the @label of a rollback")
         names = registry.names_at(label)
-        if not names:
+        if not names and not self._undoes:
             raise ProblemError("not_found", f"no snapshots {label!r} of many spaces are known: name a prefix")
         return names
 
@@ -399,7 +422,7 @@ class _Search:
             past.then = shortcut.then
             return past
         try:
-            then = await self._then(pinned.space)
+            then = await self._then(pinned.space, pinned.uid)
             if then.uid != pinned.uid:  # another space had the name then
                 raise ProblemError("not_found", "it was made later")
         except ProblemError as refused:
@@ -443,11 +466,11 @@ class _Search:
             self._without[name] = BY_UNKNOWN
         return found
 
-    async def _then(self, name: str) -> PinnedVersion:
+    async def _then(self, name: str, uid: int) -> PinnedVersion:
         """Returns the state to go back to. Raises ProblemError."""
         moment = self._target or conditions.Moment()
         if moment.at_ms is None:
-            return await self._reads.pin(name, self._to, "stale" if moment.lvc is None else "linearizable")
+            return await self._reads.pin(name, self._to_of(uid), "stale" if moment.lvc is None else "linearizable")
         try:
             return await self._reads.pin_at_time(name, moment.at_ms)
         except ProblemError as refused:
@@ -455,6 +478,13 @@ class _Search:
             if lvc is None or not self._args.or_before:
                 raise
             return await self._reads.pin(name, f"lvc:{lvc}", "linearizable")
+
+    def _to_of(self, uid: int) -> str:
+        """Returns the id of the space's part of the bulk snapshots that are meant; without one, the named moment."""
+        space = brief(self._machine.registry, uid) if self._takes else None
+        if space is None:
+            return self._to
+        return next((str(one) for take, one in space.taken if take in self._takes and one in space.snapshots), self._to)
 
     async def _go_back(self, past: _Past, made: Made) -> bool:
         """Reads further into the past of a space, for members that `made` has no good value for. Returns False if

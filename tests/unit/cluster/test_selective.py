@@ -18,6 +18,7 @@ from lastgood_server.cluster import mending
 from lastgood_server.cluster.api.answer import Answer, ProblemError
 from lastgood_server.cluster.sandbox import StateRefusal
 from lastgood_server.cluster.service import conditions, selective
+from lastgood_server.cluster.service.point_in_time import BulkRollbacks
 from lastgood_server.cluster.service.selective import Selective
 from lastgood_server.node.commands import (
     AbortUpdateOp,
@@ -63,7 +64,7 @@ class Leader:
             roll_back_spaces=self.roll_back_spaces,
         )  # fmt: skip
         staging = SimpleNamespace(run=self.stage, end=lambda stage: self.rig.one(Tx("", [], stage=stage)))
-        self.selective = Selective(host, reads, writes, staging, None)
+        self.selective = Selective(host, reads, writes, staging, BulkRollbacks(host, reads, writes, None, staging))
         self.selective.do = self.do
 
     @contextmanager
@@ -107,7 +108,7 @@ class Leader:
             self.rig.one(StagePart(f"{prefix}s", number, [(start, raw[start : start + 1_000])]))
         commit(Tx("", [], stage=f"{prefix}s", stage_parts=number + 1), reply)
 
-    def roll_back_spaces(self, operation, args, reply, nbytes):
+    def roll_back_spaces(self, operation, args, reply, nbytes=0):
         self.between()
         done = self.rig.one(operation)
         if isinstance(done, Refusal):
@@ -129,7 +130,8 @@ class Leader:
 
     async def ask(self, **args) -> SpacesRolledBack:
         answers: list[Answer] = []
-        await self.selective.post_rollbacks(requests.PostRollbacks(**{"prefix": "a", **args}), answers.append)
+        if waiting := self.selective.post_rollbacks(requests.PostRollbacks(**{"prefix": "a", **args}), answers.append):
+            await waiting
         assert answers[0].status == 200, answers[0].body
         return answers[0].body
 
@@ -289,6 +291,63 @@ async def test_the_undo_of_a_part_leaves_spaces_that_the_rollback_had_left(space
     leader.save("a2", {"gold": 6})
     done = await leader.ask(to=undo, only="gold", **spaces)
     assert (leader.load("a1"), leader.load("a2"), done.without) == ({"gold": -1}, {"gold": 6}, [])
+
+
+def spoiled(*names: str) -> Leader:
+    """Makes spaces whose gold has gone from 5 to -1."""
+    leader = Leader([*names])
+    for name in names:
+        leader.save(name, {"gold": 5})
+        leader.save(name, {"gold": -1})
+    return leader
+
+
+@pytest.mark.parametrize("spaces", [{"prefix": "a"}, {"prefix": None, "names": ["a1"]}])
+async def test_an_undo_with_the_prefix_leaves_the_other_spaces_there(spaces: dict) -> None:
+    leader = spoiled("a1", "a2")
+    leader.save("a2", {"gold": 6})
+    undo = (await leader.ask(where="gold < 0", **spaces)).undo
+    leader.save("a2", {"gold": 7})
+    leader.rig.one(CreateSpaceOp("a3"))
+    done = await leader.ask(to=undo)
+    assert (done.prefix, done.changed, leader.load("a1"), leader.load("a2")) == ("a", 1, {"gold": -1}, {"gold": 7})
+    assert "a3" in leader.rig.machine.registry.by_name
+
+
+async def test_an_undo_never_goes_beyond_its_prefix() -> None:
+    leader = spoiled("a1", "b1")
+    undo = (await leader.ask(prefix="", where="gold < 0")).undo
+    leader.rig.one(CreateSpaceOp("a2"))
+    with pytest.raises(ProblemError, match="is of 2 spaces, 1 of them below 'a'"):
+        await leader.ask(to=undo)
+    await leader.ask(to=undo, names=["a1"])
+    assert (leader.load("a1"), leader.load("b1")) == ({"gold": -1}, {"gold": 5})
+    assert (await leader.ask(prefix="b", to=undo)).changed == 1
+
+
+async def test_the_undo_of_a_part_names_the_spaces_that_are_deleted() -> None:
+    leader = spoiled("a1", "a2", "b1")
+    undo = (await leader.ask(prefix="", where="gold < 0", only="gold")).undo
+    leader.rig.apply(DeleteSpaceOp("a2"), DeleteSpaceOp("b1"))
+    done = await leader.ask(to=undo, only="gold")
+    assert (done.changed, done.seen, done.without) == (1, 2, [f"a2: {selective.DELETED}"])
+    leader.rig.one(DeleteSpaceOp("a1"))
+    done = await leader.ask(prefix=None, to=undo, only="gold")
+    assert done.without == [f"{name}: {selective.DELETED}" for name in leader.states]
+
+
+@pytest.mark.parametrize(
+    ("spaces", "gold"), [({"prefix": "a"}, 1), ({"prefix": None}, 1), ({"prefix": None, "names": ["a1"]}, 2)]
+)
+async def test_a_label_means_the_same_snapshot_as_in_a_full_rollback(spaces: dict, gold: int) -> None:
+    leader = Leader(["a1", "a2"])
+    leader.save("a1", {"gold": 1})
+    leader.rig.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.save("a1", {"gold": 2})
+    leader.rig.one(TakeSnapshotsOp(["a1"], label="good"))
+    leader.save("a1", {"gold": 3})
+    done = await leader.ask(to="@good", only="gold", **spaces)
+    assert (leader.load("a1"), done.without) == ({"gold": gold}, [])
 
 
 async def test_the_long_past_of_a_busy_space_is_read_once() -> None:
