@@ -601,8 +601,8 @@ class Blob:
 
     __iter__ = None
 
-    def __init__(self, raw: apsw.Blob, turn: _Lock) -> None:
-        self._raw, self._guard, self._open = raw, turn, True
+    def __init__(self, raw: apsw.Blob, guard: _Lock, *, readonly: bool) -> None:
+        self._raw, self._guard, self._open, self._readonly = raw, guard, True, readonly
 
     def _check(self) -> None:
         self._guard.check()
@@ -637,7 +637,8 @@ class Blob:
     def close(self) -> None:
         with self._guard:
             self._open = False
-            self._raw.close(True)  # commits, unless there is a transaction
+            # Commits, unless there is a transaction. A read-only blob would only repeat the error of a refused write.
+            self._raw.close(self._readonly)
 
     def __enter__(self) -> Self:
         self._check()
@@ -933,7 +934,7 @@ class Connection(sqlite3.Connection):
 
     def blobopen(self, table: str, column: str, row: int, /, *, readonly: bool = False, name: str = "main") -> Any:
         with self._guard:
-            return Blob(self.raw.blob_open(name, table, column, row, not readonly), self._guard)
+            return Blob(self.raw.blob_open(name, table, column, row, not readonly), self._guard, readonly=readonly)
 
     def iterdump(self, **options: Any) -> Any:
         self._guard.check()
