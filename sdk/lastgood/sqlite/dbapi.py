@@ -601,8 +601,8 @@ class Blob:
 
     __iter__ = None
 
-    def __init__(self, raw: apsw.Blob, guard: _Lock, *, readonly: bool) -> None:
-        self._raw, self._guard, self._open, self._readonly = raw, guard, True, readonly
+    def __init__(self, raw: apsw.Blob, turn: _Lock, *, readonly: bool = False) -> None:
+        self._raw, self._guard, self._open, self._readonly = raw, turn, True, readonly
 
     def _check(self) -> None:
         self._guard.check()
