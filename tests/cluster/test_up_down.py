@@ -7,14 +7,19 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
 
+from lastgood_server.cluster.datalock import holder
+from lastgood_server.tools.cli.local import _stay
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, NotReady, free_ports
 from lastgood_server.tools.localfiles import ClusterFile, LocalNode, last_endpoints, note_last, write_cluster
+from lastgood_server.tools.probe import why_not_ready
 from tests.cluster.users import get, get_json
 from tests.waiting import until
 
@@ -125,6 +130,7 @@ def test_a_node_that_lost_its_disk_is_shown_as_down(started):
 
     # It knows nothing of the cluster itself.
     until(lambda: all(seen_from(url) == (True, "down") for url in cluster.endpoints[:2]))
+    until(lambda: "members remove" in why_not_ready(cluster.endpoints[2]))  # it listens for clients last
     assert get(f"{cluster.endpoints[2]}/readyz")[0] == 503
     with pytest.raises(NotReady, match=r"not ready: n3 \(.*`lastgood members remove n3`.*\); see"):
         cluster.wait_ready(timeout_s=0.2, node_ids=["n3", "n1"])
@@ -159,11 +165,17 @@ def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
             cluster.stop([node_id])
             assert process.stderr.readline() == f"node {node_id} has ended; `lastgood up` starts it again\n"
             cluster.start([node_id])
+            until(partial(holder, cluster.node(node_id).data))  # `up` can't find a fork by its command line
         assert run("up", "--data", folder, "--detach").returncode == 0
         assert process.poll() is None and cluster.running() == cluster.ids
         process.send_signal(signal.SIGINT)
         process.communicate(timeout=30)
     assert cluster.running() == []
+
+
+def test_in_the_foreground_a_node_is_named_that_ends_right_after_ready(folder, capsys):
+    _stay([LocalCluster.create(folder, nodes=1)], threading.Event())
+    assert capsys.readouterr().err == "node n1 has ended; `lastgood up` starts it again\n"
 
 
 def test_ctrl_c_during_a_detached_start_stops_the_nodes(folder, monkeypatch):

@@ -322,7 +322,7 @@ def _stay(clusters: list[LocalCluster], stop: threading.Event) -> None:
     def look() -> list[str]:
         return [_named(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
 
-    running = look()
+    running = [_named(cluster, node, clusters) for cluster in clusters for node in cluster.ids]  # all were ready
     while running and not stop.wait(0.5):
         before, running = running, look()
         for node in set(before) - set(running):
