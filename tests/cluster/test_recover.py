@@ -71,7 +71,7 @@ def test_a_survivor_becomes_a_cluster_of_its_own(started, tmp_path: Path) -> Non
         held.save("good")
         user.run("update", "open", "held", "--label", "v2", "--deadline", "10m")
         held.save("bad")
-    leader = cluster.leader()
+    leader = until(cluster.leader)
     left, other = (node for node in cluster.nodes if node.id != leader)
     assert "stop the node first" in user.run("recover", left.data, "--yes", code=1)
     until(lambda: get(f"{left.http}/v1/spaces/held/state?consistency=stale")[1] == b'"bad"')

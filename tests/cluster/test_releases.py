@@ -21,6 +21,7 @@ from lastgood import hotswap
 from lastgood.requests import GetRoute
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -104,13 +105,13 @@ async def fail(cluster: LocalCluster, url: str, victim: str, chance: random.Rand
     first = await process.stdout.readline()
     assert first, await process.communicate()
     await asyncio.sleep(chance.uniform(0, 0.5))
-    leader, node = cluster.leader(), None
+    leader, node = await eventually(cluster.leader), None
     if victim == "command":
         with suppress(ProcessLookupError):
             process.send_signal(signal.SIGKILL)
     elif victim != "none":
         node = leader if victim == "leader" else chance.choice([one for one in cluster.ids if one != leader])
-        cluster.kill(node or cluster.ids[0])
+        cluster.kill(node)
     steps, said = await process.communicate()
     assert process.returncode != 0 and (victim == "command" or b"went back" in said), (victim, steps, said)
     if node is not None:
@@ -164,6 +165,7 @@ class Counter:
         self.counted: dict[str, list[int]] = {house: [] for house in HOUSES}  # what was acknowledged, in order
         self.epochs: set[tuple[str, int]] = set()  # house and epoch
         self.unsure: set[str] = set()  # houses for which nobody could say whether a write has happened
+        self.writing: set[str] = set()  # houses with a write that has no answer yet
         self._cluster = cluster
 
     @property
@@ -190,6 +192,7 @@ class Counter:
                     ):
                         continue
                     spaces[house], known[house] = space, int.from_bytes(await space.read(0, 8))
+                self.writing.add(house)
                 try:
                     done = await spaces[house].write(0, (known[house] + 1).to_bytes(8))
                 except (lastgood.StaleEpoch, lastgood.UnknownOutcome) as error:
@@ -197,6 +200,8 @@ class Counter:
                         self.unsure.add(house)
                     del spaces[house]  # another version may serve it now
                     continue
+                finally:
+                    self.writing.remove(house)
                 known[house] += 1
                 self.counted[house].append(known[house])
                 self.epochs.add((house, done.epoch))
@@ -215,7 +220,7 @@ async def test_a_thousand_users_write_while_releases_fail_go_well_and_are_taken_
             while (row := next(one for one in await store.history() if one.service == "town")).state == "open":
                 await asyncio.sleep(0.05)
             assert (row.what, row.state) == (f"town: release of {version.name} went back", "back")
-            await asyncio.sleep(0.2)  # for answers that are on their way
+            await eventually(lambda: not version.writing, "answers are on their way")
             assert version.writes <= row.undone <= version.writes + len(version.unsure)
 
         async def written(version: Counter, many: int) -> None:
@@ -237,7 +242,8 @@ async def test_a_thousand_users_write_while_releases_fail_go_well_and_are_taken_
         command = [sys.executable, "-m", "lastgood_server.tools.cli.main", "release", "town", "v2", *options]
         process = await asyncio.create_subprocess_exec(*command)
         await written(versions[1], 100)
-        follower = next(one for one in running.ids if one != running.leader())
+        leader = await eventually(running.leader)
+        follower = next(one for one in running.ids if one != leader)
         running.kill(follower)
         process.kill()
         await process.wait()
@@ -245,11 +251,15 @@ async def test_a_thousand_users_write_while_releases_fail_go_well_and_are_taken_
         running.restart(follower)
 
         # It is paused, the leader dies, and somebody takes it back.
-        release = asyncio.create_task(store.release("town", "v3", prefix="house-", weights=[50, 100], every_s=1))
+        paused = asyncio.Event()  # the first step lasts until then
+        release = asyncio.create_task(
+            store.release("town", "v3", prefix="house-", weights=[50, 100], every_s=1, check=paused.wait)
+        )
         await until(store, "town", 50)
         await store.routes.pause("town", "Ann looks")
+        paused.set()
         await written(versions[2], 100)
-        leader = running.leader() or running.ids[0]
+        leader = await eventually(running.leader)
         running.kill(leader)
         await asyncio.sleep(1.5)
         assert (await store.routes.get("town")).release.percent == 50
@@ -264,6 +274,7 @@ async def test_a_thousand_users_write_while_releases_fail_go_well_and_are_taken_
         await written(versions[3], 500)
         done = await store.routes.take_back("town", "the counts are wrong")
         await asyncio.sleep(0.5)  # the old version goes on
+        await eventually(lambda: not versions[3].writing, "answers are on their way")
         for task in serving:
             assert not task.done(), task
             task.cancel()
@@ -378,7 +389,8 @@ async def test_users_meet_the_version_that_serves_their_space(running: LocalClus
 
         async def agree() -> set[str]:
             """Who meets the new version, at every door."""
-            found = set()
+            found, index = set(), (await store.routes.get("accounts")).index
+            await eventually(lambda: route.index >= index, "the copy of the route does not follow")
             for user in users:
                 asked = await store.stream.ask(GetRoute(service="accounts", user=user))
                 assert asked.target == route.choose(user).target == route.choose(f"account-{user}").target
@@ -544,9 +556,13 @@ async def test_a_paused_release_stays_and_is_watched(running: LocalCluster) -> N
         with pytest.raises(lastgood.Conflict, match="no release"):
             await store.routes.pause("radio")
         steps: list[lastgood.ReleaseStep] = []
-        release = asyncio.create_task(store.release("radio", "v2", weights=[10, 100], every_s=0.5, tell=steps.append))
+        paused = asyncio.Event()  # the first step lasts until then
+        release = asyncio.create_task(
+            store.release("radio", "v2", weights=[10, 100], every_s=0.5, check=paused.wait, tell=steps.append)
+        )
         await until(store, "radio", 10)
         await store.routes.pause("radio", "Ann looks")
+        paused.set()
         while steps[-1].paused != "Ann looks":
             await asyncio.sleep(0.02)
         assert [one.release.paused for one in await store.routes.list() if one.service == "radio"] == ["Ann looks"]

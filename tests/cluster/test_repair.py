@@ -105,8 +105,10 @@ def test_rot_of_a_running_node_is_never_returned(running: LocalCluster, room: Ro
         assert room.read(node.id) == (200, room.content)
         room.rot(node.id, [3 + 10 * number, 4 + 10 * number])
     with ThreadPoolExecutor(1) as watcher:
-        watched = watcher.submit(get_json, f"{room.url('n1')}/v1/events?types=page.repaired&index=0&wait=15s")
-        until(lambda: metric(room.url("n1"), "http_requests_open") >= 2)  # the watcher asks
+        url = room.url("n1")
+        watched = watcher.submit(get_json, f"{url}/v1/events?types=page.repaired&index=0&wait=15s")
+        # Until the watcher asks. The request for metrics is open too, and on a leader the streams of followers.
+        until(lambda: metric(url, "stream_connections") + 2 <= metric(url, "http_requests_open"))
         for node in running.nodes:
             before = metric(node.http, "pages_repaired_total")
             assert room.read(node.id) == (200, room.content)
@@ -171,7 +173,9 @@ def test_verify_reads_all_that_running_nodes_have_and_repairs_what_it_can(runnin
     for node in report["nodes"]:
         assert node["pages"] >= PAGES and node["rows"] > 5 and node["undo_records"] >= 1 and node["damages"] == []
     room.rot("n2", [5, 6])  # nobody reads them
+    running.pause("n3")  # or a checkpoint might use the freed pages again meanwhile
     damage_checkpoint(Path(running.node("n3").data))
+    running.resume("n3")
     code, report = verify()
     assert [node["pages_rotten"] for node in report["nodes"]] == [0, 2, 0]
     assert (code, [node["whole"] for node in report["nodes"]]) == (1, [True, True, False])

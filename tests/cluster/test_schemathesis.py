@@ -24,6 +24,7 @@ from schemathesis.specs.openapi.checks import (
 )
 
 from tests.effort import effort
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -88,6 +89,8 @@ def _try(api, url, row, mode):
             case.path_parameters["space"] = "none"  # a name that another request made may stand for 64 GiB of zeros
         checks = CHECKS if mode is GenerationMode.POSITIVE else [*CHECKS, negative_data_rejection]
         case.call_and_validate(base_url=url, checks=checks, timeout=20)
+        if row.definition.raw.get("operationId") == "moveLeader":  # the third node may not know the new one yet
+            until(lambda: all(api.ask("GET", "/v1/spaces?limit=1", node=node).status == 200 for node in api.endpoints))
 
     attempt()
 

@@ -13,6 +13,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.local import LocalCluster
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 NODE_SETTINGS = {"journal_bytes_max": 16 << 20}
@@ -138,9 +139,7 @@ async def test_every_write_happens_once_while_the_leader_goes(
     writers = [asyncio.ensure_future(write(worker)) for worker in range(32)]
     while acknowledged < 500:
         await asyncio.wait(writers, timeout=0.02)
-    leader = await asyncio.to_thread(whole.leader)
-    assert leader is not None
-    whole.signal(leader, how)
+    whole.signal(await eventually(whole.leader), how)
     gone.set()
     await asyncio.wait_for(asyncio.gather(*writers), 40)
     assert (await room.info()).lvc == acknowledged

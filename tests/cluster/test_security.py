@@ -165,6 +165,8 @@ async def test_who_changed_what_is_in_one_log_and_in_the_events(cluster):
         for status in (204, 404):
             async with http.delete(f"{cluster.endpoints[0]}/v1/spaces/audited") as answer:
                 assert answer.status == status
+        async with http.get(f"{cluster.endpoints[1]}/v1/spaces/audited") as answer:  # a read waits, events don't
+            assert answer.status == 404
         async with http.get(f"{cluster.endpoints[1]}/v1/events?types=rollback.confirmed,space.deleted") as answer:
             events = [(event["space"], event["by"], event.get("reason")) for event in await answer.json()]
     rolled_back = [("kept", "local-write", node.id) for node in cluster.nodes]
@@ -358,6 +360,7 @@ class Load:
 
     def __init__(self, cluster, token):
         self.cluster, self.token, self.written, self.failed, self.over = cluster, token, 0, [], False
+        self.turn = 0  # of the one who dials anew
 
     async def run(self):
         async with connect(self.cluster, token=lambda: self.token()) as store:
@@ -374,9 +377,8 @@ class Load:
             await asyncio.sleep(0.005)
 
     async def anew(self):
-        turn = 0
         while not self.over:
-            turn += 1
+            turn = self.turn = self.turn + 1
             try:
                 async with connect(self.cluster, endpoints=[self.cluster.endpoints[turn % 3]], token=self.token()) as s:
                     await (await s.space("load")).write(64, b"%08d" % turn)
@@ -407,7 +409,9 @@ async def test_tokens_certificates_and_the_authority_change_without_a_failed_req
     try:
 
         async def after(change):
+            turn = load.turn
             before, written = await counted(cluster, "security_reloads_total"), load.written
+            await eventually(lambda: load.turn > turn, "a client has the token or the authority of before")
             change()
             await counted_more(cluster, "security_reloads_total", before)
             await eventually(lambda: load.written > written + 20)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import random
-import signal
 import sqlite3
 import sys
 import threading
@@ -75,8 +73,7 @@ def test_nobody_loses_a_turn_though_the_leader_is_killed(tmp_path) -> None:
                             break
                         except (lastgood.Conflict, lastgood.StaleEpoch):
                             continue
-                leader = cluster.node(store.cluster().leader)
-                killer = threading.Timer(rng.random() * 1.5, os.kill, (leader.pid, signal.SIGKILL))
+                killer = threading.Timer(rng.random() * 1.5, cluster.kill, [until(cluster.leader)])
                 if kills:
                     killer.start()
                 done = store.rollback("arena-", where="gold < 0", only="gold")

@@ -142,7 +142,7 @@ def check_writers(cluster: LocalCluster, seed: int, folder: Path) -> None:
                         assert life.exitcode in (0, -9), f"seed {seed}, writer {writer} after step {steps[writer]}"
                         if steps[writer] < sqlite_child.STEPS:
                             del lives[writer]
-                if chance.random() < 0.05:
+                if chance.random() < 0.05 and lives:
                     lives.get(chance.choice((1, 2)), next(iter(lives.values())))[0].kill()
                 elif chance.random() < 0.04:
                     victim = chance.choice(cluster.ids)
@@ -226,7 +226,7 @@ def test_changes_without_begin_happen_once(running: LocalCluster, tmp_path: Path
     """Pauses or kills the writer, another one, or the leader meanwhile."""
     chance = random.Random(1)
     endpoints = ",".join(running.endpoints)
-    with contextlib.closing(lastgood.sqlite.connect(endpoints, "counts")) as db:
+    with contextlib.closing(lastgood.sqlite.connect(endpoints, "counts", timeout=30)) as db:  # leases and elections
         db.execute("create table a(id integer primary key, x); insert into a values (0, 0), (1, 0), (2, 0)")
         command = [sys.executable, "-c", COUNTS, endpoints]
         told = [tmp_path / "1", tmp_path / "2"]

@@ -13,8 +13,10 @@ import lastgood.sqlite
 import lastgood.sync
 from lastgood_server.cluster.datalock import HALTED
 from lastgood_server.tools.local import LocalCluster
-from lastgood_server.tools.probe import fetch, wait_until
+from lastgood_server.tools.probe import wait_until
 from tests.cluster.recovering import recover
+from tests.cluster.users import get, metric
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 PATIENCE_S = 60
@@ -32,6 +34,7 @@ def test_lost_machines_halt_and_clients_stay_with_the_successor(games: LocalClus
         with closing(lastgood.sqlite.connect(store, "shop.db")) as shop:
             shop.execute("create table item (name)")
             shop.execute("insert into item values ('axe')")
+            until(lambda: get(f"{games.endpoints[2]}/v1/spaces/shop.db")[0] == 200)  # n3 has all that is acknowledged
             games.kill("n1")
             games.kill("n2")
             games.stop()
@@ -83,8 +86,7 @@ def test_a_majority_in_service_goes_on_beside_a_successor(games: LocalCluster) -
         assert wait_until(
             lambda: any(one.nodes == ["n1", "n2"] for one in told(games.endpoints[2])), timeout_s=PATIENCE_S
         )
-        metrics = [fetch(url, "/metrics") for url in games.endpoints]
-        assert all(reply is not None and b"lastgood_other_clusters 1.0" in reply.body for reply in metrics)
+        until(lambda: all(metric(url, "other_clusters") == 1 for url in games.endpoints))  # above, the leader has told
         for node_id in ("n1", "n2"):  # an upgrade, say
             games.restart(node_id)
             room.save({"gold": 2})

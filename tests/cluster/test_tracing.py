@@ -14,6 +14,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.local import LocalCluster
+from tests.waiting import until
 
 pytest.importorskip("opentelemetry.sdk", reason="the extra `tracing` is not installed")
 from opentelemetry import trace
@@ -69,7 +70,7 @@ async def test_a_write_shows_where_it_waited(cluster: LocalCluster, collector: C
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(OWN))
     trace.set_tracer_provider(provider)
-    leader = cluster.leader()
+    leader = until(cluster.leader)
     follower = next(node for node in cluster.nodes if node.id != leader)
     async with lastgood.connect(follower.http) as store:
         room = await store.space("traced", create=True)

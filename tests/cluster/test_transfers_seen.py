@@ -70,7 +70,7 @@ async def install(victim, looked):
 
 async def test_a_slow_link_packs_and_all_that_is_shown_agrees(world):
     cluster, fabric = world
-    leader = cluster.leader()
+    leader = await eventually(cluster.leader)
     victim, third = (cluster.node(node_id) for node_id in cluster.ids if node_id != leader)
     others = [leader, third.id]
     await asyncio.to_thread(fabric.isolate, victim.id)
@@ -120,7 +120,7 @@ async def test_an_install_that_writes_outrun_says_so_and_ends_when_they_stop(wor
     """While the first state is on its way all of it is written anew, and the journal is cut: another install follows,
     which has to bring as much. Only one node ever serves it: another one would go on with a newer state instead."""
     cluster, fabric = world
-    source = cluster.node(cluster.leader())
+    source = cluster.node(await eventually(cluster.leader))
     victim, third = (node for node in cluster.nodes if node.id != source.id)
     await asyncio.to_thread(fabric.isolate, victim.id)
     async with (

@@ -48,6 +48,7 @@ def test_what_only_the_old_nodes_have_is_brought_over(games: LocalCluster) -> No
     """ "Two clusters run": a node that was cut off was recovered, and the others, which had gone on, come back."""
     old, new = games.node("n1").http, games.node("n3").http
     save(old, "room-17", {"gold": 17})
+    assert state(new, "room-17") == {"gold": 17}  # a majority may be without n3
     games.stop(["n3"])
     save(old, "room-17", {"gold": 18})
     save(old, "room-18", {"gold": 5})
@@ -99,6 +100,7 @@ def test_a_copy_of_the_node_that_has_more_becomes_a_cluster(games: LocalCluster,
     games.start()
     games.wait_ready()
     save(first.http, "room-17", {"gold": 18})
+    assert state(last.http, "room-17") == {"gold": 18}  # a majority may be without n3
     games.stop()
     for node_id in ("n1", "n2"):
         shutil.rmtree(games.node(node_id).data)
@@ -109,13 +111,14 @@ def test_a_copy_of_the_node_that_has_more_becomes_a_cluster(games: LocalCluster,
     games.start(["n3"])
     until(lambda: "members remove n3" in run("status", "--endpoints", first.http), "nobody says what to do")
 
+    ports = free_ports(3)  # while n3 has its own
     run("members", "remove", "n3", "--endpoints", first.http)
     games.stop(["n3"])
     recover(games, "n3", "saved")
-    settings, saved = games.folder / "n3" / "node.toml", "http://127.0.0.1:{}".format(*(ports := free_ports(3)))
+    settings, saved = games.folder / "n3" / "node.toml", f"http://127.0.0.1:{ports[0]}"
     text = settings.read_text()
     for address, port in zip((last.http, last.raft, last.bulk), ports, strict=True):  # that no client knows
-        text = text.replace(address.rpartition(":")[2], str(port))
+        text = text.replace(f'{address.removeprefix("http://")}"', f'127.0.0.1:{port}"')
     settings.write_text(text)
     with subprocess.Popen([*COMMAND, "node", "--config", settings], stderr=subprocess.DEVNULL) as node:
         try:

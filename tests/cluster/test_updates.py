@@ -200,7 +200,7 @@ async def wrong_on(endpoint: str, expected: dict[str, bytes]) -> dict[str, bytes
     """What that node, from its own state alone, shows otherwise."""
     found: dict[str, bytes] = {}
     async with lastgood.connect(endpoint, timeout_s=PATIENCE_S) as one:
-        await one.cluster()
+        await one.space_info(CROWD[0])  # waits until that node has applied all
 
         async def look(name: str) -> None:
             found[name] = await lastgood.Space(one, await one.space_info(name, stale=True)).read(stale=True)

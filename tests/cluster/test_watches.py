@@ -93,8 +93,9 @@ def test_over_http(api: Client) -> None:
     api.good("PUT", f"/v1/spaces/{name}", {})
     first = api.good("GET", f"/v1/watch?space={name}")
     assert [one["lvc"] for one in first["spaces"]] == [0]
-    below = api.good("GET", "/v1/watch?prefix=watched-")
-    assert below["spaces"] is None
+    for node in api.endpoints:  # each notes changes from its first watch on
+        below = api.good("GET", "/v1/watch?prefix=watched-", node=node)
+        assert below["spaces"] is None
     api.good("PUT", f"/v1/spaces/{name}/data?offset=0", b"new")
     for place in (f"space={name}", "prefix=watched-"):
         found = api.good("GET", f"/v1/watch?{place}&index={below['index']}&wait=10s")

@@ -57,26 +57,31 @@ def test_each_event_is_counted_once(running, start, tmp_path) -> None:
             states = {name: store.space(f"words-{name}").load(default={"words": {}}) for name in PARTITIONS}
             return {name: state["words"] for name, state in states.items()}
 
+        def owners() -> dict[str, object]:
+            return {one.name: store.space_info(one.name).owner for one in store.spaces("words-")}
+
         write(4_000)
         first = start("stream_worker.py", *logs.values())
         until(lambda: len([one for one in store.spaces("words-") if one.lvc > 3]) == len(PARTITIONS))
         store.snapshot_many(prefix="words-", label="savepoint")
         first.send_signal(signal.SIGKILL)  # in the middle
+        before = owners().items()
         second = start("stream_worker.py", *logs.values())
+        until(lambda: before.isdisjoint(owners().items()))  # the first may have counted all
         until(lambda: counted() == written)
         write(3_000)
-        owners = {one.name: store.space_info(one.name).owner for one in store.spaces("words-")}
+        before = owners().items()
         start("stream_worker.py", logs["a"])  # from here on two workers share the partitions …
         doubled = start("stream_worker.py", logs["b"], logs["c"])  # … and one runs that nobody needs any more
-        until(lambda: all(store.space_info(name).owner != owner for name, owner in owners.items()))
+        until(lambda: before.isdisjoint(owners().items()))
         write(1_000)
         assert second.wait(60) == 0, "it has seen that others go on"
         until(lambda: counted() == written)
-        owners = {one.name: store.space_info(one.name).owner for one in store.spaces("words-")}
+        before = owners().items()
         store.rollback("words-", to="savepoint")
         write(1_000)
         until(lambda: counted() == written)
-        assert {one.name: store.space_info(one.name).owner for one in store.spaces("words-")} == owners
+        assert owners().items() == before
         assert doubled.poll() is None
 
 
