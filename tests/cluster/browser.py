@@ -28,6 +28,21 @@ QUIET = (
     "--remote-debugging-port=0",
 )
 WAIT_S = 60
+# Returns the middle of an element, and swallows clicks on others until `end` tells whether the element was missed.
+AIM = """(selector) => {
+  const one = document.querySelector(selector);
+  if (!one || one.disabled) return null;
+  let missed = true;
+  const judge = (event) => {
+    if (event.target.closest(selector)) missed = false;
+    else if (missed) event.preventDefault(), event.stopPropagation();
+  };
+  addEventListener("click", judge, true);
+  window.aimed = { end: () => (removeEventListener("click", judge, true), missed) };
+  one.scrollIntoView();
+  const box = one.getBoundingClientRect();
+  return [box.x + box.width / 2, box.y + box.height / 2];
+}"""
 
 
 def find():
@@ -114,25 +129,26 @@ class Page:
         return found["result"].get("value")
 
     async def until(self, expression):
-        """Waits until the expression is truthy in the page; gives its value."""
+        """Waits until the expression is truthy in the page; gives its value. It may use elements that come later."""
+        tried = f"try {{ {expression} }} catch (error) {{ if (!(error instanceof TypeError)) throw error; null }}"
         try:
             async with asyncio.timeout(WAIT_S):
-                while not (found := await self.value(expression)):
+                while not (found := await self.value(tried)):
                     await asyncio.sleep(0.05)
         except TimeoutError:
             shown = await self.value("`${location.href}\n${document.body.innerText}`")
-            raise AssertionError(f"not in {WAIT_S} s: {expression}\non the page {shown}") from None
+            raise TimeoutError(f"not in {WAIT_S} s: {expression}\non the page {shown}") from None
         return found
 
     async def click(self, selector):
         """A click of the mouse in the middle of the first element that fits."""
-        where = await self.until(
-            f"(() => {{ const one = document.querySelector({selector!r}); if (!one || one.disabled) return null;"
-            " one.scrollIntoView(); const box = one.getBoundingClientRect();"
-            " return [box.x + box.width / 2, box.y + box.height / 2]; })()"
-        )
-        for kind in ("mousePressed", "mouseReleased"):
-            await self.call("Input.dispatchMouseEvent", type=kind, x=where[0], y=where[1], button="left", clickCount=1)
+        async with asyncio.timeout(2 * WAIT_S):
+            while True:  # the page may move between aiming and clicking
+                x, y = await self.until(f"({AIM})({selector!r})")
+                for kind in ("mousePressed", "mouseReleased"):
+                    await self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+                if not await self.value("window.aimed?.end()"):
+                    return
 
     async def type(self, selector, text):
         """Into the first field that fits, as with a keyboard."""

@@ -178,12 +178,8 @@ async def test_users_move_promoted_and_back_by_clicks(page, endpoint):
         rules = {"default": "v1", "cohorts": [{"name": "c", "match": match, "target": "v2"}], "weights": shares}
         await store.kv.put("route/shop/v1/rules", json.dumps(rules).encode())
         await page.until(shown(f"group in {MARKUP}"))
-        await page.until(  # again and again: the page may still be busy with the step before, and drop a click
-            "[...document.querySelectorAll('main button:enabled')].some(one => one.innerText === 'Apply' && "
-            "(one.click(), true)) || "
-            "document.querySelector('section[aria-label=shop] [aria-label=\"Share of v3\"] button:nth-child(3)')"
-            "?.click()"
-        )
+        await page.click("section[aria-label=shop] [aria-label='Share of v3'] button:nth-child(3)")
+        await press_button(page, "Apply")
         await page.until(shown("weights[1].percent: 50, so the weights are 110 % together, at most 100"))
     assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
 
