@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from click.testing import CliRunner
 
 from lastgood_server.chaos.damage.bench import Bench
 from lastgood_server.tools.cli.main import cli
+from tests.cluster.users import metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -23,13 +25,12 @@ NODE = "n2"  # follows: a leader that loses its state first hands over
 
 @pytest.fixture(scope="module")
 def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
-    made = Bench(tmp_path_factory.mktemp("rot"), seed=5)
-    try:
-        made.store.move_leader("n1")
-        made.write(30)
-        yield made
-    finally:
-        made.close()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LASTGOOD_SCRUB_BYTES_PER_S", "0")  # only on request: each test decides who finds the damage
+        with closing(Bench(tmp_path_factory.mktemp("rot"), seed=5)) as made:
+            made.store.move_leader("n1")
+            made.write(30)
+            yield made
 
 
 def verify(bench: Bench) -> tuple[int, dict]:
@@ -39,6 +40,20 @@ def verify(bench: Bench) -> tuple[int, dict]:
 
 def segments(bench: Bench, log: str) -> list[Path]:
     return sorted((bench.data(NODE) / log).glob("*.seg"))
+
+
+@contextmanager
+def at_rest(bench: Bench) -> Iterator[None]:
+    """Pauses the node after its next checkpoint. A running one writes to its segments, and deletes old ones."""
+    index = bench.store.cluster().commit_index
+    until(lambda: metric(bench.cluster.node(NODE).http, "checkpoint_index") >= index)
+    bench.cluster.pause(NODE)
+    try:
+        threads = Path(f"/proc/{bench.cluster.pid_of(NODE)}/task")
+        until(lambda: all(") T " in (thread / "stat").read_text() for thread in threads.iterdir()))
+        yield
+    finally:
+        bench.cluster.resume(NODE)
 
 
 def rot(path: Path) -> None:
@@ -53,8 +68,9 @@ def rot(path: Path) -> None:
 
 def test_a_closed_journal_segment_of_a_running_node(bench: Bench) -> None:
     bench.write(20)
-    closed = segments(bench, "journal")[0]
-    rot(closed)
+    with at_rest(bench):
+        closed = segments(bench, "journal")[2]  # older ones may be about to go
+        rot(closed)
     code, report = verify(bench)
     (node,) = report["nodes"]
     assert code == 1 and closed.name in " ".join(node["damages"])
@@ -68,12 +84,14 @@ def test_undo_segments_of_a_running_node(bench: Bench) -> None:
     """A read of the past comes upon it: it is refused by name, and answered when another node's state has come."""
     bench.write(20)
     begun = bench.log_bytes(NODE)
-    for segment in segments(bench, "undo"):
-        rot(segment)
+    with at_rest(bench):
+        for segment in segments(bench, "undo"):
+            rot(segment)
     bench.check_answers(NODE)  # states of the window among them
+    until(lambda: '"state.fetched"' in bench.said(NODE, begun))
     said = bench.said(NODE, begun)
-    assert '"read.damaged"' in said and '"undo.rotten"' in said and '"state.fetched"' in said
-    assert verify(bench)[0] == 0
+    assert '"read.damaged"' in said and '"undo.rotten"' in said
+    until(lambda: verify(bench)[0] == 0)
     bench.write(5)
     bench.check_answers(NODE)
 
@@ -81,7 +99,8 @@ def test_undo_segments_of_a_running_node(bench: Bench) -> None:
 def test_undo_segments_of_a_killed_node(bench: Bench) -> None:
     """Nobody reads the past: the scrub comes upon it."""
     bench.write(20)
-    bench.cluster.kill(NODE)
+    with at_rest(bench):
+        bench.cluster.kill(NODE)
     begun = bench.log_bytes(NODE)
     for segment in segments(bench, "undo"):
         rot(segment)
