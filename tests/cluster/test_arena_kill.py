@@ -89,11 +89,11 @@ def test_killed_and_started_again_and_again(tmp_path: Path) -> None:
             model.do(next(coming))
             done += 1
         arena = LocalArena(PAGES * PAGE, Settings(path=path, **SETTINGS))
-        if bytes(arena.memory) != model.kept[-1][1]:  # one more had happened
+        kept = [int(snapshot.label[1:]) if snapshot.label else 0 for snapshot in reversed(arena.snapshots())]
+        if kept[-1] != model.kept[-1][0]:  # one more had happened, which need not have changed a byte
             model.do(next(coming))
             done += 1
         assert bytes(arena.memory) == model.kept[-1][1]
-        kept = [int(snapshot.label[1:]) if snapshot.label else 0 for snapshot in reversed(arena.snapshots())]
         numbers = [number for number, _ in model.kept]
         assert kept == numbers[-len(kept) :] and len(kept) >= len(numbers) - 1
         model.kept = model.kept[-len(kept) :]
