@@ -25,10 +25,12 @@ runtime.real_system = lambda: replace(system.real_system(), wall_ms=lambda: syst
 sys.exit(main())
 """
 STEP_S = 4.0  # a busy machine takes a second for a question
+# The leader that is ahead must stay until it is killed, also if it stands still for a second.
+PATIENT = {"election_ms_min": 1500, "election_ms_max": 1900, "leader_fallback_ms": 3000}
 
 
 def test_a_length_of_time_by_every_door(started, tmp_path):
-    cluster = started(command=(sys.executable, "-c", NODE))
+    cluster = started(command=(sys.executable, "-c", NODE), settings=PATIENT)
     user = User(cluster, tmp_path)
     with lastgood.sync.connect(cluster.endpoints) as store:
         store.move_leader("n1")
@@ -58,11 +60,9 @@ def test_a_length_of_time_by_every_door(started, tmp_path):
                 assert one.space("room-1").rollback_dry_run(text()).pages_changed == 1
             query = urllib.parse.urlencode({"at": text(), "path": "/gold"})
             assert get_json(f"{node.http}/v1/spaces/room-1/state?{query}") == 17, node.id
-            for words in (
-                ["state", "show", f"room-1@{text()}", "gold"],
-                ["sql", f"shop@{text()}", "select gold from t"],
-            ):
-                assert "17" in user.run(*words, "--endpoints", node.http), (node.id, words)
+            where = ("--endpoints", node.http)
+            assert "17" in user.run("state", "show", f"room-1@{text()}", "gold", *where), node.id
+            assert "17" in user.run("sql", f"shop@{text()}", "select gold from t", *where), node.id
         assert get_json(f"{cluster.nodes[1].http}/v1/keys/rollback", {"prefix": "config/", "at": text()})["keys"] == 1
         assert store.kv.get("config/gold").value == b"17"
         assert store.rollback("room-", to=ago()).changed == 1 and room.load() == {"gold": 17}

@@ -22,7 +22,8 @@ from tests.cluster.users import Writer, metric
 pytestmark = pytest.mark.cluster
 WRITERS = 6
 BLOCKED_DRAIN_MS = 60_000
-NODE_SETTINGS = {"drain_ms": BLOCKED_DRAIN_MS}
+# A leader that hears nobody would step down after a second, and end the write that its drain is to wait for.
+NODE_SETTINGS = {"drain_ms": BLOCKED_DRAIN_MS, "leader_fallback_ms": BLOCKED_DRAIN_MS}
 
 
 def test_a_rolling_restart_fails_no_request_and_loses_no_write(running: LocalCluster) -> None:
