@@ -15,6 +15,7 @@ import msgspec
 
 from lastgood.api import OPERATIONS
 from lastgood_server.cluster.api.requests import Router
+from tests.waiting import until
 
 PROBLEM = {"type", "title", "status", "detail", "code", "retryable"}
 ROUTER = Router(OPERATIONS)
@@ -70,7 +71,16 @@ class Client:
         finally:
             connection.close()
 
-    def ask(self, method: str, target: str, document: Any = None, *, node: str = "", **headers: str) -> Reply:
+    def ask(self, method: str, target: str, document: Any = None, **rest: Any) -> Reply:
+        """The first answer but `no_leader`, with which nothing has happened: busy machines have elections unasked."""
+
+        def answered() -> Reply | None:
+            reply = self.ask_once(method, target, document, **rest)
+            return None if reply.code == "no_leader" else reply
+
+        return until(answered, f"no leader for {method} {target}", timeout_s=self.timeout_s)
+
+    def ask_once(self, method: str, target: str, document: Any = None, *, node: str = "", **headers: str) -> Reply:
         """A request with a JSON body (or bytes as they are); the answer must be one that OpenAPI tells of."""
         sent = {name.replace("_", "-"): value for name, value in headers.items()}
         body = document
@@ -86,6 +96,11 @@ class Client:
         reply = self.ask(method, target, document, **rest)
         assert reply.status < 300, reply
         return reply.body
+
+    def catch_up(self, space: str) -> None:
+        """Returns when every node has applied what was acknowledged."""
+        for node in self.endpoints:
+            self.good("GET", f"/v1/spaces/{space}", node=node)
 
     def check(self, method: str, target: str, reply: Reply) -> None:
         """The answer's form: a problem from 400 on, else the type that the operation has for this status."""

@@ -2,7 +2,6 @@
 
 import json
 import signal
-import time
 
 import pytest
 from click.testing import CliRunner
@@ -12,6 +11,7 @@ from lastgood.codes import CODES
 from lastgood_server.cluster.api.requests import BINDERS
 from lastgood_server.tools.cli.main import cli
 from tests.cluster.contract_client import ROUTER, as_json, b64, snapshots, stream_all
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -162,6 +162,8 @@ def prepared(api, room, row):
         asked = {"label": "v3", "deadline_s": 60, "holder": HOLDER}
         opened = api.good("POST", f"/v1/spaces/{room}/updates", asked)
         target = target.replace("{update}", str(opened["id"]))
+    if row[0] == "getSpace":  # a stale read of a space does not wait for it
+        api.catch_up(room)
     if row[0] == "getRoute":
         put_route(api, "contract")
     if row[0] == "getKv":
@@ -395,7 +397,7 @@ def test_a_seq_over_the_window_is_rate_limited(api, contract_cluster, room):
 
 def test_unknown_outcome_when_the_leader_falls_silent(api, contract_cluster, room):
     """A write that was passed on to a leader which then answers nothing: nobody can say, so nobody claims."""
-    leader = contract_cluster.leader()
+    leader = until(contract_cluster.leader)
     follower = next(node for node in contract_cluster.ids if node != leader)
     api.good("PUT", f"/v1/spaces/{room}/data?offset=0", b"x", node=follower)  # the way is open
     contract_cluster.signal(leader, signal.SIGSTOP)
@@ -407,31 +409,30 @@ def test_unknown_outcome_when_the_leader_falls_silent(api, contract_cluster, roo
     finally:
         contract_cluster.signal(leader, signal.SIGCONT)
     contract_cluster.wait_ready(timeout_s=60)
-    deadline = time.monotonic() + 20
-    while (
-        again := api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"y", Idempotency_Key=f"{room}-unknown")
-    ).status != 200:
-        assert again.body["retryable"], again
-        assert time.monotonic() < deadline, again
-    assert again.body["lvc"] == 6  # once, whichever attempt it was
+
+    def written():
+        again = api.ask_once("PUT", f"/v1/spaces/{room}/data?offset=0", b"y", Idempotency_Key=f"{room}-unknown")
+        assert again.status == 200 or again.body["retryable"], again
+        return again.status == 200 and again.body
+
+    assert until(written)["lvc"] == 6  # once, whichever attempt it was
 
 
 def test_no_leader_without_a_majority(api, contract_cluster, room):
     """One node of three: it is alive, not ready, refuses what needs the others, and still answers stale reads."""
     left, *gone = contract_cluster.ids
+    api.catch_up(room)
     contract_cluster.stop(gone)
     try:
-        deadline = time.monotonic() + 20
-        while api.raw("GET", "/readyz", node=left).status != 503:
-            assert time.monotonic() < deadline
+        until(lambda: api.raw("GET", "/readyz", node=left).status == 503, "it stays ready", timeout_s=20)
         assert api.ask("GET", "/livez", node=left).status == 200
         for reply in (
-            api.ask("GET", f"/v1/spaces/{room}", node=left),
-            api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"x", node=left),
-            api.ask("POST", "/v1/sessions", node=left),
+            api.ask_once("GET", f"/v1/spaces/{room}", node=left),
+            api.ask_once("PUT", f"/v1/spaces/{room}/data?offset=0", b"x", node=left),
+            api.ask_once("POST", "/v1/sessions", node=left),
         ):
             assert (reply.status, reply.code, reply.body["retryable"]) == (503, "no_leader", True)
-        assert api.ask("GET", f"/v1/spaces/{room}?consistency=stale", node=left).status == 200
+        assert api.ask_once("GET", f"/v1/spaces/{room}?consistency=stale", node=left).status == 200
         assert api.good("GET", "/v1/cluster", node=left)["leader"] is None
         assert api.ask("GET", "/v1/transfers", node=left).status == 200
     finally:

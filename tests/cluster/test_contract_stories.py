@@ -11,6 +11,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.cluster.contract_client import b64, snapshots
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -220,34 +221,38 @@ def test_events_as_a_stream_go_on_where_they_stopped(api, contract_cluster, room
     assert all(int(number) == event["seq"] for number, event in everywhere[0])
 
 
-def test_a_long_answer_is_of_one_version(api, contract_cluster, room):
+def test_a_long_answer_is_of_one_version(api, room):
     """Reads of 3 MiB while every byte changes again and again: none may show two writes."""
     size = 3 * 1024 * 1024
 
     def write(value):
         body = msgspec.msgpack.encode({"writes": [{"offset": 0, "data": bytes([value]) * size}]})
-        return api.ask(
-            "POST", f"/v1/spaces/{room}/tx", body, node=contract_cluster.ids[0], Content_Type="application/msgpack"
-        )
+        api.good("POST", f"/v1/spaces/{room}/tx", body, node="n1", Content_Type="application/msgpack")
+        api.catch_up(room)  # the journal holds one such write: a node that misses two installs, and refuses reads
 
-    assert write(1).status == 200
+    def write_while_it_is_read():
+        for value in range(2, 7):
+            write(value)
+            until(lambda value=value: value in seen, "no read shows the write")
+
+    seen = set()
+    write(1)
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
-        writing = pool.submit(lambda: [write(value).status for value in range(2, 7)])
-        seen = set()
+        writing = pool.submit(write_while_it_is_read)
         while not writing.done():
             reply = api.ask("GET", f"/v1/spaces/{room}/data")
             assert (reply.status, len(reply.body)) == (200, size)
             assert len(set(reply.body)) == 1
             assert int(reply.headers["x-lastgood-lvc"]) == 4 + reply.body[0]
             seen.add(reply.body[0])
-        assert writing.result() == [200] * 5
-    assert len(seen) > 1
+        writing.result()
 
 
 def test_metrics_of_a_node_that_works(api, contract_cluster, room):
     """Every family has a source: what is fed by work has moved on the leader."""
-    api.good("POST", f"/v1/spaces/{room}/rollback", {"to": 1})
-    text = api.raw("GET", "/metrics", node=contract_cluster.leader()).body.decode()
+    leader = until(contract_cluster.leader)
+    api.good("POST", f"/v1/spaces/{room}/rollback", {"to": 1}, node=leader)
+    text = api.raw("GET", "/metrics", node=leader).body.decode()
     found = {sample.name: sample.value for family in text_string_to_metric_families(text) for sample in family.samples}
     for name in (
         "lastgood_applied_index",
@@ -284,7 +289,8 @@ def test_an_update_that_is_not_confirmed_goes_back_by_itself(api, contract_clust
     opened = api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": 0.3})
     assert (opened["state"], opened["rollback"], opened["ended"]) == ("open", None, None)
     assert opened["deadline"] > opened["opened"]
-    api.ask("PUT", f"/v1/spaces/{room}/data?offset=4096", b"bad")  # unless the deadline has passed already
+    bad = api.ask("PUT", f"/v1/spaces/{room}/data?offset=4096&epoch={before['epoch']}", b"bad")
+    assert bad.status == 200 or bad.code == "stale_epoch", bad  # the deadline may have passed already
     (event,) = api.good("GET", f"/v1/events?index=0&wait=15s&space={room}&types=update.expired")
     assert (event["id"], event["label"], event["snapshot"]) == (opened["id"], "v3", opened["snapshot"])
     for node in contract_cluster.ids:
