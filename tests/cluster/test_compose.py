@@ -16,6 +16,7 @@ import sys
 import textwrap
 import urllib.error
 import urllib.request
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -64,8 +65,9 @@ def missing() -> str | None:
     return None
 
 
-def ask(method: str, url: str, body: bytes | None = None, kind: str = "application/json") -> tuple[int, Any]:
-    request = urllib.request.Request(url, data=body, method=method, headers={"Content-Type": kind})
+def ask(method: str, url: str, body: bytes | None = None, key: str = "") -> tuple[int, Any]:
+    headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
+    request = urllib.request.Request(url, data=body, method=method, headers=headers)
     try:
         with urllib.request.urlopen(request, timeout=5) as answer:
             raw, status = answer.read(), answer.status
@@ -77,6 +79,16 @@ def ask(method: str, url: str, body: bytes | None = None, kind: str = "applicati
         return status, json.loads(raw)
     except ValueError:
         return status, raw
+
+
+def decided(method: str, url: str, body: bytes | None = None) -> tuple[int, Any]:
+    """The first answer that an election has not spoiled. A change is repeated under its key, so it counts once."""
+    key = "" if method == "GET" else uuid.uuid4().hex
+    return until(lambda: (found := ask(method, url, body, key))[0] not in (0, 503, 504) and found, f"{method} {url}")
+
+
+def leader() -> str:
+    return until(lambda: decided("GET", f"{URLS[0]}/v1/cluster")[1]["leader"], "nobody leads")
 
 
 def believe(ca: str, token: str) -> None:
@@ -101,35 +113,21 @@ def healthy(node: str) -> bool:
 def write_all(first: int, stop: int, urls: list[str]) -> None:
     """One acknowledged write a page; a refusal or an unknown outcome is tried again under its key."""
     for number in range(first, stop):
-        body = b"%016d" % number
 
-        def put(number: int = number, body: bytes = body) -> bool:
-            for url in urls:
-                request = urllib.request.Request(
-                    f"{url}/v1/spaces/box/data?offset={number * 4096}",
-                    data=body,
-                    method="PUT",
-                    headers={"Idempotency-Key": f"w{number}"},
-                )
-                try:
-                    with urllib.request.urlopen(request, timeout=5) as answer:
-                        return bool(answer.status == 200)
-                except OSError:
-                    continue
-            return False
+        def put(number: int = number) -> bool:
+            target = f"/v1/spaces/box/data?offset={number * 4096}"
+            return any(ask("PUT", url + target, b"%016d" % number, f"w{number}")[0] == 200 for url in urls)
 
         until(put, f"write {number}")
 
 
 def roots() -> set[str]:
-    """The root of one fresh snapshot as every node computed it by itself; none while a leader is elected."""
-    status, made = ask("POST", f"{URLS[0]}/v1/spaces/box/snapshots", b"{}")
-    if status == 503:
-        return set()
+    """The root of one fresh snapshot as every node computed it by itself."""
+    status, made = decided("POST", f"{URLS[0]}/v1/spaces/box/snapshots", b"{}")
     assert status == 201, made
     seen = []
     for url in URLS:
-        status, body = ask("GET", f"{url}/v1/spaces/box/snapshots/{made['id']}?consistency=stale")
+        status, body = decided("GET", f"{url}/v1/spaces/box/snapshots/{made['id']}?consistency=stale")
         assert status == 200, body
         seen.append(body["root"])
     return set(seen)
@@ -222,34 +220,34 @@ def test_up_kill_partition_heal_down_up(engine: None) -> None:
         until(lambda node=node: healthy(node), f"{node} healthy", timeout_s=90)
     assert ask("GET", f"{URLS[0]}/readyz")[0] == 0, "it needs no certificate"
     believe(*(run("docker", "exec", container("n1"), "cat", f"{SECRETS}/{name}") for name in ("ca.pem", "admin.token")))
-    assert ask("PUT", f"{URLS[0]}/v1/spaces/box", b"{}")[0] in (200, 201)
+    assert decided("PUT", f"{URLS[0]}/v1/spaces/box", b"{}")[0] in (200, 201)
     write_all(0, 20, URLS)
 
-    leader = ask("GET", f"{URLS[0]}/v1/cluster")[1]["leader"]
-    run("docker", "kill", "-s", "KILL", container(leader))
-    others = [url for node, url in zip(("n1", "n2", "n3"), URLS, strict=True) if node != leader]
+    killed = leader()
+    run("docker", "kill", "-s", "KILL", container(killed))
+    others = [url for node, url in zip(("n1", "n2", "n3"), URLS, strict=True) if node != killed]
     write_all(20, 40, others)
-    run("docker", "start", container(leader))
-    until(lambda: healthy(leader), f"{leader} healthy again", timeout_s=90)
+    run("docker", "start", container(killed))
+    until(lambda: healthy(killed), f"{killed} healthy again", timeout_s=90)
 
     network = f"{PROJECT}_lastgood"
-    cut = ask("GET", f"{URLS[0]}/v1/cluster")[1]["leader"]
+    cut = leader()
     cut_container = container(cut)
     run("docker", "network", "disconnect", network, cut_container)
     others = [url for node, url in zip(("n1", "n2", "n3"), URLS, strict=True) if node != cut]
     write_all(40, 60, others)
     run("docker", "network", "connect", "--alias", cut, network, cut_container)
     until(lambda: all(ask("GET", f"{url}/readyz")[0] == 200 for url in URLS), "all three ready", timeout_s=60)
-    until(lambda: len(roots()) == 1, "equal roots")
+    assert len(roots()) == 1
 
     run(*compose(), "down")
     run(*compose(), "up", "-d", "--no-build")
     for node in ("n1", "n2", "n3"):
         until(lambda node=node: healthy(node), f"{node} healthy after down and up", timeout_s=90)
     for number in range(60):
-        status, body = ask("GET", f"{URLS[number % 3]}/v1/spaces/box/data?offset={number * 4096}&length=16")
+        status, body = decided("GET", f"{URLS[number % 3]}/v1/spaces/box/data?offset={number * 4096}&length=16")
         assert (status, body) in ((200, b"%016d" % number), (200, number)), (number, status, body)
-    until(lambda: len(roots()) == 1, "equal roots")
+    assert len(roots()) == 1
 
 
 def image_of_release(name: str, folder: Path) -> str:
@@ -280,7 +278,7 @@ def test_upgrade_one_by_one_renew_certificates_and_go_on_after_a_halt(
     for node in nodes:
         until(lambda node=node: healthy(node), f"{node} healthy", timeout_s=90)
     believe(*(run("docker", "exec", container("n1"), "cat", f"{SECRETS}/{name}") for name in ("ca.pem", "admin.token")))
-    assert ask("PUT", f"{nodes['n1']}/v1/spaces/box", b"{}")[0] == 201
+    assert decided("PUT", f"{nodes['n1']}/v1/spaces/box", b"{}")[0] == 201
 
     monkeypatch.setenv("LASTGOOD_IMAGE", IMAGE)
     for number, node in enumerate(nodes):
@@ -307,7 +305,7 @@ def test_upgrade_one_by_one_renew_certificates_and_go_on_after_a_halt(
     run(*compose(), "restart", "n3")
     until(lambda: healthy("n3"), "n3 healthy again", timeout_s=90)
     for number in range(40):
-        assert int(ask("GET", f"{nodes['n3']}/v1/spaces/box/data?offset={number * 4096}&length=16")[1]) == number
+        assert int(decided("GET", f"{nodes['n3']}/v1/spaces/box/data?offset={number * 4096}&length=16")[1]) == number
 
 
 def test_full_volumes(engine: None, tmp_path: Path) -> None:
@@ -321,15 +319,15 @@ def test_full_volumes(engine: None, tmp_path: Path) -> None:
         until(lambda node=node: healthy(node), f"{node} healthy", timeout_s=90)
     believe(*(run("docker", "exec", container("n1"), "cat", f"{SECRETS}/{name}") for name in ("ca.pem", "admin.token")))
     for space in ("box", "other"):
-        assert ask("PUT", f"{URLS[0]}/v1/spaces/{space}", b"{}")[0] == 201
+        assert decided("PUT", f"{URLS[0]}/v1/spaces/{space}", b"{}")[0] == 201
 
     def put(space: str, number: int) -> int:
         return ask("PUT", f"{URLS[0]}/v1/spaces/{space}/data?offset={number << 20}", os.urandom(1 << 20))[0]
 
     refused = next(number for number in range(300) if put("box", number) == 507)
     assert refused
-    assert ask("GET", f"{URLS[0]}/v1/spaces/box/data?offset=0&length=16")[0] == 200
-    assert ask("DELETE", f"{URLS[0]}/v1/spaces/box")[0] == 204
+    assert decided("GET", f"{URLS[0]}/v1/spaces/box/data?offset=0&length=16")[0] == 200
+    assert decided("DELETE", f"{URLS[0]}/v1/spaces/box")[0] == 204
     until(lambda: put("other", 0) == 200, "a write after there was room", timeout_s=60)
     for node in volumes:
         assert run("docker", "inspect", "-f", "{{.RestartCount}}", container(node)).strip() == "0"
