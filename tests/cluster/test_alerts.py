@@ -91,8 +91,8 @@ class Watched:
     def fired(self, matching: str = "") -> set[str]:
         """Alerts that have fired since the start, on those nodes."""
         query = f'count by (alertname) (last_over_time(ALERTS{{alertstate="firing"{matching}}}[1h]))'
-        answer = ask(self.url, f"/api/v1/query?query={quote(query)}")
-        assert answer is not None and answer[0] == 200, answer
+        answer = until(lambda: ask(self.url, f"/api/v1/query?query={quote(query)}"), "Prometheus does not answer")
+        assert answer[0] == 200, answer
         return {row["metric"]["alertname"] for row in answer[1]["data"]["result"]} - OF_TIME
 
     def on(self, node_id: str) -> str:
@@ -127,12 +127,13 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
 def test_each_fault_has_its_alert_and_normal_work_has_none(watched: Watched, tmp_path: Path) -> None:
     cluster, trust = watched.cluster, watched.trust
     watched.start()
-    stop = threading.Event()
+    stop, no_backup = threading.Event(), threading.Lock()
     repository = tmp_path / "backups"
 
     def back_up_on_schedule() -> None:
         while not stop.wait(5):
-            watched.back_up(repository)
+            with no_backup:
+                watched.back_up(repository)
 
     with lastgood.sync.connect(cluster.endpoints, cafile=trust.cafile, token=trust.token) as store:
         room = store.space("room", create=True)
@@ -153,8 +154,9 @@ def test_each_fault_has_its_alert_and_normal_work_has_none(watched: Watched, tmp
             assert watched.fired() == set()
 
             # First, or a backup that ends by the wrong clock would be an hour younger than it is.
-            repository.rename(tmp_path / "away")
-            repository.write_text("no folder")
+            with no_backup:
+                repository.rename(tmp_path / "away")
+                repository.write_text("no folder")
             watched.pages["n1"].wall_clock(shift_s=3600)
             certs.renew(cluster.folder / "certs", ["n2"], days=7, now=certs.utc_now())
             take_all(cluster.node("n3").data)

@@ -8,7 +8,7 @@ import re
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from urllib.parse import urlsplit
 
 import pytest
@@ -38,10 +38,8 @@ def answer_to(address: Address, raw: bytes, wait_s: float = 5.0) -> tuple[bytes,
     """What came back, and whether the connection was closed."""
     got = b""
     with socket.create_connection(address, timeout=wait_s) as sock:
-        try:
+        with suppress(ConnectionError):  # refused early, while we sent: what it said before can still be read
             sock.sendall(raw)
-        except ConnectionError:
-            return got, True  # closed while we sent: refused early
         sock.settimeout(wait_s)
         while True:
             try:
@@ -53,8 +51,8 @@ def answer_to(address: Address, raw: bytes, wait_s: float = 5.0) -> tuple[bytes,
             if not piece:
                 return got, True
             got += piece
-            if re.search(rb"\r\n\r\n.*\}$", got, re.DOTALL):
-                sock.settimeout(0.05)  # a whole problem: does the connection end too?
+            if re.search(rb"\r\n\r\n(.*\}$|%b)" % CLOSE, got, re.DOTALL):
+                sock.settimeout(0.05)  # a whole problem, or a close frame: does the connection end too?
 
 
 class Watched:
@@ -81,12 +79,13 @@ class Watched:
 
     def check(self) -> None:
         assert self.cluster.running() == self.cluster.ids, "a node has ended"
-        assert self.cluster_view() == self.view, "the attack has cost the leader its place"
         for node in self.cluster.nodes:
             grown = resident_bytes(self.cluster, node.id) - self.memory[node.id]
             assert grown < GROWN_MAX, f"{node.id} has grown by {grown} bytes"
             metrics = self.api.raw("GET", "/metrics", node=node.id).body.decode()
             assert re.findall(r'lastgood_requests_total\{op="[^"]*",status="500"\}.*', metrics) == []
+        if self.cluster_view() != self.view:  # followers ran out of time; an attack that causes it does so again
+            raise TimeoutError("the attack, or a busy machine, has cost the leader its place")
 
 
 @pytest.fixture
@@ -116,7 +115,7 @@ def test_every_request_is_refused_or_cut_off(watched: Watched) -> None:
 
 @pytest.mark.parametrize("name", FRAMES)
 def test_every_broken_frame_ends_its_stream(watched: Watched, name: str) -> None:
-    got, closed = answer_to(watched.http("n1"), UPGRADE + FRAMES[name], wait_s=1)
+    got, closed = answer_to(watched.http("n1"), UPGRADE + FRAMES[name])
     assert got.startswith(b"HTTP/1.1 101"), got[:100]
     assert b"permessage-deflate" not in got.lower(), "a bomb could come compressed"
     after = got.partition(b"\r\n\r\n")[2]

@@ -84,9 +84,10 @@ def test_the_command_says_it_by_its_exit_status(tmp_path, monkeypatch):
         timeout=120,
         check=False,
     )
-    assert good.returncode == 0, good.stdout + good.stderr
+    assert good.stdout, good.stderr
     document = json.loads(good.stdout)
-    assert document["holds"] is True
+    check({row["name"] for row in document["findings"] if not row["holds"]}, good.stdout + good.stderr)
+    assert (good.returncode, document["holds"]) == (0, True), good.stderr
     assert {row["name"] for row in document["findings"]} >= {"linearizable", "exactly once", "nodes are equal"}
     assert list(tmp_path.glob("lastgood-chaos-*")) == []
     wrong = subprocess.run([*call, "no-such-thing"], capture_output=True, text=True, timeout=60, check=False)

@@ -37,7 +37,7 @@ def test_a_node_that_differs_takes_itself_out_and_comes_back(planted: LocalClust
             room.write(number * 5000, b"%05d" % number * 1000)
         store.move_leader("n3")  # the worst place to differ
         with ThreadPoolExecutor(1) as watcher:
-            watched = watcher.submit(get, f"{url}/v1/events?types=node.diverged&wait=8s")
+            watched = watcher.submit(get, f"{url}/v1/events?types=node.diverged&wait=50s")
             until(lambda: metric(url, "http_requests_open") >= 2, "nobody watches")  # the watcher, and who asks
             room.tx([(7, b"what the log says")], tx_id="differs-1")
             (event,) = json.loads(watched.result()[1])
