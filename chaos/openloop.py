@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
+from math import inf
 from time import perf_counter
 
 import aiohttp
@@ -60,12 +61,12 @@ class _Stream:
     def open(self) -> int:
         return len(self._sent_at)
 
-    async def send_at(self, rate: float, seconds: float) -> None:
+    async def send_at(self, rate: float, seconds: float, catch_up_s: float) -> None:
         """`rate` requests a second for so long, but never more than OPEN_MAX open."""
         started = last = perf_counter()
         due = 0.0
         while (now := perf_counter()) - started < seconds:
-            due += rate * (now - last)
+            due += rate * min(now - last, catch_up_s)
             last = now
             while due >= 1:
                 count = min(int(due), MESSAGE_OPS_MAX)
@@ -104,10 +105,13 @@ class _Stream:
                 load.latencies.setdefault(status, []).append(now - self._sent_at.pop(number))
 
 
-async def run(url: str, *, streams: int, seconds: float, rate: float | None, depth: int = 64) -> Load:
+async def run(
+    url: str, *, streams: int, seconds: float, rate: float | None, depth: int = 64, catch_up_s: float = inf
+) -> Load:
     """`rate` writes a second in all, in an open loop; None: as many as a closed loop of `depth` a stream gets.
 
-    Each stream writes into a space of its own, `load-<number>`, which must be there.
+    Each stream writes into a space of its own, `load-<number>`, which must be there. After this process has stood still
+    it sends at once what became due meanwhile, but of `catch_up_s` at most.
     """
     load = Load()
     async with aiohttp.ClientSession() as session:
@@ -118,7 +122,7 @@ async def run(url: str, *, streams: int, seconds: float, rate: float | None, dep
         if rate is None:
             await asyncio.gather(*(stream.closed_loop(depth, seconds) for stream in made))
         else:
-            await asyncio.gather(*(stream.send_at(rate / streams, seconds) for stream in made))
+            await asyncio.gather(*(stream.send_at(rate / streams, seconds, catch_up_s) for stream in made))
         load.seconds = perf_counter() - started
         ends = perf_counter() + DRAIN_S
         while any(stream.open for stream in made) and perf_counter() < ends:

@@ -20,6 +20,8 @@ DELAY_MS = 5
 SETTINGS = {"batch_operations_max": 2, "batches_in_flight_max": 1, "queue_age_ms_max": 250}
 CAPACITY_MAX = SETTINGS["batch_operations_max"] * 1000 / (2 * DELAY_MS)  # writes/s: one batch for each round trip
 WAITED_S_MAX = 1.024  # in the queue, as the node itself saw it: the bound on age, a batch on its way, a slow machine
+# No burst makes up for a stall of this process: a node whose queue has run empty knows no pace, and would take it all.
+CATCH_UP_S = 0.04
 
 
 @pytest.fixture
@@ -41,7 +43,7 @@ async def test_ten_times_the_load(three) -> None:
             await store.space(f"load-{number}", create=True)
     leader, term = view(three.endpoints[0])
     url = three.node(leader).http
-    load = await openloop.run(url, streams=STREAMS, seconds=SECONDS, rate=10 * CAPACITY_MAX)
+    load = await openloop.run(url, streams=STREAMS, seconds=SECONDS, rate=10 * CAPACITY_MAX, catch_up_s=CATCH_UP_S)
     print(f"{load.statuses} p50={load.quantile(200, 0.5):.3f}s p99={load.quantile(200, 0.99):.3f}s")
     assert set(load.statuses) == {200, 429}, load.statuses
     assert load.unanswered == 0
