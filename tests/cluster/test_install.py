@@ -28,8 +28,19 @@ def world(tmp_path):
         yield cluster, fabric
 
 
+class HeldBack(Lag):
+    """The proxies stop the bytes soon after the share that is waited for: the last tenth takes only 0.1 s."""
+
+    async def until(self, share):
+        row = await super().until(0)
+        left = max(1, int((share + 0.05) * row["total_bytes"]) - row["done_bytes"])
+        for other in self.others:
+            self.arena.fabric.cut_after(other, self.victim, "bulk", left)
+        return await super().until(share)
+
+
 @asynccontextmanager
-async def lagging(world):
+async def lagging(world, kind=Lag):
     cluster, fabric = world
     async with (
         JudgeClient({node.id: node.http for node in cluster.nodes}) as door,
@@ -37,13 +48,13 @@ async def lagging(world):
     ):
         said = []
         arena = ArenaDrill(cluster, fabric, Workload(door, seed=1), door=door, seconds=0, seed=1, out=said.append)
-        yield Lag(arena, store, (await arena.followers())[0])
+        yield kind(arena, store, (await arena.followers())[0])
         assert not arena.failures, said
 
 
 @pytest.mark.parametrize("mib", [64, pytest.param(256, marks=pytest.mark.faults)])
 async def test_one_install_cut_at_10_50_and_90_percent(world, mib):
-    async with lagging(world) as lag:
+    async with lagging(world, HeldBack) as lag:
         try:
             await lag.make(mib * MIB, rate=2 * RATE)
             row, cuts = await lag.cut_at((0.1, 0.5, 0.9))
