@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import time
 from pathlib import Path
@@ -20,6 +21,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 SMALL = {"journal_bytes_max": 256 * 1024, "segment_bytes": 64 * 1024, "checkpoint_bytes": 64 * 1024}
+NOT_NOW = re.compile("in progress|did not take over within|leads now, not|is on its way already")
 
 
 @pytest.fixture
@@ -45,15 +47,20 @@ def roles(api: Client) -> dict[str, str]:
 
 
 def patiently(api: Client, method: str, target: str, body: Any = None) -> Any:
-    """A change of membership as a person makes it: again while there is no leader or another change is going on."""
+    """A change as a person makes it: again while there is no leader, another one goes on, or a successor is late."""
 
     def attempt() -> Any:
         reply = api.ask(method, target, body)
-        if reply.status in (503, 504) or (reply.status == 409 and "progress" in reply.body["detail"]):
+        if reply.status in (503, 504) or (reply.status == 409 and NOT_NOW.search(reply.body["detail"])):
             return None
         return reply
 
     return until(attempt)
+
+
+def lead(api: Client, node_id: str) -> None:
+    reply = patiently(api, "POST", "/v1/cluster/leader", {"id": node_id})
+    assert reply.body.get("leader") == node_id, reply
 
 
 def join(cluster: LocalCluster, api: Client, node_id: str) -> None:
@@ -106,7 +113,7 @@ def _changes(cluster: LocalCluster) -> None:
     # The leader dies with the change: it is made or it is not, and asking again is safe.
     leader = api.good("GET", "/v1/cluster")["leader"]
     if leader == "n3":
-        assert api.good("POST", "/v1/cluster/leader", {"id": "n1"})["leader"] == "n1"
+        lead(api, "n1")
         leader = "n1"
     api.ask("POST", "/v1/cluster/members", addresses(cluster, "n5"))
     cluster.kill(leader)
@@ -114,12 +121,13 @@ def _changes(cluster: LocalCluster) -> None:
     cluster.start([leader])
     assert set(roles(api)) == {"n1", "n2", "n3", "n4", "n5"}
     until(lambda: all(node["state"] == "ready" for node in api.good("GET", "/v1/cluster")["nodes"]))
-    assert patiently(api, "POST", "/v1/cluster/leader", {"id": "n2"}).body["leader"] == "n2"
+    lead(api, "n2")
     for node_id in ("n2", "n1"):  # the leader itself, and another one
         assert patiently(api, "DELETE", f"/v1/cluster/members/{node_id}").status == 204
     until(lambda: checks(cluster, "n2").get("member", {}).get("ok") is False)
     assert "was removed" in checks(cluster, "n2")["member"]["detail"]
     until(lambda: set(roles(api)) == {"n3", "n4", "n5"})
+    until(lambda: api.ask("GET", "/v1/spaces").status == 200)  # roles were the leader's: now n3 has applied as much
     added = api.good("GET", "/v1/events?index=0&types=member.added,member.removed")
     assert [(event["type"], event["id"]) for event in added] == [
         ("member.added", "n4"),
@@ -152,7 +160,7 @@ def test_a_dead_machine_is_replaced_and_what_is_wrong_is_refused(three: LocalClu
     assert api.ask("POST", "/v1/cluster/leader", {"id": "n4"}).status == 404
 
     # a machine dies with its disk; meanwhile no healthy one may go
-    api.good("POST", "/v1/cluster/leader", {"id": "n1"})
+    lead(api, "n1")
     cluster.kill("n2")
     until(lambda: {node["id"]: node["state"] for node in api.good("GET", "/v1/cluster")["nodes"]}["n2"] == "down")
     refused = until(lambda: (reply := api.ask("DELETE", "/v1/cluster/members/n3")).status == 409 and reply)
@@ -187,7 +195,7 @@ def test_a_node_with_an_older_journal_stands_in_for_nobody(three: LocalCluster) 
         return {node["id"]: node for node in api.good("GET", "/v1/cluster")["nodes"]}["n3"]
 
     api.good("PUT", "/v1/spaces/room", {})
-    api.good("POST", "/v1/cluster/leader", {"id": "n1"})
+    lead(api, "n1")
     until(lambda: api.ask("GET", "/v1/cluster/members/n2/safe-to-restart").status == 200)
     three.stop(["n3"])
     older = shutil.copytree(data, f"{data}.older")
@@ -216,7 +224,9 @@ def test_a_node_keeps_what_the_others_have_lost_until_it_joins_them_anew(three: 
     three.stop(["n3"])
     for content in (b"new", b"end"):
         assert patiently(api, "PUT", "/v1/spaces/room/data?offset=0", content).status == 200
-    time.sleep(0.5)  # then its disk knows that the last one was committed, too
+    for _ in range(10):  # after 0.1 s in which it runs, its disk knows that the last one was committed, too
+        api.raw("GET", "/v1/spaces/room/data")
+        time.sleep(0.05)
     three.kill("n1")
     three.kill("n2")
     shutil.rmtree(data)
@@ -245,7 +255,7 @@ def test_one_becomes_two_and_one_again(started) -> None:
         time.sleep(0.05)
     assert refused.status == 409
     join(cluster, api, "n2")
-    assert api.good("POST", "/v1/cluster/leader", {"id": "n2"})["leader"] == "n2"
+    lead(api, "n2")
     assert patiently(api, "DELETE", "/v1/cluster/members/n1").status == 204
     two = at(cluster, "n2")
     assert set(roles(two)) == {"n2"}

@@ -112,6 +112,7 @@ def test_a_node_that_joined_lately_knows_what_was_before(started):
         cluster.wait_ready()
         while {node.id: node.role for node in store.cluster().nodes}.get(late.id) not in ("follower", "leader"):
             time.sleep(0.1)
+        store.kv.put("joined", b"")  # after the entry that makes it a voter: no other change is taken before that
         store.remove_member("n1")  # which it replaces
         with lastgood.sync.connect([late.http]) as one:
             then = one.space("room")

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import time
+from functools import partial
 
 import pytest
 import pytest_asyncio
@@ -22,12 +23,20 @@ def world(tmp_path_factory):
         yield cluster, fabric
 
 
+async def settled(ask):
+    """The first answer that does not say to ask again, as a node's may that has only just found its leader."""
+    async with asyncio.timeout(60):
+        while (reply := await ask()).retryable:
+            await asyncio.sleep(0.02)
+    return reply
+
+
 @pytest_asyncio.fixture
 async def net(world):
     """A whole cluster before and after each test, and a door to it."""
     cluster, fabric = world
     async with JudgeClient({node.id: node.http for node in cluster.nodes}, timeout_s=3) as door:
-        assert (await door.put("n1", SPACE, {})).outcome == "ok"
+        assert (await settled(lambda: door.put("n1", SPACE, {}))).outcome == "ok"
         try:
             yield Net(cluster, fabric, door)
         finally:
@@ -181,12 +190,13 @@ async def test_a_key_settles_a_write_of_unknown_outcome_exactly_once(net):
     old = net.leader()
     net.fabric.isolate(old)
     body = {"writes": [{"offset": 64, "data": b"once"}]}
-    await net.door.post(old, f"{SPACE}/tx", body, key="settle-1", timeout_s=0.5)
+    post = partial(net.door.post, path=f"{SPACE}/tx", body=body, key="settle-1")
+    await post(old, timeout_s=0.5)
     new = net.leader(besides=(old,))
-    answers = [await net.door.post(new, f"{SPACE}/tx", body, key="settle-1", timeout_s=5)]
+    answers = [await settled(partial(post, new))]
     net.fabric.heal()
     await net.read_through(old)
-    answers += [await net.door.post(node, f"{SPACE}/tx", body, key="settle-1", timeout_s=5) for node in net.cluster.ids]
+    answers += [await settled(partial(post, node)) for node in net.cluster.ids]
     assert [reply.outcome for reply in answers] == ["ok"] * 4, answers
     assert len({reply.body["lvc"] for reply in answers}) == 1
     assert answers[-1].headers["Idempotency-Replayed"] == "true"
