@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import signal
 import sys
 import tempfile
 from collections import Counter
@@ -103,6 +101,13 @@ class Player:
         return phase, number
 
 
+async def all_write(players: list[Player]) -> None:
+    """Waits until each has made a write that is not on its way yet. So each knows of all rollbacks until now."""
+    begun = [player.sent for player in players]
+    while any(player.answered <= number for player, number in zip(players, begun, strict=True)):
+        await asyncio.sleep(0.05)
+
+
 class World:
     def __init__(self, clusters: dict[str, LocalCluster], seed: int) -> None:
         self.clusters, self.chance = clusters, Random(seed)
@@ -137,7 +142,7 @@ class World:
         self.phase = "before"
         for player in players:
             player.back = 0
-        await asyncio.sleep(0.2)
+        await all_write(players)
         lows = [player.answered for player in players]
         if kind == "rollback":
             await store.snapshot_many(prefix="room-", label=label)
@@ -154,9 +159,7 @@ class World:
             program.stdin.write(b"\n")
             await program.stdin.drain()
         await self.kill(store, program, victim, 0.04)
-        begun = [player.answered for player in players]
-        while any(player.answered <= number for player, number in zip(players, begun, strict=True) if not player.back):
-            await asyncio.sleep(0.05)
+        await all_write(players)
         await asyncio.sleep(0.2)
         times = Counter(player.back for player in players)
         if len(times) > 1 or max(times) > 1:
@@ -179,8 +182,7 @@ class World:
             with suppress(ProcessLookupError):
                 program.kill()
         elif victim:
-            os.kill(self.clusters[victim].pid_of("n1"), signal.SIGKILL)
-            await asyncio.sleep(0.3)
+            await asyncio.gather(asyncio.to_thread(self.clusters[victim].kill, "n1"), asyncio.sleep(0.3))
             await asyncio.to_thread(self.clusters[victim].start)
             await asyncio.to_thread(self.clusters[victim].wait_ready)
         await program.communicate()

@@ -45,8 +45,10 @@ def start_worker():
     if kind == "not closing descriptors":
         worker = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"], close_fds=False)
     else:
-        worker = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
+        runs = multiprocessing.get_context("fork").Event()
+        worker = multiprocessing.get_context("fork").Process(target=lambda: (runs.set(), time.sleep(600)))
         worker.start()
+        runs.wait()  # it can't close what it has inherited before it runs
     print(worker.pid, flush=True)
     time.sleep(600)
 async def serve():
@@ -119,9 +121,10 @@ def check_kills(cluster: LocalCluster, room: str, seed: int, kills: int) -> None
             life.kill()
             if node is not None:
                 cluster.restart(node)
+            opened = [one.id for one in store.updates(limit=100)]  # one more may be on its way, and stays empty
             store.space(room)  # waits for what the dead one held
             states |= {one.id: one.state for one in store.updates(limit=100)}
-            assert "open" not in states.values()
+            assert "open" not in {states[update] for update in opened}
             best = max([best, *(tick for _, tick, update in life.said if states[update] == "confirmed")])
 
 
@@ -233,16 +236,16 @@ def test_by_http(whole: LocalCluster, room: lastgood.SyncSpace) -> None:
     place = f"/v1/spaces/{room.name}"
     room.load(default=None)  # a rollback of another test is news to this program
     room.save(GOOD)
-    asked = {"label": "v2", "deadline_s": LONG_S, "holder": {"id": "go-1", "lost_s": 1}}
+    asked = {"label": "v2", "deadline_s": LONG_S, "holder": {"id": "go-1", "lost_s": 1.5}}
     opened = api.good("POST", f"{place}/updates", asked)
     assert opened["holder"] == asked["holder"]
-    for _ in range(4):
-        time.sleep(0.5)
+    ends = time.monotonic() + 2
+    while time.monotonic() < ends:  # each answer takes up to 0.1 s
         assert api.good("POST", f"{place}/updates/{opened['id']}/hold")["state"] == "open"
     assert api.good("GET", f"{place}?holder=go-2")["state"] == "active", "answered while the dead one held it"
     assert api.ask("POST", f"/v1/updates/{opened['id']}/hold").code == "conflict"
     found = api.good("GET", f"/v1/updates/{opened['id']}")
-    assert (found["state"], found["reason"]) == ("aborted", "its holder go-1 was not heard of for 1 s")
+    assert (found["state"], found["reason"]) == ("aborted", "its holder go-1 was not heard of for 1.5 s")
 
 
 @pytest.mark.full

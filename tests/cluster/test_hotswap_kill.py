@@ -63,9 +63,11 @@ def test_killed_at_any_moment(running: LocalCluster, tmp_path: Path, arena: bool
             return host_child.shown(space.read() if arena else space.load())
 
         def judge() -> None:
+            opened = {one.id for one in store.updates()}  # one more may be on its way, in which nothing is written
             state = look()
             assert state["bad"] == 0 and game.saved <= state["turn"] <= game.last + 1, (state, game.saved, game.last)
-            assert all(one.state != "open" for one in store.updates()), "what is loaded does not go back later"
+            still = {one.id for one in store.updates() if one.state == "open"}
+            assert not opened & still, "what is loaded does not go back later"
             game.saved = state["turn"]
 
         for phase, ticks_max in MOMENTS:
