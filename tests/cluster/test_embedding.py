@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import random
 import subprocess
 import sys
 from pathlib import Path
@@ -68,7 +69,7 @@ def tick(state):
     return state["turn"]
 
 def invariant(state):
-    return state["turn"] < 1000
+    return state["turn"] < 10_000_000  # ticks go on while a version is loaded, thousands on a busy machine
 """
 
 
@@ -104,13 +105,13 @@ async def test_a_bad_swap_takes_the_cluster_back(
         async with hotswap.Host(code, {"turn": 0}, codec=codec, limits=limits, guard=guard) as host:
             good, seen = await swap(write(tmp_path, "v2", 2))
             assert good.live and await room.read() == b"%08d" % seen[-1]
-            bad, _ = await swap(write(tmp_path, "v3", 400))
+            bad, _ = await swap(write(tmp_path, "v3", 4_000_000))
             assert (bad.live, bad.reason, bad.guard_error) == (False, hotswap.Reason.INVARIANT, None)
             after = [update.state for update in await store.updates.list(space=room.name)]
             assert after == ["aborted", "confirmed"]
             turn = await host.tick()
             await room.write(0, b"%08d" % turn)
-            assert host.version == "v2" and turn % 2 == seen[-1] % 2 and turn < 400
+            assert host.version == "v2" and turn % 2 == seen[-1] % 2 and turn < 4_000_000
             assert await room.read() == b"%08d" % turn
 
 
@@ -223,8 +224,10 @@ def test_a_server_that_does_not_start(tmp_path: Path, status: int, words: str) -
         cluster.start()
 
 
-def test_a_port_that_was_taken_meanwhile(tmp_path: Path) -> None:
+def test_a_port_that_was_taken_meanwhile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next try takes others."""
+    chance = random.Random(1)  # by luck the same ports are drawn twice in one of 300 runs
+    monkeypatch.setattr(random, "SystemRandom", lambda: chance)
     script = tmp_path / "lastgood"
     script.write_text(
         f"#!/bin/sh\ncd {tmp_path}\necho $* >> asked\n"

@@ -201,16 +201,16 @@ async def test_each_combination_of_full_disks_under_load(small_disks: LocalClust
                 if answer is not None
             }
 
-        def told() -> bool:
+        def told() -> dict[str, tuple[int, str]] | None:
             """Out of service while another node has room, else all stay."""
             found = disk_checks()
             out = {name for name, (status, _) in found.items() if status == 503}
-            known = all(found[node.id][1] for node in victims if node.id in found)
-            return known and out == ({node.id for node in victims} if full != "all" else set())
+            known = all(node.id in found and found[node.id][1] for node in victims)
+            return found if known and out == ({node.id for node in victims} if full != "all" else set()) else None
 
-        await eventually(told, f"{disk_checks()}")
+        checks = await eventually(told, f"{disk_checks()}")
         for node in victims:
-            detail = disk_checks()[node.id][1]  # a checkpoint may have given some bytes back
+            detail = checks[node.id][1]  # a checkpoint may have given some bytes back
             assert f"{node.data} has " in detail and "bytes free, and writes need" in detail
         lost = [followers[1].id] if full == "one, and one is lost" else []
         for node_id in lost:

@@ -56,7 +56,8 @@ def test_a_rolling_upgrade(clusters: tuple[LocalCluster, LocalCluster]) -> None:
         target = f"/v1/spaces/room/data?offset={at}&length=3&consistency=stale"
         return {str(api.raw("GET", target, node=node_id).body) for node_id in IDS}
 
-    with lastgood.sync.connect(old.endpoints) as store, Writer(old.endpoints) as load:
+    load = Writer(old.endpoints, timeout_s=60, unreachable_s=60)  # for as long as all nodes take to start at once
+    with lastgood.sync.connect(old.endpoints) as store, load:
         room = store.space("room", create=True)
 
         def canary(at: int) -> None:

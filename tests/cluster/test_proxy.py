@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import socket
 import subprocess
 import time
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ import msgspec
 import pytest
 
 import lastgood
+from lastgood_server.tools.local import HOST, free_ports
 from tests.cluster.contract_client import Client
 from tests.cluster.users import listens
 from tests.contract.test_nginx import NGINX, TEMPORARY
@@ -29,8 +29,7 @@ MANUAL = Path(__file__).parents[2] / "docs/operations.md"
 def proxy(running, tmp_path: Path) -> Iterator[str]:
     """The URL of an NGINX before the node. Its log has a line for each request."""
     (location,) = re.findall(r"```nginx\n(location .*?)```", MANUAL.read_text(encoding="utf-8"), re.DOTALL)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        host, port = free.getsockname()
+    host, (port,) = HOST, free_ports(1)  # not one that the kernel may give to somebody else meanwhile
     (tmp_path / "nginx.conf").write_text(
         f"""daemon off; master_process off; pid {tmp_path}/pid; error_log stderr;
         events {{}}

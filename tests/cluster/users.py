@@ -97,16 +97,16 @@ def resident_bytes(cluster: LocalCluster, node_id: str) -> int:
 class Writer(threading.Thread):
     """Counts up in a space of its own during a `with` block, by the SDK. No write may fail, be lost or count twice."""
 
-    def __init__(self, endpoints: Sequence[str], space: str = "load") -> None:
+    def __init__(self, endpoints: Sequence[str], space: str = "load", **limits: float) -> None:
         super().__init__()
         self.count = 0
-        self._endpoints, self._space = endpoints, space
+        self._endpoints, self._space, self._limits = endpoints, space, limits
         self._ended = threading.Event()
         self._failure: BaseException | None = None
 
     def run(self) -> None:
         try:
-            with lastgood.sync.connect(self._endpoints) as store:
+            with lastgood.sync.connect(self._endpoints, **self._limits) as store:
                 room = store.space(self._space, create=True)
                 while not self._ended.wait(0.002):
                     done = room.write(0, b"%08d" % (self.count + 1))
