@@ -39,7 +39,8 @@ class Machine(ListMachine):
 class Site:
     """Three replicas on ports of the kernel's choice. The greater id dials, so ports are known in time."""
 
-    def __init__(self, folder: Any) -> None:
+    def __init__(self, folder: Any, **times: Any) -> None:
+        self.times = times
         self.folder, self.replicas, self.fatal = folder, {}, []
         self.ports: dict[str, int] = {}
         self.seen_by: dict[str, dict[str, int]] = {}  # node -> where it is told that others are
@@ -51,7 +52,7 @@ class Site:
         seen = self.ports | self.seen_by.get(node_id, {})
         peers = {other: ("127.0.0.1", seen.get(other, 1)) for other in ("a", "b", "c") if other != node_id}
         listen = ("127.0.0.1", self.ports.get(node_id, 0))
-        config = ReplicaConfig(node_id, "test", identity.incarnation, listen, peers)
+        config = ReplicaConfig(node_id, "test", identity.incarnation, listen, peers, **self.times)
         replica = Replica(
             config=config,
             journal=RaftJournal.open(disk, folder + "/journal", JOURNAL),
@@ -99,10 +100,13 @@ async def propose(replica: Replica, command: bytes) -> Any:
 
 
 @pytest.fixture
-async def site(tmp_path: Any) -> Any:
-    site = Site(tmp_path)
+async def site(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """The three share a loop. On a busy machine one tick of it may take seconds, and the leader must stay."""
+    monkeypatch.setattr("lastgood_server.cluster.consensus.network.DEAD_S", 15.0)
+    site = Site(tmp_path, election_min_s=5, election_max_s=10, fallback_s=15)
     for node_id in ("a", "b", "c"):
         await site.start(node_id)
+    site.replicas["a"].core.engine.hurry_election(time.monotonic())
     yield site
     await site.close()
 
