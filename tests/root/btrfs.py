@@ -31,12 +31,12 @@ def mounted() -> Iterator[Path]:
 
 
 def fill(mount: Path) -> None:
-    os.sync()
+    sh("sync", "-f", str(mount))  # of all file systems it would keep what the power cuts of other tests have to lose
     for nbytes in (1 << 20, PAGE):
         with suppress(OSError), open(mount / f"fill-{nbytes}", "wb", buffering=0) as file:
             while True:
                 file.write(os.urandom(nbytes))
-        os.sync()
+        sh("sync", "-f", str(mount))
 
 
 def a_mapped_file_of_a_node() -> None:

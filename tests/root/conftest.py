@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.chaos.namespaces import MARK, way_in
+from tests.run import OUT_OF_TIME
 
 ROOT = Path(__file__).resolve().parents[2]
 ASK = "import json; from lastgood_server.chaos.namespaces import furnish; "
@@ -50,6 +51,8 @@ def inside(possible):
         possible(*capabilities)
         command = [*way_in()[0], "env", f"{MARK}=1", sys.executable, "-m", module, name]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout_s, cwd=ROOT)
+        if done.returncode and done.stderr.rstrip().rpartition("\n")[2].startswith(OUT_OF_TIME):
+            raise TimeoutError(done.stdout + done.stderr)
         assert done.returncode == 0, done.stdout + done.stderr
 
     return run

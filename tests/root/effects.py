@@ -21,10 +21,12 @@ PORT = 9000
 COUNTER = """
 import itertools, select, socket, sys, time
 got, seen, patience = socket.socket(socket.AF_INET, socket.SOCK_DGRAM), [], None
+got.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)  # or it loses what comes while this process stands still
 got.bind(("0.0.0.0", 9000))
 print("ready", flush=True)
-while True:  # until all is sent, and then until it has been quiet for a while
-    ready, _, _ = select.select([got] if patience else [got, sys.stdin], [], [], patience)
+while True:  # until all is sent, and then until it has been quiet: for long while datagrams are still due
+    quiet = patience and (20 if len({number for number, _ in seen}) < int(sys.argv[1]) else patience)
+    ready, _, _ = select.select([got] if patience else [got, sys.stdin], [], [], quiet)
     if got in ready:
         seen.append((int(got.recv(2048)[:8]), time.monotonic()))
     elif not ready:
@@ -33,8 +35,7 @@ while True:  # until all is sent, and then until it has been quiet for a while
         patience = 0.25
 order = [number for number, _ in seen]
 late = sum(1 for one, other in itertools.pairwise(order) if other < one)
-span = seen[-1][1] - seen[0][1] if seen else 0
-print(len(order), len(set(order)), late, seen[0][1] if seen else 0, span)
+print(len(order), len(set(order)), late, *((seen[0][1], seen[-1][1]) if seen else (0, 0)))
 """
 SENDER = """
 import socket, sys, time
@@ -53,15 +54,18 @@ def three_nodes(seed=1):
         yield fabric
 
 
-def deliver(fabric, src, dst, count=100, more=0):
-    """Sends datagrams. Returns (how many arrived, different ones, out of order, seconds of the first, of all)."""
-    receiver = fabric.command_of(dst, [sys.executable, "-S", "-c", COUNTER])
+def deliver(fabric, src, dst, count=100, more=0, *, due=0):
+    """Sends datagrams, and waits for `due` different ones, since the switch is a process that may be late.
+
+    Returns (how many arrived, different ones, out of order, seconds to the first, to the last).
+    """
+    receiver = fabric.command_of(dst, [sys.executable, "-S", "-c", COUNTER, str(due)])
     sender = fabric.command_of(src, [sys.executable, "-S", "-c", SENDER, fabric.host_of(dst), str(count), str(more)])
     with subprocess.Popen(receiver, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "ready\n"
         sent = float(subprocess.run(sender, capture_output=True, text=True, check=True).stdout)
-        every, different, late, first, span = process.communicate()[0].split()
-    return int(every), int(different), int(late), float(first) - sent, float(span)
+        every, different, late, first, last = process.communicate()[0].split()
+    return int(every), int(different), int(late), float(first) - sent, float(last) - sent
 
 
 def cuts_are_directed():
@@ -85,21 +89,21 @@ def a_chain_cuts_the_ends():
 def the_switch_does_what_it_says():
     with three_nodes() as fabric:
         fabric.shape("n1", "n2", loss=0.1)
-        assert 800 <= deliver(fabric, "n1", "n2", 1000)[0] <= 970
-        assert deliver(fabric, "n2", "n1")[:2] == (100, 100), "the other direction is not lossy"
+        assert 800 <= deliver(fabric, "n1", "n2", 1000, due=800)[0] <= 970
+        assert deliver(fabric, "n2", "n1", due=100)[:2] == (100, 100), "the other direction is not lossy"
         fabric.shape("n1", "n2", delay_ms=50, jitter_ms=20)
-        every, _, late, first, _ = deliver(fabric, "n1", "n2")
+        every, _, late, first, _ = deliver(fabric, "n1", "n2", due=100)
         assert every == 100 and late > 5 and 0.03 <= first <= 5, (every, late, first)
         fabric.shape("n1", "n2", duplicate=0.5)
-        every, different, _, _, _ = deliver(fabric, "n1", "n2", 400)
+        every, different, _, _, _ = deliver(fabric, "n1", "n2", 400, due=400)
         assert different == 400 and 520 <= every <= 680, (every, different)
         fabric.shape("n1", "n2", rate=125_000)
-        _, _, _, _, span = deliver(fabric, "n1", "n2", 60, more=1000)
-        assert 0.35 <= span <= 5, f"60 kB at 1 Mbit/s took {span:.2f} s"
+        _, _, _, _, last = deliver(fabric, "n1", "n2", 60, more=1000, due=45)  # its queue takes no more at once
+        assert 0.35 <= last <= 5, f"60 kB at 1 Mbit/s took {last:.2f} s"
         fabric.cut("n1", "n2")
         assert deliver(fabric, "n1", "n2")[0] == 0, "a cut holds on the way through the switch too"
         fabric.clear()
-        assert deliver(fabric, "n1", "n2")[0] == 100
+        assert deliver(fabric, "n1", "n2", due=100)[0] == 100
         assert fabric.counts()["lost"] > 0
 
 
@@ -179,7 +183,7 @@ def full_frozen_and_read_only():
         made.thaw()
         writer.join(60)
         assert not writer.is_alive()
-        os.sync()
+        sh("sync", "-f", str(made.mount))
         made.fail_read_only()
         try:
             (made.mount / "never").write_bytes(b"x")

@@ -13,7 +13,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,10 +23,10 @@ import yaml
 from lastgood_server.chaos.namespaces import furnish, sh
 from lastgood_server.chaos.netns import NamespaceFabric
 from lastgood_server.tools.local import NODE_COMMAND
-from lastgood_server.tools.probe import ask, ready, ready_checks
+from lastgood_server.tools.probe import leader_of, ready, ready_checks
+from tests.waiting import until
 
 MANIFESTS = Path(__file__).parents[2] / "deploy/kubernetes"
-PATIENCE_S = 60  # ends a hang
 
 
 def environment_of(spec: dict[str, Any], pod: str, namespace: str) -> dict[str, str]:
@@ -90,14 +89,19 @@ class Pods:
 
     def wait_ready(self) -> str:
         """Until the readiness probe of each says yes. Returns who leads."""
-        until = time.monotonic() + PATIENCE_S
-        while not all(ready(ready_checks(self.url(node))) for node in self.running):
+
+        def known() -> str | None:
             assert all(process.poll() is None for process in self.running.values()), self.logs()
-            assert time.monotonic() < until, self.logs()
-            time.sleep(0.1)
-        answer = ask(self.url("n1"), "/v1/cluster")
-        assert answer is not None
-        return next(node for node, name in self.names.items() if name == answer[1]["leader"])
+            if not all(ready(ready_checks(self.url(node))) for node in self.running):
+                return None
+            return leader_of([self.url(node) for node in self.running])
+
+        try:
+            leader = until(known, "not all pods are ready")
+        except TimeoutError:
+            print(self.logs())
+            raise
+        return next(node for node, name in self.names.items() if name == leader)
 
     def logs(self) -> str:
         return "\n".join((self.folder / f"{node}.log").read_text()[-3000:] for node in self.running)

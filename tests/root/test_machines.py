@@ -40,9 +40,13 @@ def run(tmp_path, monkeypatch):
     return scenario
 
 
-def holds(status, broken, document):
+def in_time(broken, document):
     if broken and set(broken) <= OF_TIME:
         raise TimeoutError(document)  # a machine that was too slow for this run, not a promise that was broken
+
+
+def holds(status, broken, document):
+    in_time(broken, document)
     assert (status, broken) == (0, {}), document
 
 
@@ -60,6 +64,7 @@ def test_a_slice_of_the_nemesis_holds(run, tmp_path):
 @pytest.mark.full
 def test_a_power_cut_finds_who_acknowledges_too_early(run):
     _, broken, document = run("power-cut-all", 4, "--plant", "no-barrier")
+    in_time(broken, document)
     assert {"linearizable", "acknowledged writes are there"} & set(broken), document
 
 
