@@ -80,7 +80,7 @@ def test_several_processes_tell_of_every_test(tmp_path):
         (tmp_path / f"test_{name}.py").write_text("import os\ndef test_dies():\n    os._exit(3)\n")
     (tmp_path / "test_c.py").write_text("def test_well(): pass\ndef test_wrong(): assert 1 == 2\n")
     (tmp_path / "test_d.py").write_text(
-        "import pytest, time\n@pytest.mark.timeout(0.1)\ndef test_hangs(): time.sleep(99)\n"
+        "import pytest, time\n@pytest.mark.timeout(0.1, func_only=True)\ndef test_hangs(): time.sleep(99)\n"
     )
     command = [sys.executable, "-m", "tests.run", "-p", "pytest_timeout", str(tmp_path)]
     env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # they take most of the time

@@ -33,17 +33,11 @@ async def answer(reader):
 
 
 async def send(door, raw):
-    """One answer to raw bytes, and whether the connection was closed after it."""
+    """One answer to raw bytes."""
     reader, writer = await connect(door)
     try:
         writer.write(raw)
-        status, body = await answer(reader)
-        try:
-            async with asyncio.timeout(0.2):
-                closed = await reader.read(1) == b""
-        except TimeoutError:
-            closed = False
-        return status, body, closed
+        return await answer(reader)
     finally:
         writer.close()
 
@@ -219,8 +213,12 @@ async def test_a_body_below_the_least_rate_is_given_up(pieces):
     ],
 )
 async def test_what_could_be_read_in_two_ways_ends_the_connection(door, head, status):
-    found, body, closed = await send(door, head)
-    assert (found, closed, json.loads(body)["status"]) == (status, True, status)
+    reader, writer = await connect(door)
+    writer.write(head)
+    found, body = await answer(reader)
+    async with asyncio.timeout(10):  # far less than an idle one is kept
+        assert (found, await reader.read(1), json.loads(body)["status"]) == (status, b"", status)
+    writer.close()
 
 
 @pytest.mark.parametrize(("method", "path"), [("DELETE", "/v1/spaces/a"), ("POST", "/v1/spaces/a/snapshots")])
@@ -231,9 +229,9 @@ async def test_a_chunked_body_without_a_byte_is_none(door, method, path):
 
 
 async def test_the_absolute_form_with_our_name_is_answered(door):
-    found, _, _ = await send(door, b"GET http://LocalHost:1/livez?x HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    found, _ = await send(door, b"GET http://LocalHost:1/livez?x HTTP/1.1\r\nHost: localhost\r\n\r\n")
     assert found == 400  # livez takes no query: the path was found
-    found, _, _ = await send(door, b"GET http://localhost/livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    found, _ = await send(door, b"GET http://localhost/livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
     assert found == 200
 
 
@@ -250,7 +248,7 @@ async def test_the_absolute_form_with_our_name_is_answered(door):
 )
 async def test_a_member_that_is_there_twice_is_refused(door, body):
     head = SPACE + b"Content-Length: %d\r\n\r\n" % len(body)
-    status, found, _ = await send(door, head + body)
+    status, found = await send(door, head + body)
     assert (status, b"given twice" in found) == (400, True)
 
 

@@ -123,6 +123,7 @@ def test_one_way_cut_holds_bytes_until_the_heal(fabric, dial, way):
 
 def test_a_cut_of_one_listener_leaves_the_others(fabric, dial):
     bulk, raft = dial("bulk"), dial("raft")
+    ping(raft)  # the cut would reset a connection that the proxy has not accepted yet
     fabric.isolate("b", listeners=["raft"])
     ping(bulk)
     raft.sendall(b"z")
@@ -162,6 +163,7 @@ def test_the_end_of_a_connection_is_held_too(fabric, dial):
 
 def test_held_bytes_are_bounded_so_that_the_sender_feels_the_cut(fabric, dial):
     sock = dial("bulk")
+    ping(sock)
     fabric.cut("a", "b")
     sock.settimeout(0.5)
     sent = 0

@@ -118,7 +118,7 @@ async def test_a_body_that_is_sent_again_is_sent_from_its_beginning() -> None:
     assert b"".join(sent) == b"x" * 200_000
 
 
-async def test_what_takes_every_node_long_is_waited_for(cluster: FakeCluster) -> None:
+async def test_what_takes_every_node_long_is_waited_for(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Longer than `stall_s`: the patience grows until there is an answer."""
 
     class Slow(FakeNode):
@@ -131,9 +131,10 @@ async def test_what_takes_every_node_long_is_waited_for(cluster: FakeCluster) ->
     async with lastgood.connect(node.url, timing=replace(QUICK, unreachable_s=5.0)) as store:
         room = await store.space("room", create=True)
         assert await room.read(0, LONG) == b""
-    async with lastgood.connect(node.url, timing=replace(QUICK, timeout_s=0.1)) as store:
+        # Only now, over the connection that is open: to connect takes a busy machine longer than that.
+        monkeypatch.setattr(store.door, "_timing", replace(QUICK, timeout_s=0.1))
         with pytest.raises(lastgood.NoAnswer, match=r"was asked, and nothing came within 0\.\d+ s \(timeout_s"):
-            await (await store.space("room")).read(0, LONG)
+            await room.read(0, LONG)
     await node.stop()
 
 

@@ -256,8 +256,7 @@ def test_settings_of_single_nodes_never_leak_from_the_environment(tmp_path, monk
     cluster = LocalCluster.create(tmp_path, nodes=1, command=(sys.executable, "-c", env_check))
     cluster.start()
     with pytest.raises(LocalClusterError, match="None staging"):
-        for _ in range(100):
-            cluster.wait_ready(timeout_s=1)
+        cluster.wait_ready(timeout_s=20)
     cluster.stop()
 
 

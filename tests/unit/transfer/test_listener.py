@@ -59,8 +59,8 @@ def test_without_descriptors_it_waits_between_its_tries():
     """It took a whole processor, which the event loop of the same process needs."""
     short = Short()
     server = server_of(sockets=short)
-    server.start()
     began = time.monotonic()
+    server.start()
     assert short.several.wait(30)
     assert time.monotonic() - began >= 0.1
     server.stop()
