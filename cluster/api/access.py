@@ -47,7 +47,8 @@ def agent_of(request: web.BaseRequest) -> str:
 def program_of(request: web.BaseRequest) -> str:
     """Program that makes the request, without the part that tells its processes apart."""
     agent = agent_of(request)
-    if agent.startswith("Mozilla/"):  # as all browsers do, and pages of other sites are refused
+    # All browsers say both, PowerShell only the first. Pages of other sites are refused.
+    if agent.startswith("Mozilla/") and "Gecko" in agent:
         return "web console"
     named = SDK_AGENT.fullmatch(agent)
     return agent if named is None else named[1]

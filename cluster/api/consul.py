@@ -4,6 +4,7 @@ errors."""
 from __future__ import annotations
 
 import re
+from math import ceil
 from typing import Any, Final
 
 import msgspec
@@ -29,23 +30,9 @@ _DURATION: Final = re.compile(r"(?:[0-9]{1,9}(?:\.[0-9]{0,9})?(?:ns|us|µs|ms|s|
 _PART: Final = re.compile(r"([0-9.]+)([a-zµ]+)")
 _UNIT_MS: Final = {"ns": 1e-6, "us": 1e-3, "µs": 1e-3, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
 _NO_LOCKS: Final = "there are no sessions and locks here, only keys"
-_LOCKS: Final = frozenset({"lock", "unlock", "check-session"})
+_LOCKS: Final = ("lock", "unlock", "check-session")
 _encode: Final = msgspec.json.Encoder().encode
-
-
-class _Kv(msgspec.Struct, rename="pascal"):
-    verb: str
-    key: str
-    value: bytes | None = None
-    flags: int = 0
-    index: int = 0
-
-
-class _Operation(msgspec.Struct, rename={"kv": "KV"}):
-    kv: _Kv | None = None
-
-
-_operations: Final = msgspec.json.Decoder(list[_Operation]).decode
+_operations: Final = msgspec.json.Decoder(list[dict[str, dict[str, Any] | None]]).decode
 
 
 def is_consul(request: web.BaseRequest) -> bool:
@@ -101,12 +88,13 @@ def _list(asked: GetKv) -> ListKeys:
     many = asked.recurse is not None or asked.keys is not None
     if not asked.key and not many:
         raise ProblemError("bad_request", "a key is missing")
+    wait_ms = _wait_ms(asked.wait or "0")
     return ListKeys(
         key=None if many else asked.key,
         prefix=asked.key if many else None,
         only=None if asked.keys is None else "keys",
         index=asked.index or None,
-        wait="5m" if asked.wait is None else f"{_wait_ms(asked.wait)}ms",
+        wait=f"{wait_ms}ms" if wait_ms else "5m",  # 0 is Consul's default: such a watcher must not spin
         consistency="linearizable" if asked.stale is None else "stale",
     )
 
@@ -118,26 +106,41 @@ def _wait_ms(text: str) -> int:
         total = sum(float(number) * _UNIT_MS[unit] for number, unit in _PART.findall(text))
     except ValueError:
         raise ProblemError("bad_request", f"wait is {text[:80]!r}, which is no duration") from None
-    return min(round(total), WAIT_MS_MAX)
+    return min(ceil(total), WAIT_MS_MAX)
 
 
 def _steps(body: bytes) -> list[KeyStep]:
     try:
         operations = _operations(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ProblemError("bad_request", f"the body is no transaction: {error}") from error
     if len(operations) > KEY_STEPS_MAX:
         raise ProblemError("too_large", f"{len(operations)} operations, at most {KEY_STEPS_MAX} in a transaction")
-    rows = [one.kv for one in operations]
-    if None in rows:
+    return [_step(number, _members(one).get("kv")) for number, one in enumerate(operations)]
+
+
+def _members(given: dict[str, Any]) -> dict[str, Any]:
+    """Members of a JSON object as Go reads them: names in any letter case, and null as if it were left out."""
+    return {name.lower(): value for name, value in given.items() if value is not None}
+
+
+def _step(number: int, given: dict[str, Any] | None) -> KeyStep:
+    if given is None:
         raise _refused(501, "only operations on KV are known here")
-    if any(row.verb in _LOCKS for row in rows if row is not None):
+    row = _members(given)
+    if row.get("verb") in _LOCKS:
         raise _refused(501, _NO_LOCKS)
+    for name in ("namespace", "partition"):  # if ignored, the operation would hit the key of somebody else
+        if row.get(name, "") not in ("", "default"):
+            raise ProblemError("bad_request", f"operation {number}: there are no {name}s here, only keys")
+    if isinstance(row.get("value"), str):
+        row["value"] = row["value"].replace("\r", "").replace("\n", "")  # the command `base64` wraps its lines
+    if row.get("verb") == "get-tree":
+        row.setdefault("key", "")
     try:
-        steps = [(row.verb, row.key, row.value or b"", row.flags, row.index) for row in rows if row is not None]
-        return [msgspec.convert(dict(zip(KeyStep.__struct_fields__, step, strict=True)), KeyStep) for step in steps]
+        return msgspec.convert({name: row[name] for name in KeyStep.__struct_fields__ if name in row}, KeyStep)
     except msgspec.ValidationError as error:
-        raise ProblemError("bad_request", f"the body is no transaction: {error}") from error
+        raise ProblemError("bad_request", f"the body is no transaction: operation {number}: {error}") from error
 
 
 def _refused(status: int, why: str) -> ProblemError:
@@ -192,7 +195,7 @@ def plain(answer: Answer) -> Answer:
 
 def _told(answer: Answer, asked: ConsulRequest, said: tuple[int, Any]) -> Answer:
     """Answers a change with `said`. A refusal is passed on, unless it only means that a condition failed."""
-    if answer.status != 200 and not (is_problem(answer.body) and answer.body["code"] == "conflict"):
+    if answer.status != 200 and not (is_problem(answer.body) and "failed" in answer.body):
         return plain(answer)
     return Answer(said[0], _json(said[1], asked), dict(JSON))
 

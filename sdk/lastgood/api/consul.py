@@ -61,11 +61,15 @@ class ConsulRequest(Request, kw_only=True):
     dc: Ignored: there is one cluster.
     token: A token, for clients that send it here. Better are `X-Consul-Token` and `Authorization`.
     pretty: Indents the answer.
+    stale: Answer what the asked node has. Ignored by changes and transactions.
+    consistent: Show every change that was acknowledged before. This is the default.
     """
 
     dc: str | None = None
     token: str | None = None
     pretty: str | None = None
+    stale: str | None = None
+    consistent: str | None = None
 
 
 @operation("GET", KEY, Role.READ, list[ConsulKey] | list[str], *READ, status=(200, 404), content="consul")
@@ -79,9 +83,7 @@ class GetKv(ConsulRequest, kw_only=True):
     separator: Cut the names after the next one of these, as folders of a path.
     seperator: The same, as old clients spell it.
     index: Wait for a change after this `X-Consul-Index`.
-    wait: How long at most, as `10s` or `5m`.
-    stale: Answer what the asked node has.
-    consistent: Show every change that was acknowledged before. This is the default.
+    wait: How long at most, as `10s` or `5m`; 0: the default. No wait is longer than 50 s.
     """
 
     key: str
@@ -92,8 +94,6 @@ class GetKv(ConsulRequest, kw_only=True):
     seperator: str | None = None
     index: Natural = 0
     wait: str | None = None
-    stale: str | None = None
-    consistent: str | None = None
 
 
 @operation("PUT", KEY, Role.WRITE, bool, *READ, "update_in_progress", "storage_full", content="consul")

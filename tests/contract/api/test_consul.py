@@ -37,6 +37,9 @@ async def door():
         ("?recurse", {"prefix": ""}),
         ("a?keys&recurse", {"prefix": "a", "only": "keys"}),
         ("a?index=0&wait=9s", {"key": "a", "wait": "9000ms"}),
+        ("a?index=7&wait=0s", {"key": "a", "index": 7, "wait": "50000ms"}),
+        ("a?index=7&wait=", {"key": "a", "index": 7, "wait": "50000ms"}),
+        ("a?index=7&wait=5us", {"key": "a", "index": 7, "wait": "1ms"}),
         ("a?index=7", {"key": "a", "index": 7, "wait": "50000ms"}),
         ("a?index=7&wait=1m30.5s&stale=1&dc=dc1", {"key": "a", "index": 7, "wait": "50000ms", "consistency": "stale"}),
         ("a?index=7&wait=3h&consistent", {"key": "a", "index": 7, "wait": "50000ms"}),
@@ -59,7 +62,9 @@ async def test_all_keys_without_a_last_slash(door):
         ("PUT", "a/b", ("set", "a/b", b"x")),
         ("PUT", f"a?flags={2**64 - 1}&cas=0", ("cas", "a", b"x", 2**64 - 1)),
         ("PUT", "a?cas=7&token=t&pretty", ("cas", "a", b"x", 0, 7)),
+        ("PUT", "a?consistent=1", ("set", "a", b"x")),
         ("DELETE", "a", ("delete", "a")),
+        ("DELETE", "a?stale=1", ("delete", "a")),
         ("DELETE", "a?cas=7", ("delete-cas", "a", b"", 0, 7)),
         ("DELETE", "?recurse", ("delete-tree", "")),
     ],
@@ -113,6 +118,22 @@ async def test_a_transaction(door):
 
 
 @pytest.mark.parametrize(
+    ("operation", "step"),
+    [
+        ({"KV": {"Verb": "cas", "Key": "a", "value": "eA==", "flags": 1, "INDEX": 7}}, ("cas", "a", b"x", 1, 7)),
+        ({"kv": {"verb": "get", "key": "a"}, "Node": None}, ("get", "a")),
+        ({"KV": {"Verb": "set", "Key": "a", "Value": None, "Flags": None, "Index": None}}, ("set", "a")),
+        ({"KV": {"Verb": "set", "Key": "a", "Value": "eHh4\r\neA==\n", "Session": ""}}, ("set", "a", b"xxxx")),
+        ({"KV": {"Verb": "set", "Key": "a", "Flags": 2**64 - 1}}, ("set", "a", b"", 2**64 - 1)),
+        ({"KV": {"Verb": "get-tree", "Namespace": "default", "Partition": ""}}, ("get-tree", "")),
+    ],
+)
+async def test_a_transaction_is_read_as_consul_reads_it(door, operation, step):
+    assert (await door.ask("PUT", "/v1/txn?consistent", json=[operation]))[0] == 200
+    assert door.service.last.steps == [KeyStep(*step)]
+
+
+@pytest.mark.parametrize(
     ("method", "path", "body", "status", "text"),
     [
         ("GET", "kv/", None, 400, "a key is missing"),
@@ -136,6 +157,9 @@ async def test_a_transaction(door):
         ("PUT", "txn", b'[{"KV": {"Verb": "sett", "Key": "a"}}]', 400, "sett"),
         ("PUT", "txn", b'[{"KV": {"Verb": "set", "Key": "a", "Value": "*"}}]', 400, "base64"),
         ("PUT", "txn", b'[{"KV": {"Verb": "lock", "Key": "a"}}]', 501, "no sessions"),
+        ("PUT", "txn", b'[{"KV": {"Verb": "delete", "Key": "a", "Namespace": "b"}}]', 400, "no namespaces"),
+        ("PUT", "txn", b'[{"KV": {"Verb": "delete-tree", "Prefix": "a"}}]', 400, "`key`"),
+        ("PUT", "txn", b'[{"KV": {"Verb": ["set"], "Key": "a"}}]', 400, "operation 0"),
         ("PUT", "txn", b'[{"Session": {"Verb": "delete"}}]', 501, "only operations on KV"),
         ("PUT", "txn", b"[%s]" % b",".join([b'{"KV": {"Verb": "get", "Key": "a"}}'] * 129), 413, "129 operations"),
     ],
@@ -151,6 +175,20 @@ async def test_what_the_node_refuses_is_told_in_plain_text(door):
     for method, path in (("GET", "kv/a"), ("PUT", "kv/a"), ("DELETE", "kv/a"), ("PUT", "txn")):
         status, headers, said = await door.ask(method, f"/v1/{path}", data=TXN if method == "PUT" else None)
         assert (status, headers["Retry-After"], said) == (503, "1", b"nobody leads")
+
+
+async def test_only_a_failed_condition_is_false(door):
+    door.service.script = lambda op, args: problem("conflict", "needs feature level 2")
+    assert (await door.ask("PUT", "/v1/kv/a", data=b"x"))[::2] == (409, b"needs feature level 2")
+
+
+async def test_a_script_is_not_taken_for_the_console(door):
+    script = "Mozilla/5.0 (Windows NT 10.0; Microsoft Windows 10.0.19045; en-US) PowerShell/7.4.1"
+    firefox = "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0"
+    chrome = "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/126.0.0.0 Safari/537.36"
+    for agent, program in ((script, script), (firefox, "web console"), (chrome, "web console")):
+        await door.ask("PUT", "/v1/kv/a", data=b"x", headers={"User-Agent": agent})
+        assert door.service.last.author.program == program
 
 
 async def test_tokens_in_consuls_places():
