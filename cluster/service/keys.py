@@ -7,13 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import accumulate
 from math import inf
 from typing import Final
 
 from msgspec import UNSET
 
 from lastgood import requests
-from lastgood.answers import Found, KeyChange, KeyEntry, RouteChoice
+from lastgood.answers import Found, KeyBack, KeyChange, KeyEntry, RouteChoice
+from lastgood.api.operation import FLEET_KEYS, FLEET_MAP, STREAM_MESSAGE_BYTES_MAX
 from lastgood.names import is_space_name
 from lastgood.routes import BadRules, Router, parse_rules
 from lastgood.routes.state import (
@@ -38,6 +40,8 @@ from lastgood_server.node.results import KeptKeys, UpdateInfo
 FOUND_BYTES_MAX: Final = 8 << 20  # of an answer with all keys below a prefix
 LIST_BYTES: Final = 1 << 20  # of an answer with the next keys of a list
 ROW_BYTES: Final = 64  # of an entry besides its key and value
+KEYS_SHOWN_MAX: Final = 1_000  # by a dry run
+SHOWN_BYTES_MAX: Final = STREAM_MESSAGE_BYTES_MAX - 4096  # so that the answer fits into one message of the stream
 
 
 class KeyReads:
@@ -75,7 +79,10 @@ class KeyReads:
             )
             for change, row in changes(registry.kv, args.prefix, args.limit)
         ]  # fmt: skip
-        _check_size(args.prefix, sum(len(change.value or b"") for change in found))
+        sizes = [ROW_BYTES + len(change.key) + len(change.value or b"") for change in found]
+        if sum(sizes) > FOUND_BYTES_MAX:
+            detail = f"the newest {len(found)} changes below {args.prefix!r} have {sum(sizes)} bytes"
+            raise ProblemError("too_large", f"{detail}, at most {FOUND_BYTES_MAX}: set a lower limit")
         return Answer(200, found)
 
     def _answer(self, question: Question, index: int = 0) -> Answer:
@@ -136,6 +143,24 @@ def _check_size(prefix: str, size: int) -> None:
         raise ProblemError("too_large", f"what is below {prefix!r} has {size} bytes, at most {FOUND_BYTES_MAX}")
 
 
+def first_shown(backs: Sequence[KeyBack]) -> list[KeyBack]:
+    """Returns as many of the keys that a rollback would change as a dry run can show."""
+    first = backs[:KEYS_SHOWN_MAX]
+    sizes = accumulate(
+        ROW_BYTES + len(one.key.encode()) + len(one.value or b"") + len(one.then or b"") for one in first
+    )
+    return [one for one, size in zip(first, sizes, strict=True) if size <= SHOWN_BYTES_MAX]
+
+
+def check_fleet_stays(book: KvBook, steps: Iterable[requests.KeyStep]) -> None:
+    """Raises ProblemError for a step that deletes the keys of a fleet without naming them. Without its map, clients
+    would take this cluster for the whole service."""
+    for step in steps:
+        if step.verb == "delete-tree" and FLEET_KEYS[:-1].startswith(step.key) and book.get(FLEET_MAP) is not None:
+            detail = f"the fleet needs its own keys, {FLEET_KEYS}…: name a prefix that they don't begin with"
+            raise ProblemError("bad_request", detail)
+
+
 # ------------------------------------------------------------------
 # Checks of changes of routes.
 
@@ -193,6 +218,33 @@ def check_route_has_rules(book: KvBook, steps: Sequence[requests.KeyStep]) -> No
                 f"route {service!r} can't be at {name!r}, which has no rules: write {key!r} first, or in the same txn"
             )
             raise ProblemError("bad_request", f"{detail}; known versions: {', '.join(known)[:200] or 'none'}")
+
+
+def may_split_route(prefix: str, *, undo: bool) -> bool:
+    """True for a rollback that may take back only some keys of a route, and so make a state that never was."""
+    if prefix.startswith(ROUTES):
+        return undo or bool(prefix.removeprefix(ROUTES).partition("/")[2])
+    return undo and ROUTES.startswith(prefix)
+
+
+def check_rules_stay(book: KvBook, backs: Iterable[KeyBack]) -> None:
+    """Raises ProblemError for a rollback that leaves a working route at a version without rules, although others have
+    some."""
+    by_service: dict[str, list[requests.KeyStep]] = {}
+    for back in backs:
+        step = requests.KeyStep("delete" if back.then is None else "set", back.key, back.then or b"")
+        for service in _services([step]):
+            by_service.setdefault(service, []).append(step)
+
+    def in_force(steps: Sequence[requests.KeyStep], service: str) -> tuple[str, bool]:
+        name = (_value_after(book, steps, current_key(service)) or b"").decode("utf-8", "replace")
+        return name, _value_after(book, steps, rules_key(service, name)) is not None
+
+    for service, steps in by_service.items():
+        name, has_rules = in_force(steps, service)
+        if name and not has_rules and in_force((), service)[1] and _versions_with_rules(book, steps, service):
+            detail = f"route {service!r} would be at {name!r}, which would have no rules"
+            raise ProblemError("bad_request", f"{detail}: roll all of {service_prefix(service)!r} back to a time")
 
 
 def check_no_release(registry: Registry, steps: Sequence[requests.KeyStep]) -> None:

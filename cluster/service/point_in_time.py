@@ -26,7 +26,7 @@ from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, rfc3
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import refusal, unwrap
 from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.keys import check_no_release_below
+from lastgood_server.cluster.service.keys import check_no_release_below, check_rules_stay, first_shown, may_split_route
 from lastgood_server.cluster.service.reads import Reads, before_lvc
 from lastgood_server.cluster.service.staging import StageQueue
 from lastgood_server.cluster.service.timeline import with_time
@@ -52,7 +52,6 @@ from lastgood_server.node.space import SpaceState
 from lastgood_server.node.undone import changes_since
 
 KEPT_S: Final = 3_600.0  # lifetime of the hidden space, in case its node can't delete it
-KEYS_SHOWN_MAX: Final = 1_000  # by a dry run
 PAGES_A_TX: Final = 128  # half a MiB with the smallest page size
 
 T = TypeVar("T")
@@ -91,8 +90,10 @@ class PointInTime:
             index = unwrap(await self._reads.sliced(partial(keys_then, registry, args.prefix, at_ms)))
         if args.dry_run:
             reply(Answer(200, await self._keys_back(args.prefix, index, undo=args.undo)))
-        else:
-            self._writes.roll_back_keys(args, index, reply)
+            return
+        if may_split_route(args.prefix, undo=args.undo) and not self._writes.replayed(args):
+            await self._keys_back(args.prefix, index, undo=args.undo)  # for its refusals
+        self._writes.roll_back_keys(args, index, reply)
 
     async def _keys_back(self, prefix: str, index: int, *, undo: bool) -> answers.KeysRolledBack:
         await self._reads.caught_up()
@@ -110,7 +111,9 @@ class PointInTime:
             )
             if now != then:
                 changes.append(answers.KeyBack(key, now[0], then[0]))
-        return answers.KeysRolledBack(book.meta.newest, index - undo, len(changes), True, changes[:KEYS_SHOWN_MAX])
+        if may_split_route(prefix, undo=undo):
+            check_rules_stay(book, changes)
+        return answers.KeysRolledBack(book.meta.newest, index - undo, len(changes), True, first_shown(changes))
 
     def put_space(self, args: requests.PutSpace, reply: Reply) -> Coroutine[Any, Any, None] | None:
         fork = args.from_

@@ -17,7 +17,12 @@ from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, Repo
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, operation_of
 from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.keys import check_no_release, check_no_release_below, check_route_has_rules
+from lastgood_server.cluster.service.keys import (
+    check_fleet_stays,
+    check_no_release,
+    check_no_release_below,
+    check_route_has_rules,
+)
 from lastgood_server.node import commands as ops
 from lastgood_server.node import results
 from lastgood_server.node.levels import FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
@@ -288,8 +293,9 @@ class Writes:
         self._submit(operation_of(ops.KvOp, args, steps=steps), told, reply)
 
     def _check_steps(self, args: requests.PostKeys | requests.PostRollbacks) -> None:
-        """Raises ProblemError for steps that would break a route, or change one that a release controls."""
+        """Raises ProblemError for steps that would break a fleet or a route, or change one that a release controls."""
         if not self.replayed(args):
+            check_fleet_stays(self._host.machine.registry.kv, args.steps)
             check_route_has_rules(self._host.machine.registry.kv, args.steps)
             check_no_release(self._host.machine.registry, args.steps)
 

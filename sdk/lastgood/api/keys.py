@@ -149,7 +149,7 @@ class KeysRolledBack(Struct, frozen=True):
     to_index: Index whose state is back.
     keys: How many keys changed by it.
     dry_run: True for a dry run: nothing has changed.
-    changes: For a dry run the first 1,000 keys that would change.
+    changes: For a dry run the first keys that would change: at most 1,000, with 4 MiB.
     undo: The index to undo it with. Absent if no key changed.
 
     >>> before = await store.kv.list("motd")

@@ -4,12 +4,23 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec import UNSET
 
+from lastgood.answers import KeyBack
+from lastgood.api.operation import FLEET_MAP, STREAM_MESSAGE_BYTES_MAX
 from lastgood.requests import KeyStep
 from lastgood_server.cluster.api.answer import ProblemError
-from lastgood_server.cluster.service.keys import check_no_release, check_no_release_below, check_route_has_rules
+from lastgood_server.cluster.service.keys import (
+    check_fleet_stays,
+    check_no_release,
+    check_no_release_below,
+    check_route_has_rules,
+    check_rules_stay,
+    first_shown,
+    may_split_route,
+)
 from lastgood_server.node.kv import KvBook
 from lastgood_server.node.results import KeptKeys
 
@@ -61,6 +72,39 @@ def test_a_version_in_force_has_rules(keys: dict[str, bytes], steps: list[KeySte
 )
 def test_whatever_else_may_be_done(keys: dict[str, bytes], steps: list[KeyStep]) -> None:
     check_route_has_rules(book(**keys), steps)
+
+
+def test_a_rollback_of_some_keys_leaves_the_rules_in_force() -> None:
+    at_v2 = book(current=b"v2", v1__rules=V1, v2__rules=V2)
+    no_rules, to_v1 = KeyBack("route/shop/v2/rules", V2, None), KeyBack("route/shop/current", b"v2", b"v1")
+    for backs in ([no_rules], [KeyBack("route/shop/current", b"v2", b"v0")]):
+        with pytest.raises(ProblemError, match="would have no rules"):
+            check_rules_stay(at_v2, backs)
+    check_rules_stay(at_v2, [no_rules, to_v1, KeyBack("a", b"", None)])
+    check_rules_stay(at_v2, [no_rules, KeyBack("route/shop/current", b"v2", None)])
+    check_rules_stay(book(**SHOP), [KeyBack("route/shop/v1/rules", V1, None)])  # a setting like others again
+    prefixes = ["", "route/", "route/sh", "route/shop/", "route/shop/v2/", "config/shop/v2/"]
+    assert [one for one in prefixes if may_split_route(one, undo=False)] == ["route/shop/v2/"]
+    assert [one for one in prefixes if may_split_route(one, undo=True)] == prefixes[:-1]
+
+
+def test_a_dry_run_shows_what_one_message_holds() -> None:
+    large = [KeyBack(str(number), bytes(100_000), bytes(100_000)) for number in range(25)]
+    assert first_shown(large) == large[:20]
+    assert len(msgspec.msgpack.encode(large[:20])) < STREAM_MESSAGE_BYTES_MAX
+    assert len(first_shown([KeyBack("a", None, b"")] * 1001)) == 1000
+
+
+def test_the_keys_of_a_fleet_are_deleted_only_by_name() -> None:
+    keys = KvBook()
+    check_fleet_stays(keys, [KeyStep("delete-tree", "")])
+    keys.put(FLEET_MAP, b"{}", 0, 2)
+    for prefix in ("", "f", "fleet"):
+        with pytest.raises(ProblemError, match="the fleet needs its own keys"):
+            check_fleet_stays(keys, [KeyStep("delete-tree", prefix)])
+    check_fleet_stays(
+        keys, [KeyStep("delete-tree", "fleet/"), KeyStep("delete-tree", "fleets"), KeyStep("get-tree", "")]
+    )
 
 
 MOVED = b'{"default": "v1", "targets": {"v1": "http://b"}}'
