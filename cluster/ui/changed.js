@@ -62,7 +62,7 @@ export function Changed({ since = "", until = "", prefix = "", rows, show }) {
   const look = (event) => {
     event.preventDefault();
     const asked = Object.fromEntries(new FormData(event.currentTarget));
-    const [from, to] = [asked.since, asked.until].map((text) => timeText(text.trim(), clock.now()));
+    const [from, to] = [[asked.since, since], [asked.until, until]].map(([text, was]) => timeText(text.trim(), clock.now(), was));
     show({ since: from, until: to, prefix: asked.prefix.trim() });
   };
   const field = (name, value, label, rest) => html`<label>${label} <input key=${`${name}${value}`} name=${name}

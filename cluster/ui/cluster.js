@@ -1,6 +1,6 @@
 // The cluster and its health: the golden triangle, the nodes, and what this one says of itself.
 import { html, useEffect } from "./html.js";
-import { checks, follow, get } from "./session.js";
+import { checks, follow, get, lookForFleet } from "./session.js";
 import { useLoad } from "./store.js";
 import { count, duration, many, size } from "./format.js";
 import { useSamples } from "./metrics.js";
@@ -9,6 +9,7 @@ import { Plot } from "./plot.js";
 
 export function useCluster() {
   const { value, problem, again } = useLoad((signal) => get("v1/cluster", signal), [], 3000);
+  useLoad(lookForFleet, [], 3000);
   useEffect(() => follow((event) => (!event || /^(leader|member|node)\./.test(event.type)) && again()), []);
   return { cluster: value, problem };
 }

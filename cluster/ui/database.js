@@ -1,16 +1,16 @@
 // A SQLite database at one moment: the rows of its tables beside those of now, or what a query finds.
 import { html, useState } from "./html.js";
-import { ask, spacePath } from "./session.js";
+import { ask, json, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
 import { count, many } from "./format.js";
 import { Waiting } from "./parts.js";
 import { line } from "./tree.js";
 
 const ROWS = 500, COMPARED = 10;
-const TABLES = "select name from sqlite_master where type = 'table' and name not like 'sqlite_%' order by name";
+const TABLES = "select name from sqlite_master where type = 'table' and name not glob 'sqlite_*' order by name";
 const COLUMNS = "select name, pk from pragma_table_info(?) order by pk";
 const quoted = (name) => `"${name.replaceAll('"', '""')}"`;
-const same = (a, b) => JSON.stringify(a) === JSON.stringify(b);
+const same = (a, b) => json(a) === json(b);
 
 const sql = (space, at, query, signal, params = []) =>
   ask("POST", spacePath(space, "/sql"), { signal, body: { query, params, limit: ROWS, at: at === "live" ? null : at } });
@@ -41,7 +41,7 @@ async function compared(space, at, table, signal) {
     const places = columns.map((name) => answer.columns.indexOf(name));
     const key = then.keys.length ? then.keys.map((name) => answer.columns.indexOf(name)) : places;
     for (const row of answer.rows) {
-      let name = JSON.stringify(key.map((place) => row[place]));
+      let name = json(key.map((place) => row[place]));
       while (found.get(name)?.[side]) name += "'";  // the same row twice, in a table without a key
       found.set(name, { ...found.get(name), [side]: places.map((place) => row[place]) });
     }

@@ -24,19 +24,25 @@ export const day = (moment) => moment.toLocaleDateString("en-GB", { day: "numeri
 /** A moment in the address as the API takes it: `14:05` is the last time that it was so late here, unless it is a label.
     `10m ago` is counted there. */
 export function momentText(at, now) {
-  const clock = /^(\d{1,2}):(\d{2})(?::(\d{2}))?$/.exec(at);
+  const clock = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d))?$/.exec(at);
   if (!clock) return at;
   const then = new Date(now);
-  then.setHours(clock[1], clock[2], clock[3] ?? 0, 0);
-  if (then > now) then.setDate(then.getDate() - 1);
+  const set = () => then.setHours(clock[1], clock[2], clock[3] ?? 0, 0);
+  if (set() > now) then.setDate(then.getDate() - 1);
+  set();
+  if (then.getHours() !== Number(clock[1])) return at;  // clocks were put forward over it: the node refuses it
   const again = new Date(+then + 3600e3);  // where clocks were put back since
   if (again <= now && again.getHours() === then.getHours()) then.setTime(+again);
   if (clock[3]) then.setTime(Math.min(+then + 999, now));  // with what a list shows at that second
   return `${at}=${then.toISOString()}`;
 }
 
-/** A time that somebody has typed, for the API: `14:05` as above, anything else as it is. */
-export function timeText(text, now) {
+/**
+ * A time that somebody has typed, for the API: `14:05` as above, anything else as it is. `offered`: the moment that the field
+ * began with. Unless that was changed it stays exact: a clock's text would mean the end of its second.
+ */
+export function timeText(text, now, offered = "") {
+  if (text === clockText(offered, now)) return offered;
   const named = momentText(text, now);
   return named === text ? text : named.slice(text.length + 1);
 }

@@ -4,7 +4,7 @@ import { ask, get, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
 import { many, size } from "./format.js";
 import { changedRows } from "./database.js";
-import { Dialog, Moment, Trouble, useChange } from "./parts.js";
+import { Cancel, Dialog, Moment, Trouble, useChange } from "./parts.js";
 
 const FIELDS = 200, NAMED = 3;
 
@@ -72,7 +72,7 @@ export function GoBack({ info, moment, onClose, onDone }) {
         you press again is undone too.</p>`}
       <${Trouble} problem=${problem}>${problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
       <footer>
-        <button type="button" onClick=${onClose}>Cancel</button>
+        <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
         <button class="danger" id="go" disabled=${!dry.value || busy}>
           ${busy ? "Going back …" : problem?.open ? "Ask again" : "Go back"}</button>
       </footer>

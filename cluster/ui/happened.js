@@ -1,11 +1,11 @@
 // What happened: one stream over all spaces, each row with who, why, how much, and the way back.
 import { html, useEffect, useState } from "./html.js";
-import { ask, drawKey, follow, get, spacePath } from "./session.js";
+import { ask, follow, get, spacePath } from "./session.js";
 import { clock, useLoad, useNow } from "./store.js";
-import { ago, author, count, day, duration, many } from "./format.js";
+import { ago, author, count, day, duration, many, time as timeAndDay } from "./format.js";
 import { Changed } from "./changed.js";
 import { health, warnings } from "./cluster.js";
-import { Action, Dialog, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
+import { Action, Cancel, Dialog, OnlyHere, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
 import { Undone } from "./selective.js";
 import { takeBack, wouldTakeBack } from "./takeback.js";
 
@@ -21,16 +21,26 @@ const Spaces = ({ named, spaces, state }) => spaces > 0 && html`<span>
   ${named[0]?.back && (state === "back" ? "what was there: " : "as it was before: ")}<${SpaceLinks} spaces=${named} />
   ${spaces > named.length && (named.length ? `and ${count(spaces - named.length)} more` : many(spaces, "space"))}</span>`;
 
+/** Restores those that this row tells of: a name may have been deleted again since. Gives the names that are not kept. */
+async function bringBack({ named, began, at }) {
+  const missing = [];
+  for (const { space } of named) {
+    const kept = await get(`v1/deleted?${new URLSearchParams({ prefix: space, limit: MOST })}`);
+    const one = kept.find(({ name, deleted }) => name === space && began <= deleted && deleted <= at);
+    if (one) await ask("POST", spacePath(space, "/restore"), { body: { uid: one.uid } });
+    else missing.push(space);
+  }
+  return missing;
+}
+
 /** Of deleted spaces, as long as they are kept. */
-function BringBack({ spaces, all }) {
+function BringBack({ one }) {
   const [busy, problem, run] = useChange();
-  const [done, setDone] = useState(false);
-  if (all > spaces.length) return html`<code>lastgood space restore</code>`;
-  const go = async () => setDone(await run(async () => {
-    for (const space of spaces) await ask("POST", spacePath(space, "/restore"), { headers: { "Idempotency-Key": drawKey() } });
-    return true;
-  }));
-  return html`<div>${done ? "They are back." : html`<${Action} disabled=${busy} onClick=${go}>Bring back<//>`}
+  const [missing, setMissing] = useState(null);
+  if (one.spaces > one.named.length) return html`<code>lastgood space restore</code>`;
+  const go = async () => setMissing(await run(() => bringBack(one)));
+  const told = missing?.length ? `Back already, or not kept any more: ${missing.join(", ")}` : "They are back.";
+  return html`<div>${missing ? told : html`<${Action} disabled=${busy} onClick=${go}>Bring back<//>`}
     <${Trouble} problem=${problem} /></div>`;
 }
 
@@ -54,7 +64,7 @@ function Row({ one, now, onBack }) {
           ${step.by && html`<span class="dim"> by ${step.by}</span>`}</li>`)}</ol></details>`}
     </div>
     ${onBack && html`<${Action} onClick=${() => onBack(one)}>Take it back …<//>`}
-    ${one.kind === "deletion" && html`<${BringBack} spaces=${one.named.map(({ space }) => space)} all=${one.spaces} />`}
+    ${one.kind === "deletion" && html`<${BringBack} one=${one} />`}
   </li>`;
 }
 
@@ -65,23 +75,25 @@ function TakeBack({ one, onClose }) {
   const go = async (event) => {
     event.preventDefault();
     const reason = new FormData(event.currentTarget).get("reason").trim() || "taken back";
-    if (await run((headers) => takeBack(one, reason, headers))) onClose();
+    if (await run((headers) => takeBack(dry.value.asked, reason, headers))) onClose();
   };
   return html`<${Dialog} title=${`Take back “${one.what}”?`} onClose=${onClose}>
     <form onSubmit=${go}>
       <ul class="facts">
-        <li>It is over <b>${many(one.spaces, "space")}</b>. Each that changed becomes what it was before, at ${time(one.began)}.</li>
+        <li>It is over <b>${many(one.spaces, "space")}</b>. Each that changed becomes what it was before, at ${timeAndDay(one.began, clock.now())}.</li>
         ${one.only ? html`<li>Only <b>${one.only}</b> goes back, and nothing else that was changed since.</li>`
-          : dry.value ? html`<${Undone} ...${dry.value} />`
+          : dry.value ? html`<${Undone} ...${dry.value.found} />`
           : html`<li>All that was written there since is undone.</li>`}
         ${one.service && html`<li>Everybody meets the version of <b>${one.service}</b> that was there before.</li>`}
         <li>What is there now stays as a snapshot of each space, so that you can come back.</li>
       </ul>
+      ${dry.value && html`<${OnlyHere} />`}
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>
-      <${Trouble} problem=${problem ?? dry.problem} />
+      <${Trouble} problem=${problem ?? dry.problem}>${problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
       <footer>
-        <button type="button" onClick=${onClose}>Cancel</button>
-        <button class="danger" disabled=${busy}>${busy ? "Going back …" : "Take it back"}</button>
+        <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
+        <button class="danger" disabled=${busy || !dry.value}>
+          ${busy ? "Going back …" : problem?.open ? "Ask again" : "Take it back"}</button>
       </footer>
     </form>
   <//>`;
@@ -113,8 +125,9 @@ export function Happened({ cluster, show = "all", since, until, prefix, go }) {
     : one.undo || one.state === "done" && one.update);
   const move = (part, replace) => {
     const query = Object.entries({ show, since, until, prefix, ...part });
-    go("happened", Object.fromEntries(query.filter(([, value]) => value && value !== "all")), replace);
+    go("happened", Object.fromEntries(query.filter(([name, value]) => value && (name !== "show" || value !== "all"))), replace);
   };
+  // Shown as one flat list: only then a row keeps what it says when a newer one comes above it.
   let last = null;
   const dated = rows.map((one) => {
     const of = day(new Date(one.at)), fresh = of !== last;
@@ -134,7 +147,7 @@ export function Happened({ cluster, show = "all", since, until, prefix, go }) {
     ${value && !rows.some(({ kind }) => show !== "all" || kind !== "node") && html`<p class="dim">${show === "all"
       ? html`Nobody has done anything yet. Releases, updates, rollbacks and lost nodes appear here. Begin with a${" "}
         <a href="#/spaces">space</a>.` : "Nothing of that kind."}</p>`}
-    <ol class="stream">${dated.map(({ one, heading }) => html`
+    <ol class="stream">${dated.flatMap(({ one, heading }) => html`
       ${heading && html`<li class="day" key=${heading}><h2>${heading}</h2></li>`}
       <${Row} key=${`${one.began}${one.what}`} one=${one} now=${now}
         onBack=${can(one) ? setAsking : null} />`)}</ol>

@@ -35,6 +35,13 @@ export function Action({ kind = "", disabled, children, ...rest }) {
   return html`<button type="button" class=${kind} disabled=${disabled || !!why} title=${why} ...${rest}>${children}</button>`;
 }
 
+/** In a dialog about many spaces, if other clusters have some of them. */
+export const OnlyHere = () => useStore(session).fleet && html`<p class="warning">Only spaces of this cluster go back.${" "}
+  <code>lastgood rollback</code> reaches the whole fleet.</p>`;
+
+/** Closes a dialog. That stops no change that was sent. */
+export const Cancel = ({ sent, onClose }) => html`<button type="button" onClick=${onClose}>${sent ? "Close" : "Cancel"}</button>`;
+
 /** In place of buttons: what one of them would do, and whether to do it. */
 export const Sure = ({ text, go, kind, busy, onNo, onGo }) => html`<span>${text}</span>
   <button type="button" onClick=${onNo}>No</button>
@@ -64,12 +71,15 @@ export function useChange() {
   const key = useRef(null);
   const run = async (change) => {
     set({ busy: true, problem: null });
+    const repeated = key.current !== null;
     key.current ??= drawKey();
     let done = null, problem = null;
     try {
       done = await change({ "Idempotency-Key": key.current });
     } catch (refused) {
       problem = refused;
+      // A node that is busy or has no leader has not looked whether the first try has happened.
+      if (repeated && (problem.status === 429 || problem.status >= 500)) problem.open = true;
     }
     if (!problem?.open) key.current = null;
     set({ busy: false, problem });

@@ -57,15 +57,25 @@ export function promoted(route) {
   return written(route, without({ ...route.rules, default: target, weights: undefined }, [target]));
 }
 
-/** Testers go back too. */
-export function wentBack({ current, kept, rules }) {
+/** The note of the newest release gives way to `release`, unless somebody has changed it. */
+const renoted = ({ service, noted: index = 0 }, release, key = `route/${service}/release`) =>
+  release ? [change({ key, modify_index: index }, JSON.stringify(release))]
+  : index ? [{ verb: "check-index", key, index }, { verb: "delete", key }] : [];
+
+/** Testers go back too. `earlier`: updates of the releases that led to the version before, which can be taken back next. */
+export function wentBack(route, earlier = []) {
+  const { current, kept, rules } = route;
   const version = before({ kept, rules }), entry = kept.get(version), old = JSON.parse(decode(entry.value));
   const back = without(old, met(rules).filter((one) => !met(old).includes(one)));
   const same = back.cohorts?.length === old.cohorts?.length;
   const { key, modify_index: index } = entry;
-  return [change(current, version), same ? { verb: "check-index", key, index } : change(entry, JSON.stringify(back))];
+  const release = earlier.length > 0 && { version, update: earlier.at(-1), percent: 100, ended: true, before: earlier.slice(0, -1) };
+  return [
+    change(current, version),
+    same ? { verb: "check-index", key, index } : change(entry, JSON.stringify(back)),
+    ...renoted(route, release),
+  ];
 }
 
 /** The release waits, for that reason; null: it goes on. */
-export const noted = ({ service, release, noted: index }, paused) =>
-  [change({ key: `route/${service}/release`, modify_index: index }, JSON.stringify({ ...release, paused }))];
+export const noted = (route, paused) => renoted(route, { ...route.release, paused });

@@ -3,7 +3,7 @@ import { html, useId, useState } from "./html.js";
 import { ask } from "./session.js";
 import { clock } from "./store.js";
 import { clockText, count, many, time, timeText } from "./format.js";
-import { Dialog, SpaceLinks, Trouble, useChange } from "./parts.js";
+import { Cancel, Dialog, OnlyHere, SpaceLinks, Trouble, useChange } from "./parts.js";
 import { Fields } from "./state.js";
 
 const SHOWN = 20, NAMED = 3;
@@ -31,11 +31,15 @@ export const Undone = ({ changed, writes, made, restored, deleted = [] }) => htm
     made > NAMED && ", …"}</li>`}
   ${restored > 0 && html`<li>${many(restored, "space")} deleted since would come back.</li>`}`;
 
+/** The time that a dry run went back to, if it was a time. */
+const timeOf = ({ to }) => /^\d{4}-/.test(to) ? to : null;
+
 function DryRun({ found, asked }) {
   const { spaces, without = [], writers = [] } = found;
   return html`<div id="dry-run">
     <ul class="facts">
       ${spaces ? html`<li><b>${summary(found, asked)}</b></li>` : html`<${Undone} ...${found} />`}
+      ${timeOf(found) && html`<li>The moment is <time datetime=${found.to} title=${found.to}>${time(found.to, clock.now())}</time>.</li>`}
       ${writers.length > 0 && html`<li class="warning">Still written to by ${writers.slice(0, NAMED).map(program).join("; ")}${
         writers.length > NAMED && "; …"}. Stop the bad version first, or it spoils them again.</li>`}
       ${without.slice(0, NAMED).map((name) => html`<li class="warning">Stays, without a good state: ${name}</li>`)}
@@ -50,8 +54,9 @@ function DryRun({ found, asked }) {
   </div>`;
 }
 
-const told = ({ changed, spaces, without = [] }, { only, where }) =>
-  !changed ? `Nothing was taken back: ${without.length ? "no space that matches has a good state"
+const told = ({ changed, made, restored, spaces, without = [] }, { only, where }) =>
+  made || restored ? `${many(changed, "space")} went back. Deleted, as made since: ${count(made)}. Restored: ${count(restored)}.`
+  : !changed ? `Nothing was taken back: ${without.length ? "no space that matches has a good state"
     : where ? "no space matches" : "it is as it was then"}.`
   : !spaces ? `${many(changed, "space")} went back.`
   : only ? `${only} taken back in ${many(changed, "space")}, nothing else changed.`
@@ -79,12 +84,13 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
       return;
     }
     const members = {
-      where: text("where"), only: text("only"), changed_by: text("by"), to: toGood ? "" : timeText(text("to"), clock.now()),
+      where: text("where"), only: text("only"), changed_by: text("by"), to: toGood ? "" : timeText(text("to"), clock.now(), since),
     };
     const given = Object.fromEntries(Object.entries(members).filter(([, value]) => value));
     const asked = { ...(names ? { names } : { prefix: text("prefix") }), ...given };
     const found = await run(() => rollBack({ ...asked, dry_run: true }));
-    if (found) setDry({ asked, found });
+    // `10m ago` would be a later moment at the press of the button.
+    if (found) setDry({ asked: { ...asked, ...(timeOf(found) && { to: found.to }) }, found });
   };
   if (done) {
     return html`<${Dialog} title="Take back" onClose=${onClose}>
@@ -101,7 +107,7 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
         <label>Only where this is so <input name="where" value=${where} onInput=${({ currentTarget }) => setWhere(currentTarget.value)}
           autofocus autocomplete="off" spellcheck=${false} placeholder="gold < 0   or   players/*/gold < 0" /></label>
         <label>Only this part of them <input name="only" autocomplete="off" spellcheck=${false} placeholder="gold: all else keeps what was changed since" /></label>
-        <label>Only what this program or token has changed since <input name="by" defaultValue=${by} list=${list} autocomplete="off" />
+        <label>Only spaces that this program or token has changed since <input name="by" defaultValue=${by} list=${list} autocomplete="off" />
           <datalist id=${list}>${authors.map((one) => html`<option value=${one.program ?? one.by} />`)}</datalist></label>
         <div class="back" role="group" aria-label="Go back to">
           <label><input type="radio" name="back" checked=${!!toGood} disabled=${!where.trim()} onChange=${() => setPicked("good")} />${" "}
@@ -111,13 +117,15 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
               disabled=${!!toGood} required=${!toGood} /></label>
         </div>
       </fieldset>
+      <${OnlyHere} />
       ${dry && html`<${DryRun} ...${dry} />
         <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>`}
       <${Trouble} problem=${problem}>${dry && problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
       <footer>
-        <button type="button" onClick=${onClose}>Cancel</button>
+        <${Cancel} sent=${dry && (busy || problem?.open)} onClose=${onClose} />
         ${dry ? html`<button class="danger" id="go" key="go" disabled=${busy || !(dry.found.changed || dry.found.made || dry.found.restored)}>
-            ${busy ? "Taking back …" : `Take back in ${many(dry.found.changed, "space")}`}</button>`
+            ${busy ? "Taking back …" : problem?.open ? "Ask again"
+              : dry.found.made || dry.found.restored ? "Take back" : `Take back in ${many(dry.found.changed, "space")}`}</button>`
           : html`<button class="main" key="look" disabled=${busy}>${busy ? "Looking …" : "Show what would change"}</button>`}
       </footer>
     </form>

@@ -6,8 +6,8 @@ const BASE = new URL("..", document.baseURI);  // the node may stand below a pat
 const SILENT_MS = 40_000, HIDDEN_MS = 20_000, AGAIN_MS = 1_000, TRIES = 5;  // the stream says something every 15 s
 const RANK = { read: 1, write: 2, admin: 3 };
 
-/** `state`: starting, asking (for a token) or open. `live`: whether events arrive. */
-export const session = store({ state: "starting", why: "", name: null, role: null, live: false });
+/** `state`: starting, asking (for a token) or open. `live`: whether events arrive. `fleet`: other clusters have spaces too. */
+export const session = store({ state: "starting", why: "", name: null, role: null, live: false, fleet: false });
 export const may = (role) => RANK[session.value.role] >= RANK[role];
 
 /**
@@ -35,6 +35,9 @@ function exact(_name, value, context) {
 
 export const parse = (text) => JSON.parse(text, /\d{16}/.test(text) ? exact : undefined);
 
+/** The other way round. Browsers without `rawJSON` have made no BigInt. */
+export const json = (value) => JSON.stringify(value, (_name, one) => typeof one === "bigint" ? JSON.rawJSON(`${one}`) : one);
+
 /** What `read(answer)` gives. Raises Problem, or what `signal` does when it ends the request. */
 async function once(method, path, { body, headers, signal }, read) {
   const token = sessionStorage.getItem(KEY);
@@ -51,7 +54,7 @@ async function once(method, path, { body, headers, signal }, read) {
         ...(body !== undefined && { "Content-Type": "application/json" }),
         ...headers,
       },
-      body: body === undefined ? undefined : JSON.stringify(body),
+      body: body === undefined ? undefined : json(body),
     });
     clock.heard(answer.headers.get("Date"), performance.now() - began);
     if (answer.ok) return await read(answer);
@@ -105,11 +108,20 @@ export const page = (path, signal) => look(path, signal, async (answer) => {
 
 export const spacePath = (space, rest = "") => `v1/spaces/${encodeURIComponent(space)}${rest}`;
 
+/** Whether the cluster has the map of a fleet. A node that can't say so now leaves it as it was. */
+export async function lookForFleet(signal) {
+  const found = await get("v1/keys?key=fleet/map&only=keys&consistency=stale", signal).catch(() => null);
+  const fleet = found ? found.entries.length > 0 : session.value.fleet;
+  if (fleet !== session.value.fleet) session.set({ fleet });
+}
+
 /** Begins with the token that this tab has, or a new one. */
 export async function open(token) {
   if (token !== undefined) sessionStorage.setItem(KEY, token);
   try {
-    session.set({ ...await get("v1/token"), state: "open" });
+    const who = await get("v1/token");
+    await lookForFleet();
+    session.set({ ...who, state: "open" });
   } catch (problem) {
     if (problem.status !== 401) session.set({ state: "starting", why: problem.message });
     if (problem.status !== 401) setTimeout(open, AGAIN_MS);

@@ -27,8 +27,7 @@ export function Space({ name, at, go }) {
   }, [name, wanted, loaded]);
   const near = loaded ? momentOf(at, value) : null;
   // What is older than the undo window is looked up by itself, and so is a time.
-  const past = useLoad((signal) => loaded && at && !near ? get(spacePath(name, `/moment?${new URLSearchParams({ at: momentText(at, clock.now()) })}`), signal) : null,
-    [name, at, loaded && !near]);
+  const past = useLoad((signal) => loaded && at && !near ? pastMoment(name, at, signal) : null, [name, at, loaded && !near]);
   if (!loaded) {
     return html`<h1>${name}</h1>
       <${Waiting} problem=${problem} />
@@ -36,7 +35,7 @@ export function Space({ name, at, go }) {
   }
   const { info } = value;
   const listed = rows(value);
-  const picked = near ?? (at && past.value ? pastMoment(past.value, at) : null);
+  const picked = near ?? (at && past.value?.asked === at ? past.value : null);  // not the one that was picked before
   const gone = at && !picked && past.problem;
   const pick = (ref) => go(`spaces/${name}`, ref ? { at: ref } : {});
   const pickVersion = (lvc) => pick(lvc === undefined || lvc >= info.lvc ? null : `lvc:${Math.max(info.undo_from_lvc, lvc)}`);
@@ -82,9 +81,12 @@ export function Space({ name, at, go }) {
     ${asking && html`<${GoBack} info=${info} moment=${asking} onClose=${() => setAsking(null)} onDone=${back} />`}`;
 }
 
-/** As `momentOf` has them. */
-const pastMoment = ({ lvc, at, size: bytes }, asked) =>
-  ({ ref: `lvc:${lvc}`, lvc, at: at ?? (asked.includes("T") ? asked : null), name: `version ${lvc}`, bytes });
+/** As `momentOf` has them, with what was `asked`. */
+async function pastMoment(space, asked, signal) {
+  const query = new URLSearchParams({ at: momentText(asked, clock.now()) });
+  const { lvc, at, size: bytes } = await get(spacePath(space, `/moment?${query}`), signal);
+  return { asked, ref: `lvc:${lvc}`, lvc, at: at ?? (/^\d{4}-.*T/.test(asked) ? asked : null), name: `version ${lvc}`, bytes };
+}
 
 /** The time line with the stretch that it shows. */
 function Line({ value: { info, known, turned }, listed, picked, closer, ...does }) {

@@ -14,7 +14,7 @@ export function StateThen({ space, at, lvc, length }) {
   const [whole, setWhole] = useState(false);
   const asked = path || whole || length <= WHOLE_BYTES;
   const query = new URLSearchParams({ path, at });
-  const load = async (signal) => asked ? { state: await get(spacePath(space, `/state?${query}`), signal) } : {};
+  const load = async (signal) => asked ? { path, state: await get(spacePath(space, `/state?${query}`), signal) } : {};
   const { value, problem } = useLoad(load, [space, at, path, asked, at === "live" ? lvc : 0]);
   const look = (event) => {
     event.preventDefault();
@@ -32,7 +32,7 @@ export function StateThen({ space, at, lvc, length }) {
     <${Waiting} value=${value} problem=${problem} />
     ${!asked && html`<p>The state has ${size(length)}. Name a field, or${" "}
       <button type="button" onClick=${() => setWhole(true)}>show all</button></p>`}
-    ${value && "state" in value && html`<div class="tree"><${Tree} value=${value.state} key=${path} /></div>`}
+    ${value?.path === path && html`<div class="tree"><${Tree} value=${value.state} key=${path} /></div>`}
   </section>`;
 }
 

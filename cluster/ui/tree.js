@@ -1,17 +1,17 @@
 // A JSON value as a tree that opens where one clicks. Everything in it is text that users wrote.
 import { html, useState } from "./html.js";
+import { json } from "./session.js";
 import { many } from "./format.js";
 
 const OPEN_MAX = 12, OPEN_DEPTH = 3, SHOWN = 100, TEXT_MAX = 2000;
 
 const isTree = (value) => typeof value === "object" && value !== null;
-const plain = (_name, value) => typeof value === "bigint" ? Number(value) : value;  // JSON has no other way to write them
 
 export const line = (text, most = 120) => text.length > most ? `${text.slice(0, most)}…` : text;
 
 /** A value in one line, at most `most` characters. */
 export const brief = (value, most) =>
-  line(typeof value === "string" || isTree(value) ? JSON.stringify(value, plain) : String(value), most);
+  line(typeof value === "string" || isTree(value) ? json(value) : String(value), most);
 
 const Name = ({ name }) => name !== undefined && html`<span class="key">${name}</span> `;
 

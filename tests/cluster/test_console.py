@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-from datetime import datetime
+from datetime import UTC, datetime
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
 import lastgood
 import lastgood.sqlite
+from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.status import _warnings
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import NO_TRUST
@@ -53,6 +55,21 @@ def shown(text):
 async def press_button(page, text):
     buttons = "[...document.querySelectorAll('main button:enabled')]"
     await page.until(f"{buttons}.some(one => one.innerText === {json.dumps(text)} && (one.click(), true))")
+
+
+async def lose_answer(page):
+    """The next rollback of many spaces happens, but its answer is lost. Then the node has no leader for a request."""
+    await page.value("""{
+        const ask = fetch;
+        let tries = 0;
+        fetch = async (url, how) => {
+            const turn = `${url}`.endsWith("v1/rollbacks") && !how.body.includes("dry_run") && ++tries;
+            if (turn === 2) return new Response('{"code": "no_leader", "detail": "nobody leads"}', { status: 503 });
+            const answer = await ask(url, how);
+            if (turn === 1) throw new TypeError("lost");
+            return answer;
+        };
+    }""")
 
 
 async def sign_in(page, endpoint, role, at=""):
@@ -204,7 +221,9 @@ async def test_who_has_not_seen_the_console_finds_what_went_wrong_and_takes_it_b
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         for number in range(3):
             await (await store.space(f"barn-{number}", create=True)).save({"cows": number})
-        before = await store.routes.start("barn", "v1")
+        await store.routes.start("barn", "v0")
+        await store.release("barn", "v1", prefix="barn-", weights=[100], every_s=0)
+        before = await store.routes.get("barn")
         await store.release("barn", "v2", prefix="barn-", weights=[100], every_s=0)
         bad = await (await store.route("barn")).space("barn-1", "v2")
         await bad.save({"cows": -1})
@@ -218,8 +237,12 @@ async def test_who_has_not_seen_the_console_finds_what_went_wrong_and_takes_it_b
             "document.querySelector('dialog').innerText.includes('1 change since then would be undone, in 1 space.')"
         )
         await page.type("dialog[open] input[name=reason]", f"no cows {MARKUP}")
+        await lose_answer(page)
         await page.click("dialog button.danger")
         await moved(store.routes, "barn", before.rules)
+        await press_button(page, "Ask again")
+        await page.until(shown("nobody leads It may have happened."))
+        await press_button(page, "Ask again")
         await page.until(shown(f"no cows {MARKUP}"))
         assert [await (await store.space(f"barn-{number}")).load() for number in range(3)] == [
             {"cows": number} for number in range(3)
@@ -228,6 +251,7 @@ async def test_who_has_not_seen_the_console_finds_what_went_wrong_and_takes_it_b
             await bad.save({"cows": -2})
         assert await (await store.route("barn")).space("barn-later", "v1") is not None
         await page.until("!document.querySelector('dialog')")
+        assert (await store.routes.take_back("barn")).version == "v0"
     assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
 
 
@@ -318,6 +342,81 @@ async def test_only_what_is_bad_is_taken_back_by_clicks(page, endpoint):
     assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
 
 
+async def test_the_button_goes_back_to_the_moment_that_was_shown(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        ally = await store.space("ally-1", create=True)
+        await ally.save("good")
+        await asyncio.sleep(1.1)
+        since = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        await asyncio.sleep(0.01)
+        await store.space("ally-2", create=True)
+        await (await store.space("ally-3", create=True)).save("bad")
+        await sign_in(page, endpoint, "write", f"/#/happened?since={since}")
+        await page.type("input[name=prefix]", "all")
+        await press_button(page, "Show changes")
+        await page.until(shown("1 change in 1 of 3 spaces"))
+        for text in ("Take back …", "Show what would change"):
+            await press_button(page, text)
+        assert await page.until("document.querySelector('#dry-run time').dateTime") == since
+
+        await page.value("document.querySelector('input[name=to]').value = ''")
+        await page.type("input[name=to]", "0s ago")
+        await page.until("!document.querySelector('#dry-run')")
+        await page.value(  # nothing has changed since now, and then the button could not be pressed
+            "{ const ask = fetch; fetch = async (url, how) => { const answer = await ask(url, how);"
+            " return how.body?.includes('dry_run') ? Response.json({ ...await answer.json(), made: 1 }) : answer } }"
+        )
+        await press_button(page, "Show what would change")
+        await page.until("!!document.querySelector('#dry-run')")
+        await asyncio.sleep(0.01)
+        await store.space("ally-4", create=True)
+        await page.click("#go")
+        told = await page.until("document.querySelector('#taken-back').innerText")
+        assert told == "0 spaces went back. Deleted, as made since: 1. Restored: 0."
+
+
+async def test_the_space_that_a_line_tells_of_is_brought_back(page, endpoint):
+    for program in ("first", "second"):
+        async with lastgood.connect(endpoint, token=TOKENS["write"], program=program) as store:
+            shed = await store.space("shed", create=True)
+            await shed.save(program)
+            await shed.delete()
+    await sign_in(page, endpoint, "write")
+    await page.until(
+        "[...document.querySelectorAll('.happened')].find(one => one.innerText.includes('(first,'))"
+        ".querySelector('button').click() ?? true"
+    )
+    await page.until(shown("shed was restored"))
+    await page.until(shown("They are back."))
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        assert await (await store.space("shed")).load() == "first"
+
+
+async def test_no_step_of_a_fleet_is_ended_or_undone_in_one_cluster(page, tmp_path):
+    with LocalCluster.create(tmp_path / "a", nodes=1).up() as a, LocalCluster.create(tmp_path / "b", nodes=1).up() as b:
+        words = ["fleet", "create", f"a={a.endpoints[0]}", f"b={b.endpoints[0]}"]
+        assert (await asyncio.to_thread(CliRunner().invoke, cli, words)).exit_code == 0
+        async with lastgood.connect(a.endpoints) as store:
+            rooms = [await store.space(f"room-{number}", create=True) for number in range(8)]
+            update = await store.updates.open(prefix="room-", label="v2", deadline_s=600)
+            for room in rooms:
+                await room.save("new")
+            for cluster in (a, b):
+                await page.open(f"{cluster.endpoints[0]}/ui/")
+                await page.until(f"location.origin === '{cluster.endpoints[0]}' && {shown('one cluster of a fleet')}")
+                await page.until(shown(f"lastgood update confirm {update.id}"))
+                assert not await page.value(shown("Confirm"))
+            await store.updates.confirm(update)
+            await press_button(page, "Take it back …")
+            await page.until(shown(f"lastgood rollback --update {update.id} --keep-new"))
+            await press_button(page, "Cancel")
+            done = await store.rollback(update=update.id, keep_new=True)
+            await page.until(shown("taken back later"))
+            await press_button(page, "Take it back …")
+            await page.until(shown(f"lastgood rollback {done.undo}"))
+            assert await page.value("document.querySelector('dialog button.danger').disabled")
+
+
 async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
     full = lastgood.DiskStatus("/data", 3 << 30, 90 << 30, 5 << 30, full=True)
     soon = replace(full, full=False, full_in_s=3 * 3600)
@@ -393,12 +492,17 @@ async def test_the_address_names_any_moment(page, endpoint):
         await asyncio.sleep(1.1)
         then = datetime.now().astimezone()
         await asyncio.sleep(1.1)
-        room.save({"gold": -1})
+        room.save({"gold": -1, "ids": [2**53 + 1]})
     await sign_in(page, endpoint, "read", f"/#/spaces/lately?at={then:%H:%M:%S}")
     for moment in (f"{then:%H:%M:%S}", "@good", then.isoformat(timespec="seconds")):
         await page.value(f"location.hash = '#/spaces/lately?at={moment}'")
         await page.until("document.querySelector('header.moment h2')?.innerText === 'version 1'")
         await page.value("location.hash = '#/spaces'")
+    await page.value("location.hash = '#/spaces/lately?at=@good'")
+    await page.until(shown(f"[{2**53 + 1}]"))
+    await page.value("location.hash = '#/spaces/lately?at=@unknown'")
+    await page.until(shown("The moment that you picked is not kept"))
+    assert await page.value("import('/ui/format.js').then(({ timeText }) => timeText('10:75', Date.now()))") == "10:75"
 
 
 async def test_a_token_that_only_reads_sees_rows_and_is_offered_no_way_back(page, endpoint):
@@ -406,7 +510,7 @@ async def test_a_token_that_only_reads_sees_rows_and_is_offered_no_way_back(page
         shop = store.space("shop.db", create=True)
         db = lastgood.sqlite.connect(store, shop)
         db.execute("create table items(id integer primary key, name, price); insert into items values (1, 'lamp', 3)")
-        db.execute("insert into items values (2, ?, 4)", [MARKUP])
+        db.execute("insert into items values (?, ?, 4)", [2**53 + 1, MARKUP])
         db.execute(
             "create table orders(id integer primary key);"
             "with recursive n(id) as (select 1 union all select id + 1 from n where id < 1500)"
@@ -415,7 +519,7 @@ async def test_a_token_that_only_reads_sees_rows_and_is_offered_no_way_back(page
         kept = shop.snapshot("good")
         store.routes.start("desk", "v1")
         store.routes.start("desk", "v2", percent=10)
-        db.execute("update items set price = 6 where id = 1; delete from items where id = 2")
+        db.execute("update items set price = 6 where id = 1; delete from items where id > 1")
         db.execute("delete from orders where id <= 150; create table returns(id integer primary key)")
         db.close()
     await page.open(f"{endpoint}/ui/#/spaces/shop.db?at={kept.id}")
@@ -427,7 +531,7 @@ async def test_a_token_that_only_reads_sees_rows_and_is_offered_no_way_back(page
     await page.click("form button")
     await page.until("document.querySelectorAll('.rows tbody tr').length === 2")
     rows = await page.value("[...document.querySelectorAll('.rows tbody tr')].map(one => one.innerText.split('\\t'))")
-    assert rows == [["changed", "1", "lamp", "3 → 6"], ["gone", "2", MARKUP, "4"]]
+    assert rows == [["changed", "1", "lamp", "3 → 6"], ["gone", str(2**53 + 1), MARKUP, "4"]]
     await press_button(page, "orders")
     await page.until(shown("1,500 rows then, 1,350 now. Of the first 500: 150 rows changed since then."))
     await press_button(page, "returns")
