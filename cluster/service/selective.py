@@ -192,8 +192,10 @@ class _Search:
         args = self._args
         if args.steps or args.fence is not None or args.keep_new:
             raise ProblemError("bad_request", "with where, only, changed_by or names nothing but these spaces changes")
+        if conditions.moments_named(args) > 1:
+            raise ProblemError("bad_request", "at most one of to, update and at may be given")
         if not isinstance(args.update, UnsetType):
-            at = f"update:{args.update}" if at is None else at
+            at = f"update:{args.update}"
         if at is None:
             if self._where is None:
                 raise ProblemError("bad_request", "name a moment to go back to, or with where what is bad")

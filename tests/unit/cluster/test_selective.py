@@ -432,6 +432,8 @@ async def test_a_space_is_named_if_nobody_knows_who_has_changed_it() -> None:
         ({"where": "gold < 0", "to": "@typo"}, "'@typo' is not known"),
         ({"names": ["a1"], "prefix": None, "to": "@typo"}, "'@typo' is not known"),
         ({"only": "gold", "update": "typo"}, "'update:typo' is not known"),
+        ({"only": "gold", "update": "v2", "to": "@good"}, "at most one of to, update and at"),
+        ({"only": "gold", "at": "@bad", "to": "@good"}, "at most one of to, update and at"),
         ({"only": "gold", "at": "lvc:3"}, "many spaces go back to a time"),
         ({"names": ["a1", "a1"], "at": "lvc:3"}, "many spaces go back to a time"),
         ({"where": "gold < 0", "keep_new": True}, "nothing but these spaces changes"),
