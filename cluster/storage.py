@@ -282,7 +282,7 @@ class CheckpointKeeper:
         Waits for at most `seconds`, and not if no checkpoint can be taken.
         """
         index, until_s = self._machine.applied_index, self._now() + seconds
-        while self._replica.may_checkpoint and self._now() < until_s:
+        while self._replica.is_open and self._now() < until_s:
             base = self.checkpointer.base
             if base is not None and base.index >= index:
                 return
@@ -310,7 +310,7 @@ class CheckpointKeeper:
 
     def _can_start(self) -> bool:
         replica = self._replica
-        return not (self.checkpointer.running or self._machine.busy or replica.installing) and replica.may_checkpoint
+        return not (self.checkpointer.running or self._machine.busy or replica.installing) and replica.is_open
 
     def _is_due(self) -> bool:
         machine, base = self._machine, self.checkpointer.base

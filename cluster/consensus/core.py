@@ -2127,8 +2127,8 @@ class Membership:
         )
 
     @property
-    def may_checkpoint(self) -> bool:
-        """False until the cluster is open, because a checkpoint implies that."""
+    def is_open(self) -> bool:
+        """True once this node has applied the command that opens the cluster."""
         return self._applied_open
 
     def advance(self) -> None:

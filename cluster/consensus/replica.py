@@ -297,9 +297,9 @@ class Replica:
         return self.core.unfollowed if self.lost_disk is not None else None
 
     @property
-    def may_checkpoint(self) -> bool:
-        """False until the cluster is open: a checkpoint implies an open cluster."""
-        return self.core.membership.may_checkpoint
+    def is_open(self) -> bool:
+        """False in a new cluster until all members have its first entry. It takes no write and no checkpoint before."""
+        return self.core.membership.is_open
 
     @property
     def outside(self) -> str | None:
@@ -480,8 +480,10 @@ class Replica:
         return encode_command([first], stamp_ms=0, wall_ms=self._wall_ms())
 
     def open_command(self) -> bytes:
-        # This is the cluster's first stamp, so zero does not go back.
-        return encode_command([Tick()], stamp_ms=0, wall_ms=self._wall_ms())
+        # It raises the feature level, so that a new cluster never serves at a lower one than its members support.
+        common = self.config.levels.common(self.peers())
+        opening = RaiseLevel(common) if common.level > FIRST.level else Tick()
+        return encode_command([opening], stamp_ms=0, wall_ms=self._wall_ms())  # the first stamp: zero does not go back
 
     # ---------------------------------------------------------------- the network's side
     def on_connect(self, peer: str, cid: int, incarnation: str, members: Configuration | None) -> None:
@@ -794,6 +796,10 @@ class Levels:
         """Build that `peer` last reported."""
         return self._told.get(peer, FIRST)
 
+    def common(self, peers: Iterable[PeerStatus]) -> Build:
+        """Build with the highest level that this node and all `peers` support."""
+        return min([self.own, *(self.of(peer.id) for peer in peers)])
+
     def lacking(self, level: int, me: str, peers: Iterable[str]) -> list[str]:
         """Lists the members that don't support `level`, each with the reason."""
         builds = {me: self.own, **{peer: self.of(peer) for peer in peers}}
@@ -829,7 +835,7 @@ class Levels:
         if self.own.level <= level or replica.role != "leader" or not replica.accepting_writes:
             return
         peers = replica.peers()
-        lowest = min([self.own, *(self.of(peer.id) for peer in peers)])
+        lowest = self.common(peers)
         if lowest.level > level and all(peer.reachable for peer in peers):
             self._asked = lowest
             raising = encode_command([RaiseLevel(lowest)], stamp_ms=0, wall_ms=replica.core.wall_ms())

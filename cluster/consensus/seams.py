@@ -188,6 +188,6 @@ class CoreIO(Protocol):
         ...
 
     def open_command(self) -> bytes:
-        """Makes a command without effect. Its place in the log, after the first one, says that every member has that
-        one on disk."""
+        """Makes the cluster's second command. Its place in the log says that every member has the first one on
+        disk."""
         ...

@@ -7,13 +7,10 @@ from contextlib import ExitStack
 
 import pytest
 
-import lastgood
-from lastgood_server.node.levels import LEVEL
 from lastgood_server.tools.local import LocalCluster
 from tests.cluster import forks
 from tests.cluster.contract_client import Client
 from tests.cluster.users import User
-from tests.waiting import until
 
 SETTINGS = {
     "events_kept": 64,
@@ -40,11 +37,9 @@ def contract_cluster(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def running(request, tmp_path_factory):
-    """Three nodes for the tests of one file, at the newest feature level. The file may name NODES and NODE_SETTINGS."""
+    """Three nodes for the tests of one file. The file may name NODES and NODE_SETTINGS."""
     nodes, settings = getattr(request.module, "NODES", 3), getattr(request.module, "NODE_SETTINGS", None)
     with LocalCluster.create(tmp_path_factory.mktemp("running"), nodes=nodes, settings=settings).up() as made:
-        with lastgood.sync.connect(made.endpoints) as store:
-            until(lambda: store.cluster().cluster_version >= LEVEL, "the level is not raised")
         yield made
 
 

@@ -10,7 +10,6 @@ import pytest
 
 import lastgood
 from lastgood.fleet import new_map
-from lastgood_server.node.levels import LEVEL
 from lastgood_server.tools.cli import fleet as command
 from lastgood_server.tools.local import LocalCluster
 from tests.cluster.recovering import recover
@@ -38,8 +37,6 @@ async def names(store: lastgood.Store) -> list[str]:
 async def live(cluster: LocalCluster) -> str:
     """Gives a cluster a past. Returns the label of an undo."""
     async with lastgood.connect(cluster.endpoints) as store:
-        while (await store.cluster()).cluster_version < LEVEL:  # a new cluster raises it a moment after it is ready
-            await asyncio.sleep(0.01)
         await write(store, b"good")
         for name in GONE:
             await store.space(name, create=True)

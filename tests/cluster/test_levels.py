@@ -13,6 +13,7 @@ import lastgood
 from lastgood_server.chaos.builds import CANARY, release_of
 from lastgood_server.node.levels import LEVEL, NAMES, RELEASE
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
+from lastgood_server.tools.probe import cluster_view, why_not_ready
 from tests.cluster.contract_client import Client
 from tests.cluster.users import Writer, metric
 from tests.waiting import until
@@ -42,6 +43,18 @@ def change(cluster: LocalCluster, *node_ids: str) -> None:
         cluster.wait_ready(timeout_s=60, node_ids=[node_id])
 
 
+def test_a_new_cluster_is_ready_when_it_takes_writes_at_its_level(tmp_path) -> None:
+    cluster = LocalCluster.create(tmp_path)
+    try:
+        cluster.start(["n1", "n2"])
+        until(lambda: "all of its nodes" in why_not_ready(cluster.node("n1").http))
+        cluster.start()
+        cluster.wait_ready()
+        assert [cluster_view(url, timeout_s=60)["cluster_version"] for url in cluster.endpoints] == [LEVEL] * 3
+    finally:
+        cluster.stop()
+
+
 @pytest.mark.full
 def test_a_rolling_upgrade(clusters: tuple[LocalCluster, LocalCluster]) -> None:
     old, new = clusters
@@ -63,7 +76,6 @@ def test_a_rolling_upgrade(clusters: tuple[LocalCluster, LocalCluster]) -> None:
         def canary(at: int) -> None:
             room.tx([(at, b"abc")], tx_id=f"{CANARY}{at}")
 
-        until(lambda: builds()[0] == LEVEL, "a new cluster stays at the first level")
         change(new, "n1", "n2")
         canary(0)
         assert builds() == (LEVEL, [release_of(NEXT), release_of(NEXT), RELEASE])

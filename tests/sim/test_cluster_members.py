@@ -38,7 +38,7 @@ def test_a_change_that_never_ends_is_a_violation(monkeypatch: pytest.MonkeyPatch
     assert "the operator is not done: one" in verdict.violations[0][2]
 
 
-@pytest.mark.parametrize("seed", [6, 16, 29])
+@pytest.mark.parametrize("seed", [3, 16, 29])
 def test_disks_without_a_byte_left_end_no_node(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nemesis, "FAULTS", FULL)
     verdict = verdict_of(seed, monkeypatch, None)

@@ -47,7 +47,7 @@ def test_a_checkpoint_is_due_when_many_spaces_have_changed() -> None:
     """However few bytes that were: after a crash each of them is looked up again."""
     registry = SimpleNamespace(changed=set(range(CHANGED_MAX - 1)))
     machine = SimpleNamespace(registry=registry, busy=False, applied_index=9, applied_bytes=9)
-    replica = SimpleNamespace(installing=False, may_checkpoint=True)
+    replica = SimpleNamespace(installing=False, is_open=True)
     config = SimpleNamespace(checkpoint_bytes=1 << 20, checkpoint_interval_ms=30_000)
     keeper = CheckpointKeeper(config, machine, replica, SimpleNamespace(), lambda: 0.0)
     keeper.checkpointer = SimpleNamespace(running=False, base=None, anew=False)
