@@ -262,6 +262,16 @@ def test_keys_that_record_what_was_done_go_back_only_if_they_are_named(level: in
     assert values(rig)["applied/route/a"] == b"old"
 
 
+@pytest.mark.parametrize("undo", [False, True])
+def test_the_record_of_an_applied_file_comes_back_with_all_other_deleted_keys(undo: bool) -> None:
+    rig = Rig()
+    rig.one(RaiseLevel(Build(OWN_KEYS, "")))
+    written = rig.one(KvOp([put("a"), put("applied/route/a")]))
+    deleted = rig.one(KvOp([KvStep("delete-tree", "")]))
+    rig.one(UndoKvOp("", deleted.index) if undo else RollbackKvOp("", written.index))
+    assert list(values(rig)) == ["a", "applied/route/a"]
+
+
 def test_a_rollback_is_told_of_and_can_be_undone() -> None:
     rig = Rig()
     first = rig.one(KvOp([put("a/1", b"1", 7), put("b")]))
