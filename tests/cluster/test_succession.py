@@ -88,6 +88,7 @@ def test_a_majority_in_service_goes_on_beside_a_successor(games: LocalCluster) -
         )
         until(lambda: all(metric(url, "other_clusters") == 1 for url in games.endpoints))  # above, the leader has told
         for node_id in ("n1", "n2"):  # an upgrade, say
+            games.stop([node_id])
             games.restart(node_id)
             room.save({"gold": 2})
             games.wait_ready(node_ids=["n1", "n2"])

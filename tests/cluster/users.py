@@ -54,6 +54,7 @@ class User:
     def json(self, *words: object, code: int = 0) -> Any:
         """Returns the last document that a command prints with --json; of a command that fails, the first."""
         said = [line for line in self.run(*words, "--json", code=code).splitlines() if line[:1] in "{["]
+        said = [line for line in said if not line.startswith('{"progress"')]  # of a command that took a second
         return json.loads(said[-1] if code == 0 else said[0])
 
     def names(self) -> set[str]:
@@ -77,7 +78,12 @@ def get(url: str, body: Any = None, method: str | None = None) -> tuple[int, byt
 
 def get_json(url: str, body: Any = None, method: str | None = None) -> Any:
     """Returns the document of an answer that must be a success."""
-    status, raw = get(url, body, method)
+
+    def answered() -> tuple[int, bytes] | None:
+        status, raw = get(url, body, method)
+        return None if status == 503 and b"no_leader" in raw else (status, raw)  # an election: nothing has happened
+
+    status, raw = until(answered, f"no leader for {url}")
     assert status < 300, (url, raw)
     return json.loads(raw or "null")
 
