@@ -147,15 +147,18 @@ class StateReader:
         snapshot = space.find(ref)
         return snapshot.info() if snapshot is not None else unknown_snapshot(space, ref)
 
-    def updates(self, name: str | None, *, before: int | None = None, limit: int = 100) -> list[UpdateInfo] | Refusal:
+    def updates(
+        self, name: str | None, *, before: int | None = None, limit: int = 100, only_open: bool = False
+    ) -> list[UpdateInfo] | Refusal:
         """Returns updates that cover that space, or all, newest first, only those with ids below `before`."""
         updates = self.registry.updates
         if name is None:
-            return updates.newest(None, before=before, limit=limit)
+            return updates.newest(sorted(updates.open) if only_open else None, before=before, limit=limit)
         space = self.registry.seen_by_update(name)
         if space is None:
             return unknown_space(name)
-        return updates.newest(updates.over(space.name, space.uid), before=before, limit=limit)
+        ids = [one for one in updates.over(space.name, space.uid) if not only_open or one in updates.open]
+        return updates.newest(ids, before=before, limit=limit)
 
     def deleted_spaces(
         self, prefix: str, *, start: int = 0, limit: int = 100, only: int | None = None

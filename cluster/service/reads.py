@@ -518,7 +518,8 @@ class Reads:
     @behind_barrier
     def list_updates(self, args: requests.ListUpdates) -> Answer:
         space = args.space if isinstance(args, requests.ListSpaceUpdates) else None
-        infos = unwrap(self._host.machine.updates(space, before=args.before, limit=args.limit + 1))
+        only_open = args.state == "open"
+        infos = unwrap(self._host.machine.updates(space, before=args.before, limit=args.limit + 1, only_open=only_open))
         following = f"before={infos[args.limit - 1].id}" if len(infos) > args.limit else None
         body = [conditions.update_answer(info, space) for info in infos[: args.limit]]
         return Answer(200, body, about=about_space(self._host, space), next=following)

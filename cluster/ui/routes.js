@@ -1,10 +1,10 @@
 // Routes: which version the users of each service meet, and what moves them to another one.
 import { html, useEffect, useState } from "./html.js";
-import { ask, follow, get, page } from "./session.js";
+import { ask, follow, get } from "./session.js";
 import { useLoad } from "./store.js";
 import { Action, Sure, Trouble, useChange, Waiting } from "./parts.js";
 import { before, noted, promoted, readRoutes, weighted, wentBack } from "./rules.js";
-import { UpdateRow } from "./updates.js";
+import { loadUpdates, UpdateRow } from "./updates.js";
 
 const SHARES = [1, 10, 50, 100];
 const WHY = { conflict: ". Somebody else has changed the route.", open: ". It may have happened." };
@@ -99,8 +99,8 @@ function Route({ route, updates, again }) {
 
 export function Routes() {
   const load = async (signal) => {
-    const [keys, updates] = await Promise.all([get("v1/keys?prefix=route/", signal), page("v1/updates", signal)]);
-    return { routes: readRoutes(keys.entries), updates: updates.rows.filter((one) => one.keys) };
+    const [keys, updates] = await Promise.all([get("v1/keys?prefix=route/", signal), loadUpdates(signal)]);
+    return { routes: readRoutes(keys.entries), updates: updates.filter((one) => one.keys) };
   };
   const { value, problem, again } = useLoad(load, [], 5000);
   useEffect(() => follow((event) => (!event || /^(route|update)\./.test(event.type)) && again()), []);

@@ -27,7 +27,7 @@ export function Space({ name, at, go }) {
   }, [name, wanted, loaded]);
   const near = loaded ? momentOf(at, value) : null;
   // What is older than the undo window is looked up by itself, and so is a time.
-  const past = useLoad((signal) => loaded && at && !near ? pastMoment(name, at, signal) : null, [name, at, loaded && !near]);
+  const past = useLoad((signal) => loaded && at && !near ? pastMoment(value.info, at, signal) : null, [name, at, loaded && !near]);
   if (!loaded) {
     return html`<h1>${name}</h1>
       <${Waiting} problem=${problem} />
@@ -71,7 +71,7 @@ export function Space({ name, at, go }) {
           <button type="button" aria-label="One version later" onClick=${() => step(1)} disabled=${!picked}>›</button>
           ${picked
             ? html`<${Picked} moment=${picked} onNow=${() => pick(null)} onBack=${() => setAsking(picked)} />`
-            : html`<h2>Now</h2><span class="dim">${gone ? "The moment that you picked is not kept any more."
+            : html`<h2>Now</h2><span class="dim">${gone?.other ? gone.message : gone ? "The moment that you picked is not kept any more."
               : "Pick a moment above or in the list to compare it, and to go back."}</span>`}
         </header>
         <${Content} key=${picked?.ref ?? "live"} space=${name} at=${picked?.ref ?? "live"} lvc=${info.lvc}
@@ -82,9 +82,13 @@ export function Space({ name, at, go }) {
 }
 
 /** As `momentOf` has them, with what was `asked`. */
-async function pastMoment(space, asked, signal) {
-  const query = new URLSearchParams({ at: momentText(asked, clock.now()) });
-  const { lvc, at, size: bytes } = await get(spacePath(space, `/moment?${query}`), signal);
+async function pastMoment({ name, created }, asked, signal) {
+  const moment = momentText(asked, clock.now());
+  const { lvc, at, size: bytes } = await get(spacePath(name, `/moment?${new URLSearchParams({ at: moment })}`), signal);
+  // A time means the space that had the name then. The same version of this space is another state.
+  if (!/^(lvc:|@|update:|\d+$)/.test(moment) && Date.parse(at ?? moment) < Date.parse(created)) {
+    throw Object.assign(new Error("Another space had this name then."), { other: true });
+  }
   return { asked, ref: `lvc:${lvc}`, lvc, at: at ?? (/^\d{4}-.*T/.test(asked) ? asked : null), name: `version ${lvc}`, bytes };
 }
 

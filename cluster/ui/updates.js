@@ -7,11 +7,17 @@ import { Action, SpaceLinks, Sure, Trouble, useChange, Waiting } from "./parts.j
 
 export const openUpdates = (updates) => updates.filter((one) => one.state === "open");
 
-/** The newest updates of all spaces, followed. */
+/** The newest updates of all spaces, and older ones that are still open. */
+export async function loadUpdates(signal) {
+  const { rows, next } = await page("v1/updates", signal);
+  return next ? [...rows, ...(await page(`v1/updates?${next}&state=open`, signal)).rows] : rows;
+}
+
+/** The same, followed. */
 export function useUpdates() {
-  const { value, problem, again } = useLoad((signal) => page("v1/updates", signal), [], 5000);
+  const { value, problem, again } = useLoad(loadUpdates, [], 5000);
   useEffect(() => follow((event) => (!event || /^(route|update)\./.test(event.type)) && again()), []);
-  return { updates: value?.rows ?? null, problem };
+  return { updates: value, problem };
 }
 
 /** Links to the first `most` spaces of an update, and its keys. */

@@ -160,6 +160,13 @@ async def test_open_updates_are_ended_by_clicks(page, endpoint):
             await page.until("!document.querySelector('.update-row')")
             assert (await store.updates.get(update)).state == outcome
         assert await room.load() == "second"
+        old = await store.updates.open([room.name], label="slow", deadline_s=600)
+        other = await store.space("room-20", create=True)
+        for _ in range(100):  # a page of newer ones
+            await store.updates.confirm(await store.updates.open([other.name], label="quick", deadline_s=600))
+        await page.open(f"{endpoint}/ui/?anew#/cluster")
+        await page.until(f"location.search === '?anew' && {shown('slow')}")
+        await store.updates.confirm(old)
 
 
 async def moved(routes, service, wanted):
@@ -503,6 +510,13 @@ async def test_the_address_names_any_moment(page, endpoint):
     await page.value("location.hash = '#/spaces/lately?at=@unknown'")
     await page.until(shown("The moment that you picked is not kept"))
     assert await page.value("import('/ui/format.js').then(({ timeText }) => timeText('10:75', Date.now()))") == "10:75"
+
+    await page.value("location.hash = '#/spaces'")
+    with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
+        store.space("lately").delete()
+        store.space("lately", create=True).save("version 1 of a namesake")
+    await page.value(f"location.hash = '#/spaces/lately?at={then.isoformat(timespec='seconds')}'")
+    await page.until(shown("Another space had this name then."))
 
 
 async def test_a_token_that_only_reads_sees_rows_and_is_offered_no_way_back(page, endpoint):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
@@ -144,10 +144,14 @@ class OpenUpdates(Accountable, kw_only=True):
 
 @operation("GET", "/v1/updates", Role.READ, list[Update])
 class ListUpdates(Question, kw_only=True):
-    """Lists the updates, newest first."""
+    """Lists the updates, newest first.
+
+    state: Only those that are open.
+    """
 
     limit: Limit = 100
     before: Positive | None = None
+    state: Literal["open"] | UnsetType = UNSET
 
 
 @operation("GET", f"{SPACE}/updates", Role.READ, list[Update])
