@@ -56,6 +56,8 @@ async def test_a_follower_applies_after_it_has_answered(monkeypatch: pytest.Monk
     monkeypatch.setattr(replica.core, "on_raw", take_append)
     monkeypatch.setattr(replica.core, "on_durable", lambda: events.append("answer"))
     await replica.start()
+    sync, syncs = journal.sync, threading.Semaphore(1)  # the second one could end before the loop's next turn
+    monkeypatch.setattr(journal, "sync", lambda mark: syncs.acquire() and sync(mark))
     try:
         events.clear()
         replica.on_message("b", 1, {"type": "append_entries"})
@@ -69,4 +71,5 @@ async def test_a_follower_applies_after_it_has_answered(monkeypatch: pytest.Monk
         assert events[:2] == ["answer", "tick"]
     finally:
         threads.may_begin.set()
+        syncs.release(100)
         await replica.stop(hand_over=False)
