@@ -32,7 +32,7 @@ _UNIT_MS: Final = {"ns": 1e-6, "us": 1e-3, "µs": 1e-3, "ms": 1, "s": 1_000, "m"
 _NO_LOCKS: Final = "there are no sessions and locks here, only keys"
 _LOCKS: Final = ("lock", "unlock", "check-session")
 _encode: Final = msgspec.json.Encoder().encode
-_operations: Final = msgspec.json.Decoder(list[dict[str, dict[str, Any] | None]]).decode
+_operations: Final = msgspec.json.Decoder(list[dict[str, Any]]).decode
 
 
 def is_consul(request: web.BaseRequest) -> bool:
@@ -124,9 +124,11 @@ def _members(given: dict[str, Any]) -> dict[str, Any]:
     return {name.lower(): value for name, value in given.items() if value is not None}
 
 
-def _step(number: int, given: dict[str, Any] | None) -> KeyStep:
+def _step(number: int, given: object) -> KeyStep:
     if given is None:
         raise _refused(501, "only operations on KV are known here")
+    if not isinstance(given, dict):
+        raise ProblemError("bad_request", f"the body is no transaction: KV of operation {number} is no object")
     row = _members(given)
     if row.get("verb") in _LOCKS:
         raise _refused(501, _NO_LOCKS)

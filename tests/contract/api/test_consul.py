@@ -121,7 +121,7 @@ async def test_a_transaction(door):
     ("operation", "step"),
     [
         ({"KV": {"Verb": "cas", "Key": "a", "value": "eA==", "flags": 1, "INDEX": 7}}, ("cas", "a", b"x", 1, 7)),
-        ({"kv": {"verb": "get", "key": "a"}, "Node": None}, ("get", "a")),
+        ({"kv": {"verb": "get", "key": "a"}, "Node": None, "Index": 0}, ("get", "a")),
         ({"KV": {"Verb": "set", "Key": "a", "Value": None, "Flags": None, "Index": None}}, ("set", "a")),
         ({"KV": {"Verb": "set", "Key": "a", "Value": "eHh4\r\neA==\n", "Session": ""}}, ("set", "a", b"xxxx")),
         ({"KV": {"Verb": "set", "Key": "a", "Flags": 2**64 - 1}}, ("set", "a", b"", 2**64 - 1)),
@@ -137,6 +137,7 @@ async def test_a_transaction_is_read_as_consul_reads_it(door, operation, step):
     ("method", "path", "body", "status", "text"),
     [
         ("GET", "kv/", None, 400, "a key is missing"),
+        ("PUT", "txn", b'[{"KV": 1}]', 400, "KV of operation 0 is no object"),
         ("GET", "kv/a?stale&consistent", None, 400, "stale and consistent"),
         ("GET", "kv/a?index=x", None, 400, "index"),
         ("GET", "kv/a?index=1&wait=10", None, 400, "'10'"),
