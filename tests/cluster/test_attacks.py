@@ -19,6 +19,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.cluster.attacks import FRAMES, GET, REQUESTS, UPGRADE
 from tests.cluster.contract_client import Client
 from tests.cluster.users import resident_bytes
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 HELD = 2_000  # connections
@@ -37,10 +38,10 @@ def address_of(text: str) -> Address:
 def answer_to(address: Address, raw: bytes, wait_s: float = 5.0) -> tuple[bytes, bool]:
     """What came back, and whether the connection was closed."""
     got = b""
-    with socket.create_connection(address, timeout=wait_s) as sock:
+    with socket.create_connection(address, timeout=60) as sock:  # with a full backlog, the kernel tries again later
+        sock.settimeout(wait_s)
         with suppress(ConnectionError):  # refused early, while we sent: what it said before can still be read
             sock.sendall(raw)
-        sock.settimeout(wait_s)
         while True:
             try:
                 piece = sock.recv(65536)
@@ -198,6 +199,5 @@ def test_the_bulk_port_takes_receivers_only(watched: Watched) -> None:
     with ExitStack() as held:
         for _ in range(100):
             held.enter_context(socket.create_connection(address, timeout=60))
-        ended = time.monotonic() + 8
-        while not answer_to(address, bulk_hello(watched.cluster.cluster_id), wait_s=0.5)[0].startswith(b"LGBK"):
-            assert time.monotonic() < ended, "idle connections keep a receiver out"
+        hello, what = bulk_hello(watched.cluster.cluster_id), "idle connections keep a receiver out"
+        until(lambda: answer_to(address, hello, wait_s=0.5)[0].startswith(b"LGBK"), what, timeout_s=8)
