@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.cluster.consensus.replica import Levels
-from lastgood_server.node.commands import RaiseLevel, decode_command, encode_command
+from lastgood_server.cluster.consensus.replica import Levels, Replica
+from lastgood_server.node.commands import RaiseLevel, Tick, decode_command, encode_command
 from lastgood_server.node.levels import FIRST, LEVEL, Build, NewerLevel, require_level
 from tests.unit.consensus.solo import Solo
 
@@ -60,6 +60,15 @@ def test_the_leader_raises_it_when_all_are_there_and_can_do_more() -> None:
     assert leader.look() == [SECOND, SECOND]
     levels.meet("b", THIRD, SECOND)
     assert leader.look()[2:] == [THIRD]
+
+
+def test_the_command_that_opens_a_cluster_raises_its_level_to_what_all_can_do() -> None:
+    leader = Leader(levels := Levels(THIRD))
+    replica: Any = SimpleNamespace(config=SimpleNamespace(levels=levels), peers=leader.peers, _wall_ms=lambda: 7)
+    levels.meet("b", THIRD, FIRST)
+    assert list(decode_command(Replica.open_command(replica)).operations) == [Tick()], "c may be of any release"
+    levels.meet("c", SECOND, FIRST)
+    assert list(decode_command(Replica.open_command(replica)).operations) == [RaiseLevel(SECOND)]
 
 
 def test_who_cannot_do_the_level_is_told_why() -> None:
