@@ -21,13 +21,13 @@ from benchmarks.harness import PAGE, Report, leader_of, local_cluster, processor
 from benchmarks.saves import game
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place
-from lastgood_server.cluster.archivist import Archivist
-from lastgood_server.node.archive.archive import Archive
-from lastgood_server.node.commands import CreateSpaceOp, Tx, encode_command
-from lastgood_server.node.heap import HeapSet
-from lastgood_server.node.state import StateMachine
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.node.archive.worker import Archive
+from lastgood_server.node.log.commands import CreateSpaceOp, Tx, encode_command
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.wal.disk import RealDisk
-from lastgood_server.wal.undo import UndoConfig, UndoLog
+from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 HOUR_MS: Final = 3_600_000
 Writes = list[tuple[int, bytes]]

@@ -19,7 +19,7 @@ from typing import Any
 
 import lastgood
 from lastgood.files import in_parallel
-from lastgood_server.chaos.fabric import Fabric
+from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.cli.bench import quantile as quantile
 from lastgood_server.tools.cli.bench import timed as timed
 from lastgood_server.tools.local import LocalCluster, LocalNode, NotReady

@@ -8,7 +8,7 @@ import uvloop
 
 import lastgood
 from benchmarks.harness import Report, leader_of, local_cluster, resident_mib
-from lastgood_server.chaos import openloop
+from lastgood_server.chaos.clients import openloop
 from lastgood_server.tools.local import LocalCluster
 
 STREAMS = 32

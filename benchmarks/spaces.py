@@ -19,9 +19,9 @@ from typing import Any
 
 from benchmarks.harness import made_folder, resident_mib
 from lastgood_server.cluster.node_main import GC_THRESHOLDS
-from lastgood_server.node.audit import Auditor
-from lastgood_server.node.checkpoint import Checkpointer
-from lastgood_server.node.commands import (
+from lastgood_server.node.checkpoint.checkpointer import Checkpointer
+from lastgood_server.node.checkpoint.recovery import open_storage
+from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     Audit,
     CreateSpaceOp,
@@ -33,13 +33,13 @@ from lastgood_server.node.commands import (
     Tx,
     encode_command,
 )
-from lastgood_server.node.heap import HeapSet
-from lastgood_server.node.levels import THIS
-from lastgood_server.node.recovery import open_storage
-from lastgood_server.node.settings import StateLimits
-from lastgood_server.node.state import SlicedEntry, StateMachine
+from lastgood_server.node.log.levels import THIS
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.machine import SlicedEntry, StateMachine
+from lastgood_server.node.pages.heap import HeapSet
+from lastgood_server.node.state.audit import Auditor
 from lastgood_server.wal.disk import RealDisk
-from lastgood_server.wal.undo import UndoConfig
+from lastgood_server.wal.undo_log import UndoConfig
 
 OBJECT = b'{"name": "player", "gold": 17, "hp": 100, "pos": [1.5, 2.5], "items": ["sword", "shield", "rope", "lamp"]}'
 AT_ONCE = 64  # writes of one entry

@@ -17,10 +17,10 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.cluster import runtime
 from lastgood_server.cluster.node_main import main as run_node
 from lastgood_server.cluster.system import real_system
-from lastgood_server.node import levels
-from lastgood_server.node.commands import Tx, decode_command, encode_command
-from lastgood_server.node.levels import Build
-from lastgood_server.node.state import StateMachine
+from lastgood_server.node.log import levels
+from lastgood_server.node.log.commands import Tx, decode_command, encode_command
+from lastgood_server.node.log.levels import Build
+from lastgood_server.node.machine import StateMachine
 
 CANARY: Final = "canary-"
 

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from lastgood_server.chaos import cgroups
-from lastgood_server.chaos.disks import NodeDisk
-from lastgood_server.chaos.namespaces import NamespaceError, furnish, inside, sh, way_in
-from lastgood_server.chaos.netns import RULES
-from lastgood_server.chaos.shim import ShimError, build
-from lastgood_server.chaos.tapswitch import open_tap
+from lastgood_server.chaos.machines import cgroups
+from lastgood_server.chaos.machines.disks import NodeDisk
+from lastgood_server.chaos.machines.namespaces import NamespaceError, furnish, inside, sh, way_in
+from lastgood_server.chaos.machines.netns import RULES
+from lastgood_server.chaos.machines.shim import ShimError, build
+from lastgood_server.chaos.machines.tapswitch import open_tap
 
 CAPABILITIES: Final = {
     "namespaces": "nodes in network namespaces of their own",
@@ -87,7 +87,7 @@ def lines(reasons: dict[str, str]) -> list[str]:
 
 if __name__ == "__main__":
     if not inside():
-        from lastgood_server.chaos.namespaces import enter
+        from lastgood_server.chaos.machines.namespaces import enter
 
         try:
             enter([sys.executable, "-m", "lastgood_server.chaos.capabilities"])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from lastgood_server.chaos.namespaces import NamespaceError, enter, inside
+from lastgood_server.chaos.machines.namespaces import NamespaceError, enter, inside
 from lastgood_server.chaos.report.page import render
 from lastgood_server.chaos.report.reading import NoRun, read_run
 from lastgood_server.chaos.run import Report, run_scenario

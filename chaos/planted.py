@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from lastgood_server.chaos.sim.cluster import plants
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.node.commands import Tx, decode_command, encode_command
-from lastgood_server.node.state import StateMachine
+from lastgood_server.node.log.commands import Tx, decode_command, encode_command
+from lastgood_server.node.machine import StateMachine
 
 DIFFERS: Final = "differs-"  # transactions of such an id are those that `state-differs` writes wrongly
 

@@ -16,19 +16,19 @@ from functools import partial
 from pathlib import Path
 
 from lastgood_server.chaos import capabilities
-from lastgood_server.chaos.arena import ArenaDrill, NobodyLeads
-from lastgood_server.chaos.fabric import Fabric
-from lastgood_server.chaos.fabricbase import BaseFabric, FabricError
-from lastgood_server.chaos.history import append
-from lastgood_server.chaos.http_client import JudgeClient
-from lastgood_server.chaos.judge import Finding, HistoryPiece, Judge
-from lastgood_server.chaos.machines import Machines
-from lastgood_server.chaos.namespaces import NamespaceError, furnish, inside
-from lastgood_server.chaos.sampler import Sampler
+from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.sampler import Sampler
+from lastgood_server.chaos.clients.workload import Workload
+from lastgood_server.chaos.drill import ArenaDrill, NobodyLeads
+from lastgood_server.chaos.machines.namespaces import NamespaceError, furnish, inside
+from lastgood_server.chaos.machines.setup import Machines
+from lastgood_server.chaos.machines.shim import ShimError
+from lastgood_server.chaos.network.links import BaseFabric, FabricError
+from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.chaos.scenarios.base import Scenario
-from lastgood_server.chaos.shim import ShimError
 from lastgood_server.chaos.timeline import FaultTimeline
-from lastgood_server.chaos.workload import Workload
+from lastgood_server.chaos.verdict.history import append
+from lastgood_server.chaos.verdict.judge import Finding, HistoryPiece, Judge
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster, LocalClusterError
 
 PLANTED_COMMAND = (*NODE_COMMAND[:-1], "lastgood_server.chaos.planted")  # and the bug that the node is to have

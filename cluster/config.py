@@ -20,10 +20,10 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Meta
 
-from lastgood_server.cluster.consensus import identity
-from lastgood_server.cluster.tokens import is_client_token
-from lastgood_server.cluster.written import decode_text, parse_bytes, parse_ms
-from lastgood_server.node.settings import StateLimits
+from lastgood_server.cluster import identity
+from lastgood_server.cluster.security.tokens import is_client_token
+from lastgood_server.cluster.units import decode_text, parse_bytes, parse_ms
+from lastgood_server.node.log.limits import StateLimits
 
 MIB: Final = 1 << 20
 UNDO_SEGMENT_BYTES_MAX: Final = 32 * MIB

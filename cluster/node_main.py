@@ -16,11 +16,12 @@ from typing import Final
 
 import uvloop
 
-from lastgood_server.cluster import log
+from lastgood_server.cluster import identity
 from lastgood_server.cluster.api.connections import check_aiohttp, raise_descriptor_limit
 from lastgood_server.cluster.config import ConfigError, NodeConfig, load_config
-from lastgood_server.cluster.consensus import identity
-from lastgood_server.cluster.datalock import (
+from lastgood_server.cluster.runtime import NodeRuntime
+from lastgood_server.cluster.security.reload import NodeSecurity
+from lastgood_server.cluster.storage.folder_lock import (
     HALTED,
     LAST_RUN,
     LOCK_NAME,
@@ -29,18 +30,17 @@ from lastgood_server.cluster.datalock import (
     require_not_halted,
     skipped_entries,
 )
-from lastgood_server.cluster.metrics import private_bytes
-from lastgood_server.cluster.repair.lost_state import STATE_FOLDERS
-from lastgood_server.cluster.runtime import NodeRuntime
-from lastgood_server.cluster.security import NodeSecurity
-from lastgood_server.node.levels import NewerLevel
-from lastgood_server.node.recovery import BALLAST_FILE, JOURNAL_FOLDER
+from lastgood_server.cluster.storage.lost_state import STATE_FOLDERS
+from lastgood_server.cluster.telemetry import logs as log
+from lastgood_server.cluster.telemetry.metrics import private_bytes
+from lastgood_server.node.checkpoint.recovery import BALLAST_FILE, JOURNAL_FOLDER
+from lastgood_server.node.log.levels import NewerLevel
 
 EXIT_FATAL: Final = 70  # EX_SOFTWARE: a broken invariant, a failed fsync, or damage that the node can't work around
 EXIT_USAGE: Final = 2  # a setting is invalid, or the cluster is newer than this build: a restart does not help
 # Full collections are rare, and middle ones short: with 20,000 in place of 5,000, one blocked everything for 0.2 s
-# while thousands of spaces were rolled back. The last number counts middle collections, which node/spaces.py requests
-# too.
+# while thousands of spaces were rolled back. The last number counts middle collections, which node/state/space_cache.py
+# requests too.
 GC_THRESHOLDS: Final = (5_000, 2, 12_000)
 # After this time, a thread that hashes, copies or archives yields to the event loop. With Python's own 5 ms, a cluster
 # handled a tenth fewer writes and a fifth fewer reads.

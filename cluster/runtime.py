@@ -13,43 +13,43 @@ from functools import partial
 from time import thread_time
 from typing import TYPE_CHECKING, Any, Final
 
-from lastgood_server.cluster.address_book import AddressBook
 from lastgood_server.cluster.api.access import Access, NodePass
 from lastgood_server.cluster.api.connections import ConnectionLimits
 from lastgood_server.cluster.api.http import ApiOptions
-from lastgood_server.cluster.api.pace import Outbox
-from lastgood_server.cluster.archivist import ARCHIVE, Archivist
-from lastgood_server.cluster.batcher import Batcher, BatchLimits, Stamper
 from lastgood_server.cluster.config import NodeConfig, split_address
-from lastgood_server.cluster.consensus.identity import Identity
+from lastgood_server.cluster.consensus.address_book import AddressBook
 from lastgood_server.cluster.consensus.replica import Levels, Replica, ReplicaConfig
 from lastgood_server.cluster.consensus.succession import Succession
-from lastgood_server.cluster.datalock import begin_run, end_run
-from lastgood_server.cluster.disk_space import DiskWatch
-from lastgood_server.cluster.holders import HolderConnections, Holders, WriteLeases, Writers
-from lastgood_server.cluster.log import get_log
-from lastgood_server.cluster.metrics import Metrics, memory_limit_bytes, private_bytes
+from lastgood_server.cluster.identity import Identity
 from lastgood_server.cluster.repair.auditing import Auditing
-from lastgood_server.cluster.repair.lost_state import DAMAGED, LostState
 from lastgood_server.cluster.repair.repairs import NodeRepairs
-from lastgood_server.cluster.security import HandshakeWatch, NodeSecurity
+from lastgood_server.cluster.security.reload import HandshakeWatch, NodeSecurity
+from lastgood_server.cluster.service.batcher import Batcher, BatchLimits, Stamper
 from lastgood_server.cluster.service.feed import EventFeed
 from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
+from lastgood_server.cluster.service.holders import HolderConnections, Holders, WriteLeases, Writers
 from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.pace import Outbox
 from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.service.service import NodeService
-from lastgood_server.cluster.storage import CheckpointKeeper, open_node
+from lastgood_server.cluster.storage.archivist import ARCHIVE, Archivist
+from lastgood_server.cluster.storage.disk_space import DiskWatch
+from lastgood_server.cluster.storage.folder_lock import begin_run, end_run
+from lastgood_server.cluster.storage.lost_state import DAMAGED, LostState
+from lastgood_server.cluster.storage.node_storage import CheckpointKeeper, open_node
 from lastgood_server.cluster.system import System, real_system
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics, memory_limit_bytes, private_bytes
+from lastgood_server.cluster.telemetry.tracing import Tracer
 from lastgood_server.cluster.threads import in_thread
-from lastgood_server.cluster.tracing import Tracer
+from lastgood_server.cluster.transfer.host import NodeTransfers
 from lastgood_server.cluster.transfer.registry import TransferRegistry
-from lastgood_server.cluster.transfers import NodeTransfers
-from lastgood_server.node.archive.archive import Archive
-from lastgood_server.node.commands import AbortUpdateOp, AbsenceOp, PurgeOp, Tick
-from lastgood_server.node.events import EventRecord
-from lastgood_server.node.levels import WIDE
-from lastgood_server.node.results import UpdateInfo
-from lastgood_server.node.state import StateMachine
+from lastgood_server.node.archive.worker import Archive
+from lastgood_server.node.log.commands import AbortUpdateOp, AbsenceOp, PurgeOp, Tick
+from lastgood_server.node.log.levels import WIDE
+from lastgood_server.node.log.results import UpdateInfo
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.tables.events import EventRecord
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.journal import RaftJournal
 

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from lastgood_server.cluster.api.http import ApiRunner, serve
-from lastgood_server.cluster.datalock import DataLock
 from lastgood_server.cluster.service.forward import DialStream
+from lastgood_server.cluster.storage.folder_lock import DataLock
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.source import SpoolFile, spool_in
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
-from lastgood_server.node.checkpoint_store import CheckpointTarget, open_probed
-from lastgood_server.node.levels import THIS, Build
+from lastgood_server.node.checkpoint.store import CheckpointTarget, open_probed
+from lastgood_server.node.log.levels import THIS, Build
 from lastgood_server.wal.disk import Disk, RealDisk
 
 

@@ -123,7 +123,7 @@ async def in_thread(submit: Post, post: Post, work: Callable[[], T]) -> T:
 
 
 async def drained(slices: Iterator[Any], now: Callable[[], float], quiet: Callable[[], Awaitable[None]]) -> Any:
-    """Runs slices to their result, for a few milliseconds in each tick of the loop (node/slices.py).
+    """Runs slices to their result, for a few milliseconds in each tick of the loop (node/reads/long_reads.py).
 
     `now`: monotonic seconds. `quiet` returns when the state may be read; it is awaited before each tick.
     """

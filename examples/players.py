@@ -9,11 +9,10 @@ import random
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import lastgood
-from lastgood.files import in_parallel
 from lastgood_server.tools.local import LocalCluster
 
 AT_ONCE: Final = 256
@@ -45,6 +44,17 @@ class Game:
         return True
 
 
+async def in_parallel(names: list[str], work: Callable[[str], Awaitable[object]]) -> None:
+    """Calls `work` for each name, AT_ONCE at a time."""
+    waiting = iter(names)
+
+    async def some() -> None:
+        for name in waiting:
+            await work(name)
+
+    await asyncio.gather(*(some() for _ in range(AT_ONCE)))
+
+
 async def demo(endpoints: list[str], count: int, say: Callable[[str], object] = print) -> None:
     """Raises RuntimeError when anybody has not what he should."""
     names = [f"player-{number:06d}" for number in range(count)]
@@ -55,7 +65,7 @@ async def demo(endpoints: list[str], count: int, say: Callable[[str], object] = 
             await (await store.space(name, create=True)).save({"gold": 0})
 
         began = time.monotonic()
-        await in_parallel(names, AT_ONCE, join)
+        await in_parallel(names, join)
         say(f"{count:,} people joined within {time.monotonic() - began:.0f} s, each with a space of his own")
         await store.routes.start("game", "v1")
         route = await store.route("game")
@@ -76,7 +86,7 @@ async def demo(endpoints: list[str], count: int, say: Callable[[str], object] = 
         while not any(route.choose(name).target == "v2" for name in names[:500]):
             await asyncio.sleep(0.05)
         moved = await asyncio.to_thread(lambda: [name for name in names if route.choose(name).target == "v2"])
-        await in_parallel(moved, AT_ONCE, lambda name: bad.change(name, lambda gold: -1))
+        await in_parallel(moved, lambda name: bad.change(name, lambda gold: -1))
         say(f"version 2 serves {len(moved):,} of them, and all their gold is gone. The others play on")
         waits.clear()
         say("$ lastgood route rollback game")
@@ -100,7 +110,7 @@ async def demo(endpoints: list[str], count: int, say: Callable[[str], object] = 
             if (await (await store.space(name)).load())["gold"] != gold[name]:
                 wrong.append(name)
 
-        await in_parallel(names, AT_ONCE, check)
+        await in_parallel(names, check)
         say(f"meanwhile {len(waits):,} others played; the slowest waited {max(waits) * 1000:.0f} ms")
         if wrong:
             raise RuntimeError(f"{len(wrong)} have not what they should, {wrong[0]} first")

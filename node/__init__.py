@@ -1,0 +1,1 @@
+"""One node's state machine and its storage, without network, clock or randomness of its own."""

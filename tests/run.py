@@ -89,7 +89,7 @@ LATER: Final = (
     "test_played_day.py",
     "test_rolling.py",
 )
-REAL: Final = ("tests/cluster", "tests/install", "tests/root")  # folders of tests that `make test` runs by name only
+REAL: Final = ("tests/system", "tests/install", "tests/root")  # folders of tests that `make test` runs by name only
 CHANCES: Final = 4  # files; more than that are no accident
 OUT_OF_TIME: Final = (
     "TimeoutError",

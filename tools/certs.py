@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from lastgood_server.cluster.config import ID
-from lastgood_server.cluster.tls import NODE_URI
+from lastgood_server.cluster.security.tls import NODE_URI
 from lastgood_server.tools.localfiles import CA_CERT, write_atomically
 
 CA_KEY: Final = "ca.key"

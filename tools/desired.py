@@ -22,7 +22,7 @@ from lastgood.api.spaces import PageSize, Policy
 from lastgood.names import is_space_name
 from lastgood.routes.rules import BadRules, Rules, check_rules
 from lastgood_server.cluster.api.requests import explain
-from lastgood_server.cluster.written import decode_text, parse_bytes, parse_ms
+from lastgood_server.cluster.units import decode_text, parse_bytes, parse_ms
 
 FILE_BYTES_MAX: Final = 1 << 20
 VALUES_MAX: Final = 100_000  # nested aliases could expand to more than fits into memory

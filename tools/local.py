@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from lastgood_server.cluster.config import NodeConfig, Peer, config_to_toml, field_values, load_config, toml_value
-from lastgood_server.cluster.datalock import holder, started_with
-from lastgood_server.cluster.tokens import is_token_table
+from lastgood_server.cluster.security.tokens import is_token_table
+from lastgood_server.cluster.storage.folder_lock import holder, started_with
 from lastgood_server.tools import localfiles
 from lastgood_server.tools.localfiles import (
     BadClusterFile,

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import msgspec
 
-from lastgood.inplace import sync_folder
-from lastgood_server.cluster.tokens import ROLES, new_token, token_line
+from lastgood.files.durable import sync_folder
+from lastgood_server.cluster.security.tokens import ROLES, new_token, token_line
 
 CLUSTER_FILE: Final = "cluster.json"
 LAST_FILE: Final = "last"

@@ -1,0 +1,1 @@
+"""Files of checksummed records: the Raft journal, and the log of before-images."""

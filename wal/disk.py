@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, Protocol, TypeAlias
 
-from lastgood.inplace import overwrite_in_place
+from lastgood.files.durable import overwrite_in_place
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 

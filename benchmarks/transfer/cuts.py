@@ -9,12 +9,12 @@ import uvloop
 import lastgood
 from benchmarks.harness import MIB, local_cluster
 from benchmarks.transfer.measures import Results
-from lastgood_server.chaos.arena import ArenaDrill
-from lastgood_server.chaos.fabric import Fabric
-from lastgood_server.chaos.http_client import JudgeClient
+from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.workload import Workload
+from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.chaos.partition.cases import CASES, CaseOutcome, run_case
 from lastgood_server.chaos.partition.lag import SETTINGS, Lag, TooLate
-from lastgood_server.chaos.workload import Workload
 from lastgood_server.tools.local import LocalCluster
 
 LINK_RATE = 32 * MIB  # bytes/s towards the receiver, all links together

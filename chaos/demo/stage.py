@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, Final
 
 import lastgood
-from lastgood_server.chaos.arena import ArenaDrill
 from lastgood_server.chaos.demo.game import Game
-from lastgood_server.chaos.fabric import Fabric
+from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import ask
 

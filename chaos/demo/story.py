@@ -15,11 +15,11 @@ from typing import Any, Final
 import click
 
 import lastgood
+from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.workload import Workload
 from lastgood_server.chaos.demo import faults, steps
 from lastgood_server.chaos.demo.stage import ROOM, DemoDrill, DemoStage, Shown
-from lastgood_server.chaos.fabric import Fabric
-from lastgood_server.chaos.http_client import JudgeClient
-from lastgood_server.chaos.workload import Workload
+from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 
 # So small that checkpoints, compaction and an install happen while one watches.

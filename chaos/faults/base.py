@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from lastgood_server.chaos.arena import ArenaDrill
+from lastgood_server.chaos.drill import ArenaDrill
 
 Undo = Callable[[], Awaitable[None]]
 Start = Callable[[ArenaDrill, list[str]], Awaitable[Undo]]

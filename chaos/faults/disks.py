@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-from lastgood_server.chaos.arena import ArenaDrill
 from lastgood_server.chaos.damage.kinds import flip
+from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults.base import Fault, Undo
 from lastgood_server.chaos.faults.processes import kill
 

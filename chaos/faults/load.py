@@ -7,9 +7,9 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from lastgood_server.chaos.arena import ArenaDrill, NobodyLeads
+from lastgood_server.chaos.drill import ArenaDrill, NobodyLeads
 from lastgood_server.chaos.faults.base import Fault, Undo
-from lastgood_server.chaos.faults.links import CUTS, isolate
+from lastgood_server.chaos.faults.partitions import CUTS, isolate
 
 FLOOD_BYTES: Final = 6 << 20  # several journals of the nemesis
 FLOOD_S_MAX: Final = 8.0

@@ -6,7 +6,7 @@ import asyncio
 import signal
 from typing import Final
 
-from lastgood_server.chaos.arena import ArenaDrill
+from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults.base import Fault, Undo
 
 HOUR_S: Final = 3600.0

@@ -6,7 +6,7 @@ from typing import Final
 from zlib import crc32
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.cluster.consensus.identity import WrongFolder, load_or_create
+from lastgood_server.cluster.identity import WrongFolder, load_or_create
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.store import (
     FILE_HEAD,
@@ -16,7 +16,7 @@ from lastgood_server.cluster.transfer.store import (
     ProgressRecord,
     decode_plan,
 )
-from lastgood_server.node.verify import inspect_journal
+from lastgood_server.node.checkpoint.verify import inspect_journal
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.frame import SEGMENT_HEADER_BYTES, Purpose, SegmentHead, pack_head, pack_segment_head
 from lastgood_server.wal.journal import JournalConfig, RaftJournal

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from lastgood_server.node.checkpoint_rows import (
+from lastgood_server.node.checkpoint.rows import (
     CheckpointHead,
     SnapshotRow,
     SpaceRow,
@@ -15,12 +15,12 @@ from lastgood_server.node.checkpoint_rows import (
     unpack_table,
     unseal,
 )
-from lastgood_server.node.faults import LocalCorruption
-from lastgood_server.node.image import KeyImage, Pieces, SessionImage, StageImage
-from lastgood_server.node.kv import KvChange, KvRow
-from lastgood_server.node.packed import check_packed, load
-from lastgood_server.node.results import UpdateInfo
-from lastgood_server.node.undo_record import decode_record
+from lastgood_server.node.log.results import KvRow, UpdateInfo
+from lastgood_server.node.pages.damage import LocalCorruption
+from lastgood_server.node.state.image import KeyImage, SessionImage, StageImage
+from lastgood_server.node.state.packed import check_packed, load
+from lastgood_server.node.tables.keys import KvChange
+from lastgood_server.node.undo.record import Pieces, decode_record
 from lastgood_server.wal.checks import Corrupt, invariant
 
 KINDS: Final = (

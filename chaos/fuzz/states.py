@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.node.commands import (
+from lastgood_server.node.log.commands import (
     COMMAND_VERSION,
     HEADER,
     BadCommand,
@@ -19,11 +19,11 @@ from lastgood_server.node.commands import (
     decode_command,
     encode_command,
 )
-from lastgood_server.node.heap import HeapSet
-from lastgood_server.node.settings import StateLimits
-from lastgood_server.node.state import SlicedEntry, StateMachine
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.machine import SlicedEntry, StateMachine
+from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.wal.checks import invariant
-from lastgood_server.wal.undo import UndoConfig, UndoLog
+from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 STEPS_MAX: Final = 10_000
 HEAP_OPTIONS: Final = {"address_bytes": 1 << 26, "extent_bytes": 1 << 16}

@@ -10,9 +10,12 @@ import msgspec
 
 from lastgood.api import OPERATIONS
 from lastgood.requests import Request
-from lastgood_server.cluster.api.answer import ProblemError, parse_wait_ms
+from lastgood_server.cluster.answer import ProblemError, parse_wait_ms
 from lastgood_server.cluster.api.checks import CHECKS
-from lastgood_server.cluster.api.ranges import (
+from lastgood_server.cluster.api.requests import BINDERS, Router, host_name, parse_query
+from lastgood_server.cluster.api.stream import ENTRANCES
+from lastgood_server.cluster.config import ConfigError, load_config
+from lastgood_server.cluster.service.ranges import (
     BadRange,
     if_match_holds,
     if_none_match_holds,
@@ -20,9 +23,6 @@ from lastgood_server.cluster.api.ranges import (
     parse_range,
     select,
 )
-from lastgood_server.cluster.api.requests import BINDERS, Router, host_name, parse_query
-from lastgood_server.cluster.api.stream import ENTRANCES
-from lastgood_server.cluster.config import ConfigError, load_config
 from lastgood_server.tools.localfiles import CLUSTER_FILE, BadClusterFile, read_cluster
 from lastgood_server.wal.checks import invariant
 

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from lastgood_server.chaos.judge import Finding
 from lastgood_server.chaos.partition.lag import Lag, resent_bytes_max
+from lastgood_server.chaos.verdict.judge import Finding
 
 CUT_S: Final = 2.0  # longer than the silence after which a receiver dials again
 FLAP_S: Final = 0.2

@@ -22,10 +22,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from lastgood_server.chaos.http_client import JudgeClient
-from lastgood_server.chaos.judge import Finding
+from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.clients.workload import Shape, Workload
 from lastgood_server.chaos.partition.lag import MIB, resent_bytes_max
-from lastgood_server.chaos.workload import Shape, Workload
+from lastgood_server.chaos.verdict.judge import Finding
 from lastgood_server.tools.localfiles import Secrets
 
 ROOT: Final = Path(__file__).resolve().parents[2]

@@ -13,7 +13,7 @@ import numpy as np
 
 import lastgood
 from lastgood.files import in_parallel
-from lastgood_server.chaos.arena import ArenaDrill
+from lastgood_server.chaos.drill import ArenaDrill
 
 MIB: Final = 1 << 20
 LOOK_S: Final = 0.02

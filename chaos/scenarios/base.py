@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from lastgood_server.chaos.arena import ArenaDrill
-from lastgood_server.chaos.workload import Shape
+from lastgood_server.chaos.clients.workload import Shape
+from lastgood_server.chaos.drill import ArenaDrill
 
 
 @dataclass(frozen=True)

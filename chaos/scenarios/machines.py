@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from lastgood_server.chaos.arena import ArenaDrill
+from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults import FAULTS, Fault
 from lastgood_server.chaos.faults.base import victims_of
 from lastgood_server.chaos.scenarios.base import ON_DISKS, PADDED, Scenario

@@ -12,12 +12,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from lastgood_server.chaos.arena import ArenaDrill
+from lastgood_server.chaos.clients.workload import Shape
+from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults import FAULTS, Fault, Undo
 from lastgood_server.chaos.faults.base import victims_of
 from lastgood_server.chaos.scenarios.base import ON_DISKS, Scenario
 from lastgood_server.chaos.scenarios.machines import GAPS_S_MAX
-from lastgood_server.chaos.workload import Shape
 
 WINDOW_S: Final = 10.0
 LEADER_S_MAX: Final = 20.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from lastgood_server.chaos.arena import ArenaDrill
+from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults import FAULTS, Fault
 from lastgood_server.chaos.scenarios.base import PADDED, SMALL, Scenario
 from lastgood_server.chaos.scenarios.machines import again_and_again

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import lastgood
-from lastgood_server.chaos.arena import ArenaDrill
+from lastgood_server.chaos.clients.workload import Shape
+from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults.disks import cut_power
 from lastgood_server.chaos.partition.cases import Case, cut, run_case
 from lastgood_server.chaos.partition.lag import SETTINGS, Install, Lag, resent_bytes_max
 from lastgood_server.chaos.scenarios.base import ON_DISKS, SMALL, Scenario
-from lastgood_server.chaos.workload import Shape
 
 MIB = 1 << 20
 FILL_BYTES = 16 * MIB  # several journals of SMALL

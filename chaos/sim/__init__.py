@@ -1,0 +1,1 @@
+"""Simulated disks and clusters, in which a seed decides every fault."""

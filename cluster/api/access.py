@@ -6,7 +6,6 @@ when its token was removed, the connection is closed.
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import re
 import time
@@ -18,13 +17,13 @@ import msgspec
 from aiohttp import web
 
 from lastgood.api.operation import Author, Operation, Role, Seated, Signed
-from lastgood.hidden import PREFIX
+from lastgood.files.hidden_spaces import PREFIX
 from lastgood.requests import Request
-from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, problem
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, problem
 from lastgood_server.cluster.api.consul import token_of
-from lastgood_server.cluster.log import get_log
-from lastgood_server.cluster.metrics import Metrics
-from lastgood_server.cluster.tokens import TOKEN_CHARS_MAX, Token, TokenTable
+from lastgood_server.cluster.security.tokens import FORWARDED, SCHEME, TOKEN_CHARS_MAX, Token, TokenTable, prove
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics
 
 ASK_FOR_TOKEN: Final = {"WWW-Authenticate": 'Bearer realm="lastgood"'}
 NO_TOKEN: Final = "a token is needed: Authorization: Bearer TOKEN"
@@ -253,21 +252,6 @@ def with_author(caller: Caller, asked: Request, reply: Reply) -> Reply:
 # to a node whose certificate names it). A node that passes a request on proves that it knows the secret of the
 # receiver. So a client that sends the header of passed-on requests gains nothing. Certificates alone are not enough:
 # tokens without TLS are supported on loopback, and TLS may end in front of the HTTP listener.
-
-SCHEME: Final = "Node"  # in the Authorization header
-FORWARDED: Final = "X-Lastgood-Forwarded"  # names the node that passes the request on
-
-
-def prove(secret: str, *, sender: str, receiver: str) -> str:
-    """Makes the proof that `sender` shows to `receiver`, whose secret it knows. Useless for any other sender or
-    receiver."""
-    said = f"{sender}\n{receiver}".encode("utf-8", "surrogateescape")  # as aiohttp reads headers that are no UTF-8
-    return hmac.new(secret.encode(), said, hashlib.sha256).hexdigest()
-
-
-def headers(secret: str, *, sender: str, receiver: str) -> dict[str, str]:
-    proof = prove(secret, sender=sender, receiver=receiver)
-    return {FORWARDED: sender, "Authorization": f"{SCHEME} {proof}"}
 
 
 class NodePass:

@@ -13,26 +13,12 @@ from lastgood.api import OPERATIONS
 from lastgood.api.keys import FLAGS_MAX
 from lastgood.api.operation import DATA_BYTES_MAX, TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.names import is_label
-from lastgood_server.cluster.api.answer import Answer, parse_wait_ms, problem
-from lastgood_server.cluster.api.ranges import BadRange, is_tag_list, parse_page_ranges, parse_range
-from lastgood_server.node.events import EventType
+from lastgood_server.cluster.answer import OWN_EVENT_TYPES, Answer, parse_wait_ms, problem
+from lastgood_server.cluster.service.ranges import BadRange, is_tag_list, parse_page_ranges, parse_range
+from lastgood_server.node.tables.events import EventType
 
 Check = Callable[[Any], Answer | None]
 
-OWN_EVENT_TYPES: Final = frozenset(  # events of one node, not replicated
-    {
-        "leader.changed",
-        "transfer.started",
-        "transfer.resumed",
-        "transfer.outrun",
-        "transfer.finished",
-        "transfer.link",
-        "node.lost",
-        "node.back",
-        "node.diverged",
-        "page.repaired",
-    }
-)
 EVENT_TYPES: Final = OWN_EVENT_TYPES.union(get_args(EventType))
 _PAGE: Final = re.compile(r"(?:0|[1-9][0-9]{0,17})")
 _NATURAL: Final = re.compile(r"(?:0|[1-9][0-9]{0,18})")

@@ -32,12 +32,12 @@ from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler
 
 from lastgood.api.operation import HEADER_BYTES_MAX
-from lastgood.frames import Frames, head_of
-from lastgood_server.cluster.api.answer import MEDIA_TYPE, problem
+from lastgood.connection.websocket import Frames, head_of
+from lastgood_server.cluster.answer import MEDIA_TYPE, problem
 from lastgood_server.cluster.api.render import SERVER, respond
-from lastgood_server.cluster.log import get_log
-from lastgood_server.cluster.metrics import Metrics
-from lastgood_server.cluster.tls import Listener
+from lastgood_server.cluster.security.tls import Listener
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics
 
 SWEEP_S: Final = 0.5
 IDLE_LEAST_S: Final = 1.0  # a connection that was used within this time is not closed for another one

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from aiohttp import web
 
-from lastgood_server.cluster.api.answer import ProblemError
-from lastgood_server.cluster.api.ranges import if_none_match_holds
+from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.api.render import ON_ALL
+from lastgood_server.cluster.service.ranges import if_none_match_holds
 
 FOLDER: Final = Path(__file__).parent.parent / "ui"
 ROOT: Final = "/ui"

@@ -14,7 +14,7 @@ from lastgood.answers import Found, KeyEntry
 from lastgood.api.consul import ConsulKey, ConsulRequest, ConsulResult, ConsulResults, DeleteKv, GetKv, PutKv, PutTxn
 from lastgood.api.keys import KEY_STEPS_MAX, Verb
 from lastgood.requests import KeyStep, ListKeys, PostKeys, Request
-from lastgood_server.cluster.api.answer import WAIT_MS_MAX, Answer, ProblemError, is_problem, problem
+from lastgood_server.cluster.answer import WAIT_MS_MAX, Answer, ProblemError, is_problem, problem
 from lastgood_server.cluster.api.requests import parse_query
 
 TEXT: Final = {"Content-Type": "text/plain; charset=utf-8"}

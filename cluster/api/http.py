@@ -31,9 +31,9 @@ from lastgood.requests import (
     Request,
     WatchSpaces,
 )
+from lastgood_server.cluster.answer import Answer, Client, DataStream, ProblemError, parse_wait_ms, problem
 from lastgood_server.cluster.api import render
 from lastgood_server.cluster.api.access import Access, Caller, agent_of, program_of, with_author
-from lastgood_server.cluster.api.answer import Answer, Client, DataStream, ProblemError, parse_wait_ms, problem
 from lastgood_server.cluster.api.checks import CHECKS
 from lastgood_server.cluster.api.connections import (
     ONLY_WAITS,
@@ -45,7 +45,6 @@ from lastgood_server.cluster.api.connections import (
 from lastgood_server.cluster.api.console import console
 from lastgood_server.cluster.api.consul import Speaker, is_consul, not_served, plain, translate, writes
 from lastgood_server.cluster.api.openapi import openapi_json
-from lastgood_server.cluster.api.pace import ByteBudget, LoopBudget, Outbox, Places
 from lastgood_server.cluster.api.render import BYTES_TYPE, JSON_TYPE, ON_ALL, respond
 from lastgood_server.cluster.api.requests import (
     BINDERS,
@@ -62,10 +61,11 @@ from lastgood_server.cluster.api.requests import (
     split_target,
 )
 from lastgood_server.cluster.api.stream import HEARTBEAT_S, StreamSession
-from lastgood_server.cluster.holders import HolderConnection
-from lastgood_server.cluster.log import get_log
-from lastgood_server.cluster.metrics import Metrics
-from lastgood_server.cluster.tls import Listener, listen_on
+from lastgood_server.cluster.security.tls import Listener, listen_on
+from lastgood_server.cluster.service.holders import HolderConnection
+from lastgood_server.cluster.service.pace import ByteBudget, LoopBudget, Outbox, Places
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.service.service import NodeService

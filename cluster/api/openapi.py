@@ -19,7 +19,7 @@ from lastgood.api.operation import (
     Operation,
 )
 from lastgood.codes import CODES
-from lastgood_server.cluster.api.answer import MEDIA_TYPE, ProblemBody
+from lastgood_server.cluster.answer import MEDIA_TYPE, ProblemBody
 from lastgood_server.cluster.api.requests import BINDERS, JSON, MSGPACK
 
 API_VERSION: Final = "1.0.0"

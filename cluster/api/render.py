@@ -13,17 +13,16 @@ import msgspec
 from aiohttp import web
 
 from lastgood.answers import Read
-from lastgood_server.cluster.api.answer import (
+from lastgood_server.cluster.answer import (
     MEDIA_TYPE,
     RETRY_AFTER_S,
     About,
     Answer,
     DataStream,
-    EventMembers,
     FallenBehind,
     is_problem,
 )
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.telemetry.logs import get_log
 
 JSON_TYPE: Final = "application/json"
 BYTES_TYPE: Final = "application/octet-stream"
@@ -152,13 +151,6 @@ def wants_events(request: web.BaseRequest) -> bool:
         for value in request.headers.getall("Accept", [])
         for part in value.split(",")
     )
-
-
-def format_event(event: EventMembers) -> bytes:
-    """Formats one event for a stream. A node's own events have no `seq`, so no `id:` either."""
-    line = b"data: " + _encode(event) + b"\n\n"
-    seq = event.get("seq")
-    return line if seq is None else b"id: %d\n" % seq + line
 
 
 class _Written:

@@ -31,9 +31,9 @@ from lastgood.api.operation import (
     Operation,
 )
 from lastgood.requests import Request
-from lastgood_server.cluster.api.answer import ProblemError
-from lastgood_server.cluster.api.pace import ByteBudget
-from lastgood_server.cluster.written import check_names
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.service.pace import ByteBudget
+from lastgood_server.cluster.units import check_names
 
 _INTEGER: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,39})")
 

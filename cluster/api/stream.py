@@ -31,10 +31,9 @@ from lastgood.api.operation import (
     TRACEPARENT,
     Role,
 )
-from lastgood.calls import UNREADABLE
+from lastgood.connection.calls import UNREADABLE
 from lastgood.requests import GetData, LogState, PostTx, PutData, Request
-from lastgood_server.cluster.api.access import Access, Caller, with_author
-from lastgood_server.cluster.api.answer import (
+from lastgood_server.cluster.answer import (
     Answer,
     Client,
     CommitStaged,
@@ -45,14 +44,15 @@ from lastgood_server.cluster.api.answer import (
     ReportWriters,
     problem,
 )
+from lastgood_server.cluster.api.access import Access, Caller, with_author
 from lastgood_server.cluster.api.checks import CHECKS, Check, check_events_on_stream
 from lastgood_server.cluster.api.connections import HttpConnection
-from lastgood_server.cluster.api.pace import ByteBudget, LoopBudget, Outbox
 from lastgood_server.cluster.api.render import base_headers
 from lastgood_server.cluster.api.requests import explain
-from lastgood_server.cluster.log import get_log
-from lastgood_server.cluster.metrics import Metrics
-from lastgood_server.node.pinned import DIGEST_ROW
+from lastgood_server.cluster.service.pace import ByteBudget, LoopBudget, Outbox
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics
+from lastgood_server.node.reads.pinned import DIGEST_ROW
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.service.service import NodeService

@@ -35,7 +35,7 @@ from lastgood_server.cluster.consensus.seams import (
     ReplicatedMachine,
     Unknown,
 )
-from lastgood_server.node.commands import (
+from lastgood_server.node.log.commands import (
     CONFIGURE_HEAD,
     RAISE_HEAD,
     BadCommand,
@@ -47,10 +47,10 @@ from lastgood_server.node.commands import (
     encode_command,
     level_of,
 )
-from lastgood_server.node.faults import LocalCorruption
-from lastgood_server.node.heap import HeapFull
-from lastgood_server.node.levels import require_level
-from lastgood_server.node.members import MEMBERS_MAX, Configuration, MemberRecord
+from lastgood_server.node.log.levels import require_level
+from lastgood_server.node.log.members import MEMBERS_MAX, Configuration, MemberRecord
+from lastgood_server.node.pages.damage import LocalCorruption
+from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation, invariant
 from lastgood_server.wal.journal import TERMS_KEPT, RaftJournal
 
@@ -1057,7 +1057,8 @@ OWN_TROUBLE: Final = (BadCommand, FailStop, HeapFull, MemoryError, OSError)
 
 
 def _unappliable(index: int, error: Exception) -> InvariantViolation:
-    """Makes the error that halts all nodes at this entry. cluster/datalock.py finds the entry's number in this text."""
+    """Makes the error that halts all nodes at this entry. cluster/storage/folder_lock.py finds the entry's number in
+    this text."""
     return InvariantViolation(f"entry {index} can't be applied: {type(error).__name__}: {error}")
 
 
@@ -1108,7 +1109,7 @@ class ApplyQueue:
                 self._apply(index, term, command)
                 following += 1
                 # Checked after every entry: one may have a thousand operations, and hundreds wait after a restart.
-                # tests/unit/consensus/test_core.py::test_a_turn_that_applies_ends_in_time
+                # tests/unit/cluster/consensus/test_core.py::test_a_turn_that_applies_ends_in_time
                 if self._job is not None or core.installer.state_invalid or core.io.now() > ends_at:
                     return
 
@@ -1501,7 +1502,7 @@ class Installer:
         if base.term > core.journal.term:
             # The node that sent the state follows a newer leader than this one has heard of. The leader known here has
             # other entries there, or none:
-            # tests/unit/consensus/test_core.py::test_a_state_from_a_newer_term_is_not_the_old_leaders
+            # tests/unit/cluster/consensus/test_core.py::test_a_state_from_a_newer_term_is_not_the_old_leaders
             core.engine.learn_term(base.term)
         if self.state_invalid:
             self.advance()
@@ -1711,7 +1712,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         """LSN that must be durable before other nodes hear of this one's term and commits. 0 if a majority has them.
 
         A sole voter is a majority by itself: the engine elects it and commits before its disk has anything.
-        tests/unit/consensus/test_findings_alone.py
+        tests/unit/cluster/consensus/test_findings_alone.py
         """
         core = self._core
         alone = core.engine.votes_alone or core.engine.commit > core.journal.durable_index

@@ -17,7 +17,7 @@ from pysyncobj.node import Node
 
 from lastgood_server.cluster.consensus import guard
 from lastgood_server.cluster.consensus.seams import APPEND_BATCH_BYTES, Base, Message, News
-from lastgood_server.node.members import Configuration
+from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.checks import FailStop
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ import msgspec
 from isal.isal_zlib import crc32
 
 from lastgood_server.cluster.consensus.seams import APPEND_BATCH_BYTES, COMMAND_BYTES_MAX, Message, News
-from lastgood_server.node.levels import FIRST, Build
-from lastgood_server.node.members import Configuration
+from lastgood_server.node.log.levels import FIRST, Build
+from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.checks import invariant
 from lastgood_server.wal.disk import Buffer
 

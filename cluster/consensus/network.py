@@ -37,10 +37,10 @@ from lastgood_server.cluster.consensus.frames import (
     whole,
 )
 from lastgood_server.cluster.consensus.seams import Addressee, Message
-from lastgood_server.cluster.log import get_log
-from lastgood_server.cluster.tls import Listener, listen_on, node_names
-from lastgood_server.node.levels import LINEAGE
-from lastgood_server.node.members import Configuration, MemberRecord
+from lastgood_server.cluster.security.tls import Listener, listen_on, node_names
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.node.log.levels import LINEAGE
+from lastgood_server.node.log.members import Configuration, MemberRecord
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.core import Membership
@@ -465,7 +465,7 @@ class PeerSession(asyncio.Protocol):
     # ---------------------------------------------------------------- asyncio's side
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # The dialling is done; only the hello is missing. A busy loop must not break off a good connection:
-        # tests/unit/consensus/test_network.py::test_a_loop_that_is_busy_while_it_dials_keeps_the_connection
+        # tests/unit/cluster/consensus/test_network.py::test_a_loop_that_is_busy_while_it_dials_keeps_the_connection
         if self.dial_ends is not None and not self.dial_ends.expired():
             self.dial_ends.reschedule(None)
         self.opened_at = self._now()

@@ -33,11 +33,11 @@ from lastgood_server.cluster.consensus.seams import (
     Unknown,
 )
 from lastgood_server.cluster.consensus.succession import Succession
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
-from lastgood_server.node.commands import InitCluster, RaiseLevel, RequestId, Tick, encode_command
-from lastgood_server.node.levels import FIRST, THIS, Build, NewerLevel, require_level
-from lastgood_server.node.members import Configuration, MemberRecord
+from lastgood_server.node.log.commands import InitCluster, RaiseLevel, RequestId, Tick, encode_command
+from lastgood_server.node.log.levels import FIRST, THIS, Build, NewerLevel, require_level
+from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.wal.journal import RaftJournal, SyncMark
 from lastgood_server.wal.kernel_sync import KernelSync, kernel_sync
 
@@ -469,7 +469,7 @@ class Replica:
         log.info("raft.install_done", index=installed.index, term=installed.term)
         self.on_installed()
         # The task ends one tick of the loop later. A checkpoint offered before that is a new install, not an older base
-        # for this one: tests/unit/consensus/test_replica_installs.py
+        # for this one: tests/unit/cluster/consensus/test_replica_installs.py
         self._installs.clear()
         self._guard(done, installed)
         self._after()

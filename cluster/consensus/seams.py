@@ -10,9 +10,9 @@ from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 from msgspec import Struct
 
 from lastgood.answers import DiskStatus
-from lastgood_server.node.checkpoint_ledger import Base as Base
-from lastgood_server.node.levels import THIS, Build
-from lastgood_server.node.members import Configuration
+from lastgood_server.node.log.levels import THIS, Build
+from lastgood_server.node.log.members import Configuration
+from lastgood_server.node.state.image import Base as Base
 
 # ------------------------------------------------------------------
 # Settings of the consensus core.

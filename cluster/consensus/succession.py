@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Final
 
 from lastgood.answers import OtherCluster
-from lastgood_server.cluster.log import get_log
-from lastgood_server.node.lineage import Ancestor
-from lastgood_server.node.registry import Registry
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.tables.lineage import Ancestor
 
 log = get_log("cluster.succession")
 

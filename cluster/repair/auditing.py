@@ -14,15 +14,15 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.log import get_log
-from lastgood_server.cluster.metrics import Metrics
-from lastgood_server.cluster.repair.lost_state import DIVERGED, LostState
 from lastgood_server.cluster.service.feed import EventFeed
 from lastgood_server.cluster.service.pipeline import WritePipeline
-from lastgood_server.node.audit import Auditor
-from lastgood_server.node.commands import Audit
-from lastgood_server.node.hashing import Task
-from lastgood_server.node.state import StateMachine
+from lastgood_server.cluster.storage.lost_state import DIVERGED, LostState
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics
+from lastgood_server.node.log.commands import Audit
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.state.audit import Auditor
+from lastgood_server.node.state.roots import Task
 from lastgood_server.wal.checks import FailStop
 
 log = get_log("cluster.audit")

@@ -17,19 +17,19 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from lastgood_server.cluster.log import get_log
-from lastgood_server.cluster.storage import CheckpointKeeper
+from lastgood_server.cluster.storage.node_storage import CheckpointKeeper
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import Pool, Post, in_thread
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind
 from lastgood_server.cluster.transfer.wire import PeerAddress, TransferContext, dial
-from lastgood_server.node.digest import page_digest
-from lastgood_server.node.faults import Repairable
-from lastgood_server.node.heap import HASHED, U32, Heap, HeapSet, RottenSlot, StillRotten
-from lastgood_server.node.packed import Packed, unpack
-from lastgood_server.node.registry import Registry
-from lastgood_server.node.state import StateMachine
-from lastgood_server.node.table import Leaf, Leaves
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.damage import Repairable
+from lastgood_server.node.pages.digest import page_digest
+from lastgood_server.node.pages.heap import HASHED, U32, Heap, HeapSet, RottenSlot, StillRotten
+from lastgood_server.node.pages.page_table import Leaf, Leaves
+from lastgood_server.node.state.packed import Packed, unpack
+from lastgood_server.node.state.registry import Registry
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.journal import RaftJournal
 

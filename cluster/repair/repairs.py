@@ -7,24 +7,27 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from lastgood.api.cluster import StorageReport
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.log import get_log
-from lastgood_server.cluster.metrics import Metrics
 from lastgood_server.cluster.repair.repairer import LogDamages, Repairer, fetch_pages, has_state
 from lastgood_server.cluster.service.feed import EventFeed
-from lastgood_server.cluster.storage import CheckpointKeeper, NodeStorage
-from lastgood_server.cluster.system import System
+from lastgood_server.cluster.storage.node_storage import CheckpointKeeper, NodeStorage
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.threads import Pool, Post, in_thread
 from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.host import NodeTransfers
 from lastgood_server.cluster.transfer.wire import PeerAddress, TransferContext
-from lastgood_server.cluster.transfers import NodeTransfers
-from lastgood_server.node.faults import LocalCorruption
-from lastgood_server.node.scrub import ScrubReport, Steps, heap_steps, journal_steps, row_steps, undo_steps
+from lastgood_server.node.checkpoint.scrub import ScrubReport, Steps, heap_steps, journal_steps, row_steps, undo_steps
+from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import Corrupt
+
+if TYPE_CHECKING:
+    from lastgood_server.cluster.system import System
+
 
 log = get_log("cluster.repair")
 T = TypeVar("T")

@@ -11,12 +11,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, problem
-from lastgood_server.cluster.api.pace import LoopBudget
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, problem
 from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.pace import LoopBudget
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.node.faults import LocalCorruption, Repairable, RottenPage
+from lastgood_server.node.pages.damage import LocalCorruption, Repairable, RottenPage
 from lastgood_server.wal.checks import Corrupt
 
 log = get_log("cluster.service")

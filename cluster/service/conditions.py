@@ -20,22 +20,22 @@ from msgspec.structs import replace
 
 from lastgood import answers, requests
 from lastgood.names import ago_of, is_label
-from lastgood_server.cluster.api import ranges
-from lastgood_server.cluster.api.answer import About, Answer, ProblemError, problem, rfc3339
+from lastgood_server.cluster.answer import About, Answer, ProblemError, problem, rfc3339
+from lastgood_server.cluster.service import ranges
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import check_routes
-from lastgood_server.node import commands as ops
-from lastgood_server.node.bulk import BulkSnapshot
-from lastgood_server.node.follow import find
-from lastgood_server.node.image import Gone
-from lastgood_server.node.policy import LABELLED_DEFAULT
-from lastgood_server.node.reads import Glance
-from lastgood_server.node.registry import GONE_MS, Registry
-from lastgood_server.node.reserve import RESTORED
-from lastgood_server.node.results import Refusal, SnapshotInfo, SpaceRecord, UpdateInfo, UpdatePartRecord
-from lastgood_server.node.since import CLOCKS_MS
-from lastgood_server.node.snapshots import UPDATE
-from lastgood_server.node.space import SpaceState
+from lastgood_server.node.apply.disk_reserve import RESTORED
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.results import Refusal, SnapshotInfo, SpaceRecord, UpdateInfo, UpdatePartRecord
+from lastgood_server.node.reads.changed_since import CLOCKS_MS
+from lastgood_server.node.reads.queries import Glance
+from lastgood_server.node.rollback.catch_up import find
+from lastgood_server.node.snapshots.policy import LABELLED_DEFAULT
+from lastgood_server.node.snapshots.take import UPDATE
+from lastgood_server.node.state.image import Gone
+from lastgood_server.node.state.registry import GONE_MS, Registry
+from lastgood_server.node.state.space import SpaceState
+from lastgood_server.node.tables.bulk import BulkSnapshot
 
 Made = TypeVar("Made", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode

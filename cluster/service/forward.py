@@ -22,14 +22,14 @@ import msgspec
 from lastgood import requests
 from lastgood.answers import FieldLog, Reach
 from lastgood.api.operation import TRACEPARENT
-from lastgood_server.cluster.api.access import headers as pass_headers
-from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, is_problem, problem
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem, problem
+from lastgood_server.cluster.security.tls import node_names
+from lastgood_server.cluster.security.tokens import headers as pass_headers
+from lastgood_server.cluster.telemetry.tracing import Tracer
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.cluster.tls import node_names
-from lastgood_server.cluster.tracing import Tracer
-from lastgood_server.node.archive.archive import Past
 from lastgood_server.node.archive.deltas import StateRef
-from lastgood_server.node.pinned import PinnedVersion
+from lastgood_server.node.archive.worker import Past
+from lastgood_server.node.reads.pinned import PinnedVersion
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.replica import Replica

@@ -17,11 +17,11 @@ from msgspec.structs import asdict
 from lastgood.answers import Happening, HappeningStep, TouchedSpace
 from lastgood.api.events import NAMED, rollback_text
 from lastgood.routes.state import ROUTES, service_prefix
-from lastgood_server.cluster.api.answer import rfc3339
-from lastgood_server.node.events import EventRecord
-from lastgood_server.node.results import KeptKeys, UpdateInfo
-from lastgood_server.node.snapshots import UPDATE
-from lastgood_server.node.updates import OPEN, UpdateBook
+from lastgood_server.cluster.answer import rfc3339
+from lastgood_server.node.log.results import KeptKeys, UpdateInfo
+from lastgood_server.node.snapshots.take import UPDATE
+from lastgood_server.node.tables.events import EventRecord
+from lastgood_server.node.tables.updates import OPEN, UpdateBook
 
 STEPS_MAX: Final = 100  # of a release
 EVENTS_A_TICK: Final = 1_000  # in one tick of the loop: about a millisecond

@@ -6,21 +6,21 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from lastgood_server.cluster.address_book import AddressBook
-    from lastgood_server.cluster.archivist import Archivist
     from lastgood_server.cluster.config import NodeConfig
+    from lastgood_server.cluster.consensus.address_book import AddressBook
     from lastgood_server.cluster.consensus.replica import Replica
     from lastgood_server.cluster.consensus.succession import Succession
-    from lastgood_server.cluster.disk_space import DiskWatch
-    from lastgood_server.cluster.holders import HolderConnections, Holders, WriteLeases, Writers
-    from lastgood_server.cluster.metrics import Metrics
-    from lastgood_server.cluster.repair.lost_state import LostState
     from lastgood_server.cluster.repair.repairs import NodeRepairs
     from lastgood_server.cluster.service.feed import EventFeed
     from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
+    from lastgood_server.cluster.service.holders import HolderConnections, Holders, WriteLeases, Writers
     from lastgood_server.cluster.service.pipeline import WritePipeline
+    from lastgood_server.cluster.storage.archivist import Archivist
+    from lastgood_server.cluster.storage.disk_space import DiskWatch
+    from lastgood_server.cluster.storage.lost_state import LostState
+    from lastgood_server.cluster.telemetry.metrics import Metrics
     from lastgood_server.cluster.transfer.registry import TransferRegistry
-    from lastgood_server.node.state import StateMachine
+    from lastgood_server.node.machine import StateMachine
 
 
 @dataclass

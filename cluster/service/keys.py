@@ -28,14 +28,14 @@ from lastgood.routes.state import (
     service_prefix,
     spaces_key,
 )
-from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, rfc3339
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, rfc3339
 from lastgood_server.cluster.service.barrier import Barrier, behind_barrier
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.waits import Question, Waiter, Waits
-from lastgood_server.node.kv import KvBook, KvRow
-from lastgood_server.node.kv_changes import changes
-from lastgood_server.node.registry import Registry
-from lastgood_server.node.results import KeptKeys, UpdateInfo
+from lastgood_server.node.log.results import KeptKeys, KvRow, UpdateInfo
+from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.tables.keys import KvBook
+from lastgood_server.node.writes.keys import changes
 
 FOUND_BYTES_MAX: Final = 8 << 20  # of an answer with all keys below a prefix
 LIST_BYTES: Final = 1 << 20  # of an answer with the next keys of a list

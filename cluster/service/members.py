@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from lastgood import answers, requests
-from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.consensus.replica import (
     EntryCommitted,
     LeaderUnknown,
@@ -18,15 +18,15 @@ from lastgood_server.cluster.consensus.replica import (
     Unknown,
 )
 from lastgood_server.cluster.consensus.seams import Declined, Done
-from lastgood_server.cluster.log import get_log
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import refusal, unwrap
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.pipeline import SEQ_REUSED
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.node import commands as ops
-from lastgood_server.node import results
-from lastgood_server.node.members import MemberRecord
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log import results
+from lastgood_server.node.log.members import MemberRecord
 
 log = get_log("cluster.members")
 

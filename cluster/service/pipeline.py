@@ -14,13 +14,19 @@ from time import monotonic, perf_counter
 from typing import Any, Final, Protocol
 
 from lastgood.api.operation import Author
-from lastgood_server.cluster.batcher import Batch, Batcher, Overloaded, Reply, Stamper
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, Unknown
 from lastgood_server.cluster.consensus.seams import Outcome as ProposalResult
-from lastgood_server.node import commands as ops
-from lastgood_server.node.commands import COMMAND_BYTES_MAX, BadCommand, LogOperation, decode_command, encode_command
-from lastgood_server.node.reserve import takes_room
-from lastgood_server.node.results import (
+from lastgood_server.cluster.service.batcher import Batch, Batcher, Overloaded, Reply, Stamper
+from lastgood_server.node.apply.disk_reserve import takes_room
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.commands import (
+    COMMAND_BYTES_MAX,
+    BadCommand,
+    LogOperation,
+    decode_command,
+    encode_command,
+)
+from lastgood_server.node.log.results import (
     KvDone,
     KvRolledBack,
     NoResult,

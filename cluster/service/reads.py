@@ -14,35 +14,26 @@ from msgspec import UNSET
 
 from lastgood import answers, requests
 from lastgood.api.operation import READ_PAGES_BYTES_MAX, Consistency
-from lastgood_server.cluster.api.answer import (
-    About,
-    Answer,
-    DataStream,
-    ProblemError,
-    Reply,
-    is_problem,
-    problem,
-    rfc3339,
-)
-from lastgood_server.cluster.api.ranges import Span, live_etag, parse_page_ranges, plan_read, snapshot_etag
+from lastgood_server.cluster.answer import About, Answer, DataStream, ProblemError, Reply, is_problem, problem, rfc3339
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.barrier import JOB_POLL_S, Barrier, behind_barrier
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, unwrap
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.members import member_of
+from lastgood_server.cluster.service.ranges import Span, live_etag, parse_page_ranges, plan_read, snapshot_etag
 from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.cluster.threads import called_back, drained
-from lastgood_server.node.archive.back import Back
 from lastgood_server.node.archive.deltas import changed_pages
-from lastgood_server.node.archive.past import had
-from lastgood_server.node.commands import RollbackOp, RollbackSpacesOp
-from lastgood_server.node.faults import RottenPage
-from lastgood_server.node.follow import find, pending_authors
-from lastgood_server.node.many import NAMED_MAX, Plan
-from lastgood_server.node.pinned import PinnedVersion, pin_live, pin_snapshot
-from lastgood_server.node.reads import Glance, Order
-from lastgood_server.node.results import Refusal, VersionRow, WalRow
-from lastgood_server.node.slices import STEPS_MAX
+from lastgood_server.node.archive.step import Back
+from lastgood_server.node.log.commands import RollbackOp, RollbackSpacesOp
+from lastgood_server.node.log.results import Refusal, VersionRow, WalRow
+from lastgood_server.node.pages.damage import RottenPage
+from lastgood_server.node.reads.at_time import had
+from lastgood_server.node.reads.long_reads import STEPS_MAX
+from lastgood_server.node.reads.pinned import PinnedVersion, pin_live, pin_snapshot
+from lastgood_server.node.reads.queries import Glance, Order
+from lastgood_server.node.rollback.catch_up import find, pending_authors
+from lastgood_server.node.rollback.many_spaces import NAMED_MAX, Plan
 
 Found = TypeVar("Found")
 Versioned: TypeAlias = tuple[Found | Refusal, About | None]  # a result, and the version of the space
@@ -669,7 +660,7 @@ def _wal_answer(row: WalRow, author: tuple[str | None, str | None, str | None]) 
 # ------------------------------------------------------------------
 # Long reads on the loop, a few milliseconds at a time: states in the undo window, dry runs, differences.
 #
-# Between two slices the loop does other work: requests, applying entries, heartbeats. See node/slices.py.
+# Between two slices the loop does other work: requests, applying entries, heartbeats. See node/reads/long_reads.py.
 
 RUNNING_MAX: Final = 2  # long reads at a time
 OPEN_MAX: Final = 64  # running and waiting ones; each running one pins a version of its space

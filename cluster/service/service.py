@@ -17,28 +17,28 @@ from lastgood import requests
 from lastgood.answers import ClusterTime
 from lastgood.api import OPERATIONS
 from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
-from lastgood_server.cluster.api.answer import Answer, CommitStaged, PassedPart, ProblemError, Reply, problem
-from lastgood_server.cluster.holders import Holding
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.answer import Answer, CommitStaged, PassedPart, ProblemError, Reply, problem
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.changes import ChangeReads
 from lastgood_server.cluster.service.conditions import refusal
+from lastgood_server.cluster.service.holders import Holding
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import KeyReads
 from lastgood_server.cluster.service.members import MemberChanges
-from lastgood_server.cluster.service.point_in_time import BulkRollbacks, PointInTime
 from lastgood_server.cluster.service.reads import Reads
-from lastgood_server.cluster.service.selective import Selective
+from lastgood_server.cluster.service.rollback.changes import ChangeReads
+from lastgood_server.cluster.service.rollback.point_in_time import BulkRollbacks, PointInTime
+from lastgood_server.cluster.service.rollback.selective import Selective
 from lastgood_server.cluster.service.staging import StageQueue, StageSender, tx_of_commit
 from lastgood_server.cluster.service.states import States
 from lastgood_server.cluster.service.timeline import time_ago
 from lastgood_server.cluster.service.views import Samples, Views
 from lastgood_server.cluster.service.watches import Watches
 from lastgood_server.cluster.service.writes import Writes
-from lastgood_server.node.commands import StagePart, Tx
-from lastgood_server.node.levels import AUTHORS, HOLDERS
-from lastgood_server.node.results import Refusal
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.node.log.commands import StagePart, Tx
+from lastgood_server.node.log.levels import AUTHORS, HOLDERS
+from lastgood_server.node.log.results import Refusal
 
 log = get_log("cluster.service")
 Handler = Callable[[Any, Reply], Coroutine[Any, Any, None] | asyncio.Future[Any] | None]
@@ -127,7 +127,7 @@ class NodeService:
     async def subscribe_events(self, args: requests.GetEvents) -> AsyncIterator[bytes] | Answer:
         """Returns events of the requested types and space: new ones, or those after `last_event_id` or `index`.
 
-        Each item is one or more whole events, as `render.format_event` makes them. Returns a problem (`gone`) if the
+        Each item is one or more whole events, as `format_event` makes them. Returns a problem (`gone`) if the
         resume point is no longer kept. The iterator ends when this node gets no more events; the reader resumes at
         another node after the last `seq` that it saw. Raises FallenBehind if the next events are no longer kept.
         """

@@ -15,15 +15,15 @@ from typing import Any, Final
 import msgspec
 
 from lastgood import requests
-from lastgood_server.cluster.api.answer import Answer, CommitStaged, PassedPart, Reply, problem
+from lastgood_server.cluster.answer import Answer, CommitStaged, PassedPart, Reply, problem
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import refusal
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.node import commands as ops
-from lastgood_server.node.commands import StagePart, drop_stage
-from lastgood_server.node.registry import Registry
-from lastgood_server.node.results import Outcome, Refusal
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.commands import StagePart, drop_stage
+from lastgood_server.node.log.results import Outcome, Refusal
+from lastgood_server.node.state.registry import Registry
 
 Send = Callable[[int, list[tuple[int, memoryview]]], Awaitable[Any]]
 PARTS_AHEAD: Final = 4

@@ -16,16 +16,16 @@ from msgspec import UNSET, UnsetType
 from lastgood import requests
 from lastgood.answers import FieldLog, FieldValue, Read
 from lastgood.memento.offenders import shown as abridged
-from lastgood_server.cluster import sandbox
-from lastgood_server.cluster.api.answer import Answer, DataStream, ProblemError, Reply, is_problem, problem, rfc3339
-from lastgood_server.cluster.api.pace import Places
-from lastgood_server.cluster.api.ranges import if_none_match_holds
-from lastgood_server.cluster.sandbox import Piece, Sandbox, StateRefusal
+from lastgood_server.cluster.answer import Answer, DataStream, ProblemError, Reply, is_problem, problem, rfc3339
+from lastgood_server.cluster.sandbox import process as sandbox
+from lastgood_server.cluster.sandbox.process import Piece, Sandbox, StateRefusal
 from lastgood_server.cluster.service.conditions import is_snapshot
+from lastgood_server.cluster.service.pace import Places
+from lastgood_server.cluster.service.ranges import if_none_match_holds
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.node.archive.back import Back
-from lastgood_server.node.pinned import PinnedVersion
+from lastgood_server.node.archive.step import Back
+from lastgood_server.node.reads.pinned import PinnedVersion
 
 JSON_HEADERS: Final = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages are half empty

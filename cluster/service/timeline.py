@@ -1,6 +1,7 @@
 """Resolves times such as `10m ago` by the leader's clock, which each log entry records.
 
-The log also shows jumps of earlier leaders' clocks (node/jumps.py). The clocks of clients and other nodes are not used.
+The log also shows jumps of earlier leaders' clocks (node/tables/clock_jumps.py). The clocks of clients and other nodes
+are not used.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any, Final
 
 from lastgood import requests
 from lastgood.names import ago_of
-from lastgood_server.cluster.api.answer import Answer, ProblemError, rfc3339
+from lastgood_server.cluster.answer import Answer, ProblemError, rfc3339
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.threads import called_back
 

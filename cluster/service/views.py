@@ -13,7 +13,8 @@ from typing import Any, Final
 from lastgood import requests
 from lastgood.answers import BackedUp, DiskStatus, Happening, NodeSample, NodeSamples
 from lastgood.api.operation import FLEET_MAP
-from lastgood_server.cluster.api.answer import (
+from lastgood_server.cluster.answer import (
+    OWN_EVENT_TYPES,
     Answer,
     FallenBehind,
     ProblemError,
@@ -22,20 +23,19 @@ from lastgood_server.cluster.api.answer import (
     problem,
     rfc3339,
 )
-from lastgood_server.cluster.api.checks import OWN_EVENT_TYPES
-from lastgood_server.cluster.api.pace import Places
 from lastgood_server.cluster.config import Peer
 from lastgood_server.cluster.consensus.replica import PeerStatus
-from lastgood_server.cluster.metrics import memory_limit_bytes, private_bytes
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import refusal
 from lastgood_server.cluster.service.feed import AnyEvent, EventLines, event_body
 from lastgood_server.cluster.service.history import recent_activity
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.members import restart_risk
+from lastgood_server.cluster.service.pace import Places
+from lastgood_server.cluster.telemetry.metrics import memory_limit_bytes, private_bytes
 from lastgood_server.cluster.transfer.registry import TOLD_MAX
-from lastgood_server.node.levels import Build
-from lastgood_server.node.results import Refusal
+from lastgood_server.node.log.levels import Build
+from lastgood_server.node.log.results import Refusal
 
 EVENTS_A_TICK: Final = 100  # written to a stream at once
 # A stream ends after this time without events if no leader is known, so that its reader tries another node.

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, NamedTuple
 
-from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, parse_wait_ms, problem
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, parse_wait_ms, problem
 from lastgood_server.cluster.service.barrier import Barrier
 
 WAITS_MAX: Final = 10_000

@@ -8,11 +8,11 @@ from typing import Final
 
 from lastgood import requests
 from lastgood.answers import SpacesWatched, SpaceVersion
-from lastgood_server.cluster.api.answer import Answer, Reply
+from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.waits import Question, Waiter, Waits
-from lastgood_server.node.results import Refusal
+from lastgood_server.node.log.results import Refusal
 
 CHANGES_KEPT: Final = 16_384  # names of spaces, each with its last change
 NAMED_MAX: Final = 1_000  # spaces in one answer

@@ -13,7 +13,7 @@ from msgspec import UNSET
 from lastgood import answers, requests
 from lastgood.codes import CODES
 from lastgood.routes.rules import PARTS
-from lastgood_server.cluster.api.answer import Answer, ProblemError, Reply, ReportWriters
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, ReportWriters
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, operation_of
 from lastgood_server.cluster.service.host import NodeParts
@@ -23,10 +23,10 @@ from lastgood_server.cluster.service.keys import (
     check_no_release_below,
     check_route_has_rules,
 )
-from lastgood_server.node import commands as ops
-from lastgood_server.node import results
-from lastgood_server.node.levels import FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
-from lastgood_server.node.results import Outcome, Refusal, Replayed
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log import results
+from lastgood_server.node.log.levels import FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
+from lastgood_server.node.log.results import Outcome, Refusal, Replayed
 
 
 class Writes:

@@ -13,7 +13,7 @@ from typing import Any, Concatenate, Final, NamedTuple, ParamSpec
 
 from lastgood.answers import TransferPeer
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
 from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, FrozenLocal, Manifest, decode_manifest
@@ -21,7 +21,7 @@ from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver, Wo
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.store import TransferStore
 from lastgood_server.cluster.transfer.wire import BulkSocket, PeerAddress, Silent, TransferContext, dial
-from lastgood_server.node.heap import HeapFull
+from lastgood_server.node.pages.heap import HeapFull
 
 log = get_log("cluster.transfer")
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads, done_elsewhere
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
@@ -32,11 +32,11 @@ from lastgood_server.cluster.transfer.wire import (
     Sockets,
     spare_the_link,
 )
-from lastgood_server.node.digest import page_digest
-from lastgood_server.node.faults import LocalCorruption
-from lastgood_server.node.heap import Heap, HeapSet
-from lastgood_server.node.state import StateMachine
-from lastgood_server.node.undo import page_at_version
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.damage import LocalCorruption
+from lastgood_server.node.pages.digest import page_digest
+from lastgood_server.node.pages.heap import Heap, HeapSet
+from lastgood_server.node.rollback.undo_records import page_at_version
 from lastgood_server.wal.checks import Corrupt, invariant
 
 # ------------------------------------------------------------------

@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import in_thread
 from lastgood_server.cluster.transfer.bulk_client import BulkClient, TransferStopped
 from lastgood_server.cluster.transfer.frames import Damaged
@@ -34,15 +34,15 @@ from lastgood_server.cluster.transfer.manifest import (
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
 from lastgood_server.cluster.transfer.wire import LoopCalls, PeerAddress, TransferContext
-from lastgood_server.node.checkpoint import Checkpointer, ContentDigest, InstallRun
-from lastgood_server.node.checkpoint_store import NoRoom
-from lastgood_server.node.freeze import pack_images
-from lastgood_server.node.heap import U32, Heap, HeapSet
-from lastgood_server.node.image import FrozenState, SpaceImage, StateMeta
-from lastgood_server.node.levels import PACKED, THIS, Build, require_level
-from lastgood_server.node.packed import AnyImage, retain
-from lastgood_server.node.state import StateMachine
-from lastgood_server.node.table import Leaf, Small, few_entries
+from lastgood_server.node.checkpoint.checkpointer import Checkpointer, ContentDigest, InstallRun
+from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.log.levels import PACKED, THIS, Build, require_level
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.heap import U32, Heap, HeapSet
+from lastgood_server.node.pages.page_table import Leaf, Small, few_entries
+from lastgood_server.node.state.freeze import pack_images
+from lastgood_server.node.state.image import FrozenState, SpaceImage, StateMeta
+from lastgood_server.node.state.packed import AnyImage, retain
 from lastgood_server.wal.checks import FailStop, invariant
 from lastgood_server.wal.disk import Disk
 

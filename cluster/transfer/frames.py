@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 import zstandard
 
-from lastgood_server.node.digest import DIGEST_BYTES
+from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.wal.checks import invariant
 
 # ------------------------------------------------------------------

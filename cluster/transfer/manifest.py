@@ -15,15 +15,17 @@ import lz4.block
 import msgspec
 import numpy as np
 
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.wire import OnLoop
-from lastgood_server.node.digest import DIGEST_BYTES, LEAF_PAGES, domain, page_digest, zero_page_digest
-from lastgood_server.node.events import EventRecord
-from lastgood_server.node.hashing import hash_leaf
-from lastgood_server.node.heap import HASHED, U8, U32, Heap, RottenSlot, distinct, readable, runs_of
-from lastgood_server.node.image import (
+from lastgood_server.node.log.levels import KV, NAMES, WIDE
+from lastgood_server.node.log.results import AnyUpdate, KvRow
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES, domain, page_digest, zero_page_digest
+from lastgood_server.node.pages.heap import HASHED, U8, U32, Heap, RottenSlot, distinct, readable, runs_of
+from lastgood_server.node.pages.page_table import MARKS_AT, SLOTS_AT, Leaf, Leaves
+from lastgood_server.node.state.image import (
     BLOB,
     BULK,
     EVENT,
@@ -36,7 +38,6 @@ from lastgood_server.node.image import (
     UPDATE,
     FrozenState,
     KeyImage,
-    Pieces,
     SessionImage,
     SnapshotImage,
     SnapshotMeta,
@@ -46,15 +47,13 @@ from lastgood_server.node.image import (
     StateMeta,
     WindowImage,
 )
-from lastgood_server.node.kv import KvChange, KvRow
-from lastgood_server.node.levels import KV, NAMES, WIDE
-from lastgood_server.node.packed import AnyImage, Borrowed, SpaceImages
-from lastgood_server.node.results import AnyUpdate
-from lastgood_server.node.rows import RowsImage, Table
-from lastgood_server.node.state import StateMachine
-from lastgood_server.node.table import MARKS_AT, SLOTS_AT, Leaf, Leaves
-from lastgood_server.node.undo_record import decode_record
-from lastgood_server.node.window import CHUNK_BYTES as PIECE_BYTES_MAX
+from lastgood_server.node.state.packed import AnyImage, Borrowed, SpaceImages
+from lastgood_server.node.state.roots import hash_leaf
+from lastgood_server.node.tables.events import EventRecord
+from lastgood_server.node.tables.keys import KvChange
+from lastgood_server.node.tables.rows import RowsImage, Table
+from lastgood_server.node.undo.record import Pieces, decode_record
+from lastgood_server.node.undo.window import CHUNK_BYTES as PIECE_BYTES_MAX
 from lastgood_server.wal.checks import Corrupt, invariant
 
 # ------------------------------------------------------------------
@@ -112,9 +111,9 @@ class Manifest(msgspec.Struct, frozen=True, eq=False):
     leaf's id; `chunks` are CHUNK_ROW.
 
     `uid` and `leaf_no` of a row name the first place where the leaf is used, so a receiver that has this space can
-    request only newer entries. `content` is the digest that the consensus message carries (node/checkpoint.py);
-    `digest` is the manifest's own. `prev_index` and `prev_term` name the entry before `index`, which the consensus core
-    also needs.
+    request only newer entries. `content` is the digest that the consensus message carries
+    (node/checkpoint/checkpointer.py); `digest` is the manifest's own. `prev_index` and `prev_term` name the entry
+    before `index`, which the consensus core also needs.
     """
 
     index: int
@@ -892,7 +891,7 @@ class KvStateWire(StateWire, array_like=True, frozen=True):
 
 
 class BulkStateWire(KvStateWire, array_like=True, frozen=True):
-    """State with bulk snapshots and bulk rollbacks (node/bulk.py) too. Sent from level WIDE on."""
+    """State with bulk snapshots and bulk rollbacks (node/tables/bulk.py) too. Sent from level WIDE on."""
 
     bulk: list[tuple[bytes, bytes]] = []
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from lastgood.answers import Transfer, TransferLink
 from lastgood.requests import TellTransfer
-from lastgood_server.cluster.api.answer import rfc3339
+from lastgood_server.cluster.answer import rfc3339
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.frames import PageCodec
 

@@ -17,7 +17,7 @@ from typing import Final
 
 import numpy as np
 
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_BYTES,
@@ -40,11 +40,12 @@ from lastgood_server.cluster.transfer.manifest import (
     undo_chunks,
 )
 from lastgood_server.cluster.transfer.wire import OnLoop
-from lastgood_server.node.checkpoint import ContentDigest
-from lastgood_server.node.heap import RottenSlot
-from lastgood_server.node.image import FrozenState, Pieces
-from lastgood_server.node.state import StateMachine
-from lastgood_server.node.table import Leaf
+from lastgood_server.node.checkpoint.checkpointer import ContentDigest
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.heap import RottenSlot
+from lastgood_server.node.pages.page_table import Leaf
+from lastgood_server.node.state.image import FrozenState
+from lastgood_server.node.undo.record import Pieces
 from lastgood_server.wal.checks import Corrupt, invariant
 
 # ------------------------------------------------------------------

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from isal.isal_zlib import crc32
 
-from lastgood_server.cluster.log import get_log
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, PageCodec
@@ -50,9 +50,20 @@ from lastgood_server.cluster.transfer.manifest import (
 )
 from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.wire import OnLoop
-from lastgood_server.node.checkpoint_store import NoRoom
-from lastgood_server.node.digest import DIGEST_BYTES, leaf_digest, page_digests
-from lastgood_server.node.heap import HASHED, U8, U32, VERIFIED, Heap, HeapFull, HeapSet, RottenSlot, runs_of, sound
+from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.pages.digest import DIGEST_BYTES, leaf_digest, page_digests
+from lastgood_server.node.pages.heap import (
+    HASHED,
+    U8,
+    U32,
+    VERIFIED,
+    Heap,
+    HeapFull,
+    HeapSet,
+    RottenSlot,
+    runs_of,
+    sound,
+)
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.disk import Disk, File, is_disk_full, read_or_nothing
 from lastgood_server.wal.frame import HEAD_BYTES, pack_head, read_payload, unpack_head
@@ -478,7 +489,7 @@ class FreshPages:
                 with self._lock:
                     for pool, ordinals in done.items():
                         self._progress.append(ProgressRecord.DURABLE, *encode_durable(pool.heap.page_size, ordinals))
-            except NoRoom:  # these pages are not requested again: tests/unit/transfer/test_no_room.py
+            except NoRoom:  # these pages are not requested again: tests/unit/cluster/transfer/test_no_room.py
                 self._writing = list(done.items())
                 raise
             self._progress.sync()

@@ -21,8 +21,8 @@ from typing import Any, Final
 import msgspec
 
 from lastgood_server.cluster.consensus.network import Address
+from lastgood_server.cluster.security.tls import listening, node_names
 from lastgood_server.cluster.threads import REAL_THREADS, Threads, done_elsewhere
-from lastgood_server.cluster.tls import listening, node_names
 from lastgood_server.cluster.transfer.frames import HEADER, PAGES_BYTES_MAX, Header, check_body, decode_header
 
 # ------------------------------------------------------------------

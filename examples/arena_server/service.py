@@ -25,7 +25,6 @@ from aiohttp import web
 import lastgood
 from examples.arena_server import world
 from lastgood import hotswap
-from lastgood.frames import head_of
 
 HERE: Final = Path(__file__).parent
 TICK_S: Final = 0.05
@@ -36,6 +35,13 @@ SHOWN: Final = np.dtype([("tick", "<u4"), ("x", "<i2"), ("y", "<i2"), ("gold", "
 """A player as clients see it. `x` -1: an empty row."""
 
 Step = Literal[-1, 0, 1]
+
+
+def head_of(size: int) -> bytes:
+    """Returns the header of a binary WebSocket message of a server."""
+    if size < 126:
+        return bytes((0x82, size))
+    return b"\x82\x7e" + size.to_bytes(2, "big") if size < 65_536 else b"\x82\x7f" + size.to_bytes(8, "big")
 
 
 class Room:

@@ -1,0 +1,1 @@
+"""Older states on disk, kept as deltas after the undo log has dropped them."""

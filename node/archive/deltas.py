@@ -14,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 from isal.isal_zlib import crc32
 
-from lastgood_server.node.digest import LEAF_PAGES
-from lastgood_server.node.heap import VERIFIED, Heap
-from lastgood_server.node.table import Leaves, slot_of
+from lastgood_server.node.pages.digest import LEAF_PAGES
+from lastgood_server.node.pages.heap import VERIFIED, Heap
+from lastgood_server.node.pages.page_table import Leaves, slot_of
 from lastgood_server.wal.checks import invariant
 
 U64 = npt.NDArray[np.uint64]
@@ -56,7 +56,7 @@ class StateRef(NamedTuple):
     at_ms: int
     heap: Heap
     leaves: Leaves
-    author: int = 0  # its author (node/authors.py), 0 if unknown
+    author: int = 0  # its author (node/tables/authors.py), 0 if unknown
     pages: Mapping[int, bytes] | None = None  # that differ from `leaves`
 
 

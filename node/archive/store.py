@@ -273,7 +273,7 @@ class Store:
         before: list[Place] = []
         after: list[Place] = []
         for level in LEVELS:
-            # The clock may have gone back (node/clock.py), so that the rows do not ascend by time.
+            # The clock may have gone back (node/tables/log_clock.py), so that the rows do not ascend by time.
             last = self._row(uid, level, "until_ms < ? ORDER BY newer_lvc DESC", at_ms)
             follows = self._row(uid, level, "newer_lvc > ? ORDER BY newer_lvc", last[0] if last else 0)
             soonest = self._row(uid, level, "until_ms >= ? ORDER BY until_ms, newer_lvc", at_ms)

@@ -56,12 +56,8 @@ from lastgood.answers import Update as Update
 from lastgood.answers import UpdatePart as UpdatePart
 from lastgood.answers import WalRecord as WalRecord
 from lastgood.answers import Written as Written
-from lastgood.audience import Audience as Audience
-from lastgood.audience import Resynced as Resynced
-from lastgood.calls import Limits as Limits
-from lastgood.checks import CheckFailed as CheckFailed
-from lastgood.checks import metric_check as metric_check
-from lastgood.checks import url_check as url_check
+from lastgood.connection.calls import Limits as Limits
+from lastgood.connection.stream import Timing as Timing
 from lastgood.errors import BadRequest as BadRequest
 from lastgood.errors import Conflict as Conflict
 from lastgood.errors import Forbidden as Forbidden
@@ -107,19 +103,23 @@ from lastgood.memento import Originator as Originator
 from lastgood.memento import ProtobufCodec as ProtobufCodec
 from lastgood.memento import StructCodec as StructCodec
 from lastgood.memento import Unsavable as Unsavable
-from lastgood.releases import ReleaseStep as ReleaseStep
-from lastgood.releases import TakenBack as TakenBack
 from lastgood.requests import Policy as Policy
+from lastgood.routes.checks import CheckFailed as CheckFailed
+from lastgood.routes.checks import metric_check as metric_check
+from lastgood.routes.checks import url_check as url_check
+from lastgood.routes.client import Route as Route
+from lastgood.routes.client import Routes as Routes
+from lastgood.routes.releases import ReleaseStep as ReleaseStep
+from lastgood.routes.releases import TakenBack as TakenBack
 from lastgood.routes.state import ReleaseState as ReleaseState
 from lastgood.routes.state import RouteState as RouteState
-from lastgood.routing import Route as Route
-from lastgood.routing import Routes as Routes
 from lastgood.space import Space as Space
 from lastgood.store import Store as Store
 from lastgood.store import connect as connect
-from lastgood.stream import Timing as Timing
 from lastgood.updates import Guard as Guard
 from lastgood.updates import Updates as Updates
+from lastgood.watch.audience import Audience as Audience
+from lastgood.watch.audience import Resynced as Resynced
 
 __all__ = [name for name, one in globals().items() if getattr(one, "__module__", "").startswith("lastgood.")]
 __all__ += ["hotswap", "sync"]

@@ -7,9 +7,9 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from lastgood.answers import Found, KeyChange, KeyEntry, KeysRolledBack
-from lastgood.blocking import Blocking, Worker, blocking
 from lastgood.errors import BadRequest, Conflict, TooLarge
 from lastgood.names import several, time_text
+from lastgood.process.blocking import Blocking, Worker, blocking
 from lastgood.requests import KeyStep, ListKeyChanges, ListKeys, PostKeys, PostKeysRollback, Verb
 
 if TYPE_CHECKING:

@@ -38,20 +38,20 @@ from lastgood.answers import (
 from lastgood.api.operation import DATA_BYTES_MAX as WRITE_BYTES_MAX
 from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.bisecting import Search
-from lastgood.blocking import Blocking, Worker, attribute, blocking, iterating
-from lastgood.calls import PAGE, listed
+from lastgood.connection.calls import PAGE, listed
 from lastgood.errors import Conflict, NotFound, StaleEpoch, TooLarge
-from lastgood.events import follow_rollbacks
+from lastgood.loaded_states import Memory, known_of
 from lastgood.memento.anything import pack_anything, unpack_anything
 from lastgood.memento.frame import Incompatible, Kind, Memento, looks_like_memento
 from lastgood.memento.mirrors import has_fields
 from lastgood.memento.placing import Placed, looks_placed, place, read_placed
 from lastgood.memento.structs import Codec, Later
-from lastgood.memory import Memory, known_of
 from lastgood.names import is_snapshot_text, pointer, snapshot_text
+from lastgood.process.blocking import Blocking, Worker, attribute, blocking, iterating
 from lastgood.requests import GetData, GetSnapshotData, If, PostTx, PutData, Write
 from lastgood.updates import SyncGuard, block_that_went_back, guard
-from lastgood.watching import watch
+from lastgood.watch.events import follow_rollbacks
+from lastgood.watch.versions import watch
 
 if TYPE_CHECKING:
     from lastgood.store import Store

@@ -38,25 +38,25 @@ from lastgood.answers import (
     Transfer,
     Update,
 )
-from lastgood.background import BackgroundTasks
-from lastgood.blocking import Blocking, Worker, blocking, iterating
-from lastgood.calls import PAGE, Limits, listed
-from lastgood.checks import Check, EarlyCheck
-from lastgood.endpoints import Allegiance, Credentials, Endpoints, Token, Trust, parse_endpoints
+from lastgood.connection.calls import PAGE, Limits, listed
+from lastgood.connection.endpoints import Allegiance, Credentials, Endpoints, Token, Trust, parse_endpoints
+from lastgood.connection.http_client import HttpClient, agent
+from lastgood.connection.stream import ELSEWHERE, Socket, Stream, Timing
 from lastgood.errors import NotFound, StorageFull
-from lastgood.events import follow
-from lastgood.forks import open_socket, own
-from lastgood.http_client import HttpClient, agent
 from lastgood.keys import Keys, SyncKeys
-from lastgood.memory import follows_undone
+from lastgood.loaded_states import follows_undone
 from lastgood.names import ago_of, check_seconds, is_snapshot_text, moment_text, several, time_of
-from lastgood.releases import release
+from lastgood.process.background import BackgroundTasks
+from lastgood.process.blocking import Blocking, Worker, blocking, iterating
+from lastgood.process.forks import open_socket, own
+from lastgood.routes.checks import Check, EarlyCheck
+from lastgood.routes.client import Route, Routes, SyncRoute, SyncRoutes
+from lastgood.routes.releases import release
 from lastgood.routes.state import service_prefix
-from lastgood.routing import Route, Routes, SyncRoute, SyncRoutes
 from lastgood.space import Space, SyncSpace, check_namesake
-from lastgood.stream import ELSEWHERE, Socket, Stream, Timing
 from lastgood.updates import Guard, SyncGuard, Updates, Window, block_that_went_back, guard_over, opening
-from lastgood.watching import watch, watched
+from lastgood.watch.events import follow
+from lastgood.watch.versions import watch, watched
 
 if TYPE_CHECKING:
     from lastgood.fleet import Fleet

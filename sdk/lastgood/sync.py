@@ -17,13 +17,13 @@ from typing import Any
 from lastgood import requests as requests
 from lastgood import store as asynchronous
 from lastgood.answers import *  # noqa: F403 - programs name them from here too
-from lastgood.blocking import T as T
 from lastgood.files import Progress as Progress
 from lastgood.keys import SyncKeys as Keys
 from lastgood.memento.caretaker import Kept, Originator, Shelf, check_originator
 from lastgood.memento.frame import Memento
-from lastgood.routing import SyncRoute as Route
-from lastgood.routing import SyncRoutes as Routes
+from lastgood.process.blocking import T as T
+from lastgood.routes.client import SyncRoute as Route
+from lastgood.routes.client import SyncRoutes as Routes
 from lastgood.space import Bytes as Bytes
 from lastgood.space import SnapshotLike as SnapshotLike
 from lastgood.space import Space as AsyncSpace  # noqa: F401 - a name of the first release, as those above

@@ -18,8 +18,7 @@ from msgspec import UNSET
 
 from lastgood import requests
 from lastgood.answers import Update, UpdateHolder, UpdatePart
-from lastgood.blocking import Worker
-from lastgood.calls import PAGE, if_there, listed
+from lastgood.connection.calls import PAGE, if_there, listed
 from lastgood.errors import (
     Conflict,
     LastgoodError,
@@ -31,6 +30,7 @@ from lastgood.errors import (
     UnknownOutcome,
     UpdateRolledBack,
 )
+from lastgood.process.blocking import Worker
 
 if TYPE_CHECKING:
     from lastgood.space import Space

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import lastgood
-from lastgood_server.node.levels import LEVEL
+from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.tools.local import LocalCluster
 
 SPACES = 1_030  # more than one snapshot names: each takes its own when it first changes

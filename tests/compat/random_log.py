@@ -7,9 +7,9 @@ from random import Random
 from typing import Any, Final, TypeVar
 
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, FLEET_STEP
-from lastgood_server.node import commands as ops
-from lastgood_server.node.levels import Build
-from lastgood_server.node.many import plan_of, restores_namesakes
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.levels import Build
+from lastgood_server.node.rollback.many_spaces import plan_of, restores_namesakes
 from tests.compat.replay import Replay
 
 T = TypeVar("T")

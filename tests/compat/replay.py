@@ -10,8 +10,11 @@ from typing import Any
 
 import msgspec
 
-from lastgood_server.node.audit import Auditor
-from lastgood_server.node.levels import LEVEL
+import tests.compat.former_names  # noqa: F401  (before the imports that need it)
+
+# isort: split
+from lastgood_server.node.log.levels import LEVEL
+from lastgood_server.node.state.audit import Auditor
 from tests.unit.node.rig import Rig
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import lastgood
-from lastgood_server.node.levels import LEVEL
+from lastgood_server.node.log.levels import LEVEL
 from tests.compat.stored import compare, opened
 
 

@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 import pytest
 
-from lastgood_server.node import commands as ops
-from lastgood_server.node.levels import Build
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.levels import Build
 from tests.compat.random_log import RandomLog
 from tests.compat.replay import Replay
 

@@ -16,10 +16,10 @@ from typing import Final
 import pytest
 
 import lastgood
-from lastgood_server.node.levels import LEVEL
+from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.tools.local import LocalCluster
-from tests.cluster.contract_client import Client
 from tests.compat.stored import compare, opened
+from tests.system.contract_client import Client
 from tests.waiting import until
 
 WHEELS: Final = {path.name.split("-")[1]: path for path in Path(__file__).parent.glob("*/*.whl")}

@@ -8,8 +8,8 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster.store import SimCheckpointStore
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
-from lastgood_server.node import checkpoint_store
-from lastgood_server.node.checkpoint_store import CheckpointStore, NoRoom
+from lastgood_server.node.checkpoint import store as checkpoint_store
+from lastgood_server.node.checkpoint.store import CheckpointStore, NoRoom
 from lastgood_server.wal.checks import Corrupt, FailStop
 
 TABLES = ("a", "b")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import http.client
-import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -14,10 +13,9 @@ import pytest
 
 from lastgood.routes import Cohort, Match, Router, Rules, Weight
 from lastgood.routes.nginx import render
+from tests.contract.nginx import NGINX, TEMPORARY
 
-NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
 USERS = ["", "a", "ab", "abc", "Zoë", "x" * 300, "a b", *(f"user-{number}" for number in range(300))]
-TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")  # what NGINX would make elsewhere
 TARGETS = {f"v{number}": f"http://127.0.0.1:{number}/" for number in range(1, 6)}
 WEIGHTS = (Weight("a", 10, "v2"), Weight("none", 0, "v5"), Weight("b", 33.33, "v3"))
 AWKWARD = ("beta", 'a "b" \\c', "$host;{", "(x|y)*")

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 import lastgood
 from lastgood.answers import SessionOpened, SpaceInfo, Written
-from lastgood.calls import Call, Calls, Limits
-from lastgood.events import SseParser
+from lastgood.connection.calls import Call, Calls, Limits
 from lastgood.requests import GetData
+from lastgood.watch.events import SseParser
 
 scalars = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text() | st.binary()
 keys = st.sampled_from(["code", "detail", "status", "lvc", "epoch", "session", "name"]) | st.text() | st.integers(0, 9)

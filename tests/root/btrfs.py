@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from lastgood.arena import ArenaFull, LocalArena, Settings
-from lastgood_server.chaos.namespaces import furnish, sh
+from lastgood_server.chaos.machines.namespaces import furnish, sh
 from lastgood_server.wal.disk import RealDisk
 
 PAGE = 4096

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.chaos.namespaces import MARK, way_in
+from lastgood_server.chaos.machines.namespaces import MARK, way_in
 from tests.run import OUT_OF_TIME
 
 ROOT = Path(__file__).resolve().parents[2]
-ASK = "import json; from lastgood_server.chaos.namespaces import furnish; "
+ASK = "import json; from lastgood_server.chaos.machines.namespaces import furnish; "
 ASK += "from lastgood_server.chaos.capabilities import missing; furnish(); print(json.dumps(missing()))"
 
 

@@ -12,10 +12,10 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from lastgood_server.chaos.disks import NodeDisk
-from lastgood_server.chaos.namespaces import furnish, sh
-from lastgood_server.chaos.netns import NamespaceFabric
-from lastgood_server.chaos.shim import ShimPage, build
+from lastgood_server.chaos.machines.disks import NodeDisk
+from lastgood_server.chaos.machines.namespaces import furnish, sh
+from lastgood_server.chaos.machines.netns import NamespaceFabric
+from lastgood_server.chaos.machines.shim import ShimPage, build
 
 PORT = 9000
 COUNTER = """

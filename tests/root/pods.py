@@ -20,8 +20,8 @@ from typing import Any
 
 import yaml
 
-from lastgood_server.chaos.namespaces import furnish, sh
-from lastgood_server.chaos.netns import NamespaceFabric
+from lastgood_server.chaos.machines.namespaces import furnish, sh
+from lastgood_server.chaos.machines.netns import NamespaceFabric
 from lastgood_server.tools.local import NODE_COMMAND
 from lastgood_server.tools.probe import leader_of, ready, ready_checks
 from tests.waiting import until

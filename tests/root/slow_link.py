@@ -18,8 +18,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import lastgood
-from lastgood_server.chaos.namespaces import furnish
-from lastgood_server.chaos.netns import NamespaceFabric
+from lastgood_server.chaos.machines.namespaces import furnish
+from lastgood_server.chaos.machines.netns import NamespaceFabric
 from lastgood_server.chaos.scenarios.base import SMALL
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import cluster_view

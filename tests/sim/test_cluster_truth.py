@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.chaos.model import encode, offset_of
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.truth import REGISTERS
-from lastgood_server.node.commands import (
+from lastgood_server.chaos.verdict.model import encode, offset_of
+from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     ConfirmUpdateOp,
     CreateSpaceOp,
@@ -34,9 +34,9 @@ from lastgood_server.node.commands import (
     Tx,
     encode_command,
 )
-from lastgood_server.node.faults import LocalCorruption
-from lastgood_server.node.levels import LEVEL, Build
-from lastgood_server.node.settings import StateLimits
+from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import InvariantViolation
 from tests.unit.node.rig import Rig
 

@@ -16,6 +16,14 @@ ORDER = ["lastgood", "wal", "node", "cluster", "tools", "chaos"]
 FOLDERS = {"lastgood": ROOT / "sdk" / "lastgood", **{name: ROOT / name for name in ORDER[1:]}}
 USERS = [ROOT / name for name in ("tests", "benchmarks", "examples")]
 NETWORK = {"socket", "asyncio", "aiohttp", "ssl", "http", "pysyncobj", "selectors", "socketserver", "urllib"}
+# Inside a folder, lowest first. The parts of one layer may import each other.
+LAYERS = {
+    "node": "pages < log < tables < undo < state < snapshots < archive < writes < rollback < apply < reads < machine"
+    " < checkpoint",
+    "cluster": "answer threads units identity < config security telemetry < consensus < transfer < storage < sandbox"
+    " < service < repair < api < system < runtime < node_main",
+    "tools": "probe local localfiles certs desired < streams < backups < cli",
+}
 
 
 def sources(package: str) -> list[Path]:
@@ -43,6 +51,25 @@ def against(package: str, path: Path) -> list[str]:
     return [f"{path}:{line} imports {name}" for line, name in imports(path) if name in ORDER and name not in allowed]
 
 
+def upwards(package: str, path: Path, source: str) -> list[str]:
+    """Imports from a higher layer of the same folder. In `cluster`, those for annotations only don't count."""
+    heights = {part: height for height, layer in enumerate(LAYERS[package].split("<")) for part in layer.split()}
+    own = path.relative_to(FOLDERS[package]).parts[0].removesuffix(".py")
+    if own == "__init__":
+        return []
+    assert own in heights, f"{package}/{own} needs a place in LAYERS"
+    tree = ast.parse(source)
+    if package == "cluster":
+        tree.body = [one for one in tree.body if getattr(getattr(one, "test", None), "id", "") != "TYPE_CHECKING"]
+    return [
+        f"{path.relative_to(ROOT)}:{node.lineno} imports {parts[2]}"
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ImportFrom)
+        for parts in (f"{node.module}.{name.name}".split(".") for name in node.names)
+        if parts[:2] == ["lastgood_server", package] and heights[parts[2]] > heights[own]
+    ]
+
+
 @pytest.mark.parametrize("package", ORDER)
 def test_imports_go_one_way(package: str) -> None:
     files = sources(package)
@@ -54,6 +81,37 @@ def test_imports_go_one_way(package: str) -> None:
 def test_storage_knows_no_network(package: str) -> None:
     found = [f"{path}:{line} {name}" for path in sources(package) for line, name in imports(path) if name in NETWORK]
     assert found == []
+
+
+@pytest.mark.parametrize("package", LAYERS)
+def test_layers_inside_a_folder(package: str) -> None:
+    assert [found for path in sources(package) for found in upwards(package, path, path.read_text())] == []
+
+
+def test_the_check_sees_an_import_from_a_higher_layer() -> None:
+    source = "from lastgood_server.node.reads import queries\nfrom lastgood_server.node import machine, pages\n"
+    found = upwards("node", ROOT / "node/undo/window.py", source)
+    assert found == ["node/undo/window.py:1 imports reads", "node/undo/window.py:2 imports machine"]
+
+
+def test_each_package_says_what_belongs_in_it() -> None:
+    folders = {path.parent for package in ORDER for path in sources(package)}
+    assert [one for one in folders if not ast.get_docstring(ast.parse((one / "__init__.py").read_text()))] == []
+
+
+def test_examples_import_released_modules_only() -> None:
+    offered = {"arena", "errors", "hotswap", "memento", "routes", "sqlite", "sqlite.dbapi", "sync", "testing"}
+    used = {
+        module
+        for path in (ROOT / "examples").rglob("*.py")
+        for module in re.findall(r"^\s*(?:from|import) lastgood\.([\w.]+)", path.read_text(), re.M)
+    }
+    assert used - offered == set()
+
+
+def test_tests_share_helper_modules_only() -> None:
+    shared = re.compile(r"^\s*(from|import) tests\.[\w.]*(\btest_| import test_)", re.M)
+    assert [path for path in (ROOT / "tests").rglob("*.py") if shared.search(path.read_text())] == []
 
 
 def test_the_sdk_imports_little() -> None:

@@ -24,5 +24,9 @@ def test_apply_does_not_know_the_build(path: Path) -> None:
 
 
 def test_the_check_sees_them() -> None:
-    assert taken("from lastgood_server.node.levels import FIRST, THIS") == {"THIS"}
-    assert taken("from lastgood_server.node import levels") == taken("import lastgood_server.node.levels") == {"levels"}
+    assert taken("from lastgood_server.node.log.levels import FIRST, THIS") == {"THIS"}
+    assert (
+        taken("from lastgood_server.node.log import levels")
+        == taken("import lastgood_server.node.log.levels")
+        == {"levels"}
+    )

@@ -37,8 +37,8 @@ def runs_foreign_bytes(tree: ast.AST) -> list[str]:
     return found
 
 
-# The first runs the library's own file, whose hash was compared before: tests/unit/consensus/test_guard.py. The second
-# has YAML taken apart into text, and makes no objects of it: test_yaml_is_only_taken_apart.
+# The first runs the library's own file, whose hash was compared before: tests/unit/cluster/consensus/test_guard.py. The
+# second has YAML taken apart into text, and makes no objects of it: test_yaml_is_only_taken_apart.
 ALLOWED = {"cluster/consensus/guard.py": 1, "tools/desired.py": 1}
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from lastgood import inplace
 from lastgood.arena import kernel
+from lastgood.files import durable as inplace
 from lastgood_server.cluster.transfer import wire
 from lastgood_server.wal import kernel_sync
 

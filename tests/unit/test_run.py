@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 OUT_OF_TIME = "TimeoutError: no leader"
-REAL, SIMULATED = "tests/cluster/test_a.py", "tests/unit/test_a.py"
+REAL, SIMULATED = "tests/system/test_a.py", "tests/unit/test_a.py"
 
 
 def report(message="assert 1 == 2", *, file=REAL, failed=True):
@@ -40,7 +40,7 @@ def report(message="assert 1 == 2", *, file=REAL, failed=True):
         ([report(OUT_OF_TIME), report("AssertionError: a write is lost")], 1, None, 1, []),
         ([report("the process of this test has ended")], 1, None, 1, []),
         ([report(OUT_OF_TIME)], 2, None, 2, []),
-        ([report(OUT_OF_TIME, file=f"tests/cluster/test_{n}.py") for n in range(run.CHANCES + 1)], 1, None, 1, []),
+        ([report(OUT_OF_TIME, file=f"tests/system/test_{n}.py") for n in range(run.CHANCES + 1)], 1, None, 1, []),
     ],
     ids=["well", "alone", "again", "hangs", "simulated", "a broken promise", "crashed", "interrupted", "too many"],
 )

@@ -1,0 +1,1 @@
+"""The command `lastgood`, with a module for each group of its commands."""

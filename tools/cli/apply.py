@@ -21,10 +21,12 @@ from msgspec.structs import asdict, replace
 
 import lastgood
 from lastgood.api.operation import APPLIED_KEYS
-from lastgood.releases import move
 from lastgood.requests import KeyStep
+from lastgood.routes.releases import move
 from lastgood.routes.rules import Rules
 from lastgood.routes.state import Draft
+from lastgood_server.tools.backups.repository import Owner
+from lastgood_server.tools.backups.runs import Scope
 from lastgood_server.tools.cli.client import REFUSED, Client, client_options, failure, wrong_usage
 from lastgood_server.tools.cli.output import Output, announced, json_text, notice, readable
 from lastgood_server.tools.cli.refs import EVERY
@@ -38,8 +40,6 @@ from lastgood_server.tools.desired import (
     files_of,
     read_desired,
 )
-from lastgood_server.tools.streams.repository import Owner
-from lastgood_server.tools.streams.runs import Scope
 
 LOOK_S: Final = 2.0
 SHOWN: Final = ("default", "cohorts", "weights", "targets")  # members of a route's rules

@@ -14,10 +14,27 @@ import click
 from msgspec.structs import asdict
 
 import lastgood
-from lastgood.calls import if_there
+from lastgood.connection.calls import if_there
 from lastgood.files import in_parallel
 from lastgood.names import is_space_name
 from lastgood_server.cluster.transfer.frames import CODEC_NAMES, PageCodec
+from lastgood_server.tools.backups import keys
+from lastgood_server.tools.backups.begin import AT_ONCE, Begun, Made, begin, living, now_utc
+from lastgood_server.tools.backups.make import check, make
+from lastgood_server.tools.backups.make import restore as bring_back
+from lastgood_server.tools.backups.progress import CombinedProgress, tell_backed_up
+from lastgood_server.tools.backups.repository import Backup, BackupList, Keep, NoBackup, Origin, Repository, Run
+from lastgood_server.tools.backups.runs import (
+    Scope,
+    consistent,
+    damaged_runs,
+    deleted_spaces,
+    expire,
+    last_run,
+    note_run,
+    unchanged,
+    with_rules_of_others,
+)
 from lastgood_server.tools.cli.client import REFUSED, Client, Failure, client_options, json_option
 from lastgood_server.tools.cli.output import Output, announced, paced, readable, size_text
 from lastgood_server.tools.cli.refs import EVERY, SPACE, TIME, Word
@@ -33,33 +50,8 @@ from lastgood_server.tools.cli.send import (
     way_back,
 )
 from lastgood_server.tools.cli.update import tell_on_trial
-from lastgood_server.tools.streams import keys
-from lastgood_server.tools.streams.backups import check, make
-from lastgood_server.tools.streams.backups import restore as bring_back
-from lastgood_server.tools.streams.begun import AT_ONCE, Begun, Made, begin, living, now_utc
 from lastgood_server.tools.streams.format import DamagedStream
-from lastgood_server.tools.streams.repository import (
-    Backup,
-    BackupList,
-    Keep,
-    NoBackup,
-    Origin,
-    Repository,
-    Run,
-)
-from lastgood_server.tools.streams.runs import (
-    Scope,
-    consistent,
-    damaged_runs,
-    deleted_spaces,
-    expire,
-    last_run,
-    note_run,
-    unchanged,
-    with_rules_of_others,
-)
 from lastgood_server.tools.streams.sinks import Progress
-from lastgood_server.tools.streams.telling import CombinedProgress, tell_backed_up
 
 
 def _backup_ref(text: str) -> tuple[str, str | None] | None:

@@ -20,10 +20,10 @@ import click
 from click.decorators import FC
 
 import lastgood
-from lastgood.calls import if_there
-from lastgood.endpoints import parse_endpoints
-from lastgood_server.cluster.log import plain
-from lastgood_server.cluster.tokens import is_token_table, words_in
+from lastgood.connection.calls import if_there
+from lastgood.connection.endpoints import parse_endpoints
+from lastgood_server.cluster.security.tokens import is_token_table, words_in
+from lastgood_server.cluster.telemetry.logs import plain
 from lastgood_server.tools.cli.output import Output, announced, json_text, readable
 from lastgood_server.tools.cli.refs import Duration
 from lastgood_server.tools.localfiles import (

@@ -15,9 +15,9 @@ import click
 
 import lastgood
 from lastgood.api.operation import TX_BYTES_MAX
-from lastgood.calls import if_there
+from lastgood.connection.calls import if_there
 from lastgood.files import clear, import_new, stream_out
-from lastgood.hidden import held_snapshot
+from lastgood.files.hidden_spaces import held_snapshot
 from lastgood.space import READ_BYTES_MAX
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.output import size_text

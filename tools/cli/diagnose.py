@@ -20,9 +20,9 @@ from typing import Any, Final, TypeVar
 import click
 
 from lastgood_server.cluster.config import PATHS, NodeConfig
-from lastgood_server.cluster.log import plain
-from lastgood_server.cluster.written import decode_text
-from lastgood_server.node.levels import RELEASE
+from lastgood_server.cluster.telemetry.logs import plain
+from lastgood_server.cluster.units import decode_text
+from lastgood_server.node.log.levels import RELEASE
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.node import UNIT_CONFIG
 from lastgood_server.tools.cli.output import announced

@@ -20,7 +20,7 @@ import time
 from typing import IO, Any, Final, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
-from lastgood_server.cluster.written import decode_text
+from lastgood_server.cluster.units import decode_text
 
 PIECE_BYTES: Final = 1024 * 1024  # the most that nodes send in one answer, and so with a digest
 CHUNK_BYTES: Final = 64 * 1024

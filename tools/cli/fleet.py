@@ -14,13 +14,13 @@ import lastgood
 from lastgood import requests
 from lastgood.answers import DeletedSpace
 from lastgood.api.operation import FLEET_MAP
-from lastgood.calls import if_there
-from lastgood.endpoints import Endpoints
+from lastgood.connection.calls import if_there
+from lastgood.connection.endpoints import Endpoints
 from lastgood.fleet import Map, new_map
 from lastgood.fleet.map import read_map
 from lastgood.fleet.steps import newest
 from lastgood.requests import KeyStep
-from lastgood_server.node.levels import LEVEL
+from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.tools.cli.client import Client, failure, make_client, raw_client_options, wrong_usage
 from lastgood_server.tools.cli.output import announced
 

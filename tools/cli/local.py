@@ -17,10 +17,10 @@ import click
 from click.decorators import FC
 
 import lastgood
-from lastgood.endpoints import parse_endpoints
+from lastgood.connection.endpoints import parse_endpoints
 from lastgood_server.cluster.config import ConfigError
-from lastgood_server.cluster.log import plain
-from lastgood_server.node.levels import RELEASE, THIS, Build, NewerLevel, require_level
+from lastgood_server.cluster.telemetry.logs import plain
+from lastgood_server.node.log.levels import RELEASE, THIS, Build, NewerLevel, require_level
 from lastgood_server.tools.certs import CertsError
 from lastgood_server.tools.cli.client import NO_ANSWER, USAGE, Client, Failure, failure, json_option
 from lastgood_server.tools.cli.fleet import make_fleet

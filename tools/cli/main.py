@@ -14,7 +14,7 @@ from typing import Final
 
 import click
 
-from lastgood_server.node.levels import RELEASE
+from lastgood_server.node.log.levels import RELEASE
 
 # Table for `lastgood --help`, in this order: for each command its module (in this folder, or by its full name) and a
 # description.

@@ -11,14 +11,14 @@ from typing import Final
 
 import click
 
+from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.config import ConfigError, NodeConfig
-from lastgood_server.cluster.consensus import identity as identities
-from lastgood_server.cluster.consensus.identity import NAME
-from lastgood_server.cluster.datalock import DataLock, FolderBusy
-from lastgood_server.cluster.repair.lost_state import FolderDamaged
-from lastgood_server.cluster.storage import NodeStorage
+from lastgood_server.cluster.identity import NAME
+from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy
+from lastgood_server.cluster.storage.lost_state import FolderDamaged
+from lastgood_server.cluster.storage.node_storage import NodeStorage
 from lastgood_server.cluster.system import System, real_system
-from lastgood_server.node.commands import (
+from lastgood_server.node.log.commands import (
     Configure,
     InitCluster,
     LogOperation,
@@ -28,8 +28,8 @@ from lastgood_server.node.commands import (
     decode_command,
     encode_command,
 )
-from lastgood_server.node.levels import THIS
-from lastgood_server.node.members import Configuration
+from lastgood_server.node.log.levels import THIS
+from lastgood_server.node.log.members import Configuration
 from lastgood_server.tools.cli.client import Failure, json_option, wrong_usage
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.wal.checks import Corrupt, FailStop

@@ -12,7 +12,7 @@ import click
 
 import lastgood
 from lastgood.names import ago_of, is_label, is_snapshot_text, is_space_name, moment_text, time_of
-from lastgood_server.cluster.written import parse_bytes, parse_ms
+from lastgood_server.cluster.units import parse_bytes, parse_ms
 
 LVC_MAX: Final = 2**63 - 1
 DAYS_MAX: Final = 36_500

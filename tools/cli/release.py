@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 import lastgood
-from lastgood.checks import Check
-from lastgood.releases import WEIGHTS
+from lastgood.routes.checks import Check
+from lastgood.routes.releases import WEIGHTS
 from lastgood_server.tools.cli.client import Client, Failure, client_options
 from lastgood_server.tools.cli.refs import SPACE, Duration, Word
 

@@ -15,8 +15,12 @@ from typing import Any, Final, TypeVar
 import click
 
 import lastgood
-from lastgood.hidden import HELD_S, delete_taken, hold, let_go, taken
+from lastgood.files.hidden_spaces import HELD_S, delete_taken, hold, let_go, taken
 from lastgood_server.cluster.transfer.frames import CODEC_NAMES, PageCodec
+from lastgood_server.tools.backups.objects import FolderObjects, NoObject, Objects, ObjectTooLarge, StorageFailed
+from lastgood_server.tools.backups.parts import open_parts, put_stream
+from lastgood_server.tools.backups.progress import told
+from lastgood_server.tools.backups.repository import NoBackup
 from lastgood_server.tools.cli.client import Client, Failure, client_options, failure, read_token, wrong_usage
 from lastgood_server.tools.cli.output import moment, paced, size_text
 from lastgood_server.tools.cli.refs import SPACE, SPACE_AT, Duration
@@ -41,10 +45,7 @@ from lastgood_server.tools.streams.incoming import (
 from lastgood_server.tools.streams.incoming import (
     receive as take_in,
 )
-from lastgood_server.tools.streams.objects import FolderObjects, NoObject, Objects, ObjectTooLarge, StorageFailed
 from lastgood_server.tools.streams.outgoing import Outgoing, StreamBase, WrongPage, look_at, snapshot_base
-from lastgood_server.tools.streams.parts import open_parts, put_stream
-from lastgood_server.tools.streams.repository import NoBackup
 from lastgood_server.tools.streams.sinks import (
     ByteSource,
     ClusterSource,
@@ -53,7 +54,6 @@ from lastgood_server.tools.streams.sinks import (
     write_file,
     write_stream,
 )
-from lastgood_server.tools.streams.telling import told
 
 # ------------------------------------------------------------------
 # Places for streams and backups, as users write them: a file, `-`, a folder, `s3://bucket/prefix`.
@@ -119,7 +119,7 @@ def open_objects(text: str, options: BucketOptions) -> Objects:
     """Opens a folder or bucket. Raises UsageError, which contains no secrets."""
     if not is_bucket(text):
         return FolderObjects(text)
-    from lastgood_server.tools.streams.s3 import S3  # loads slowly
+    from lastgood_server.tools.backups.s3 import S3
 
     with wrong_usage(ValueError):
         return S3(text, **vars(options))

@@ -15,9 +15,9 @@ import msgspec
 
 import lastgood
 from lastgood.answers import FieldChange, StateDiff, Written
-from lastgood.http_client import Reply
+from lastgood.connection.http_client import Reply
 from lastgood.names import pointer
-from lastgood_server.cluster.written import check_names, decode_text
+from lastgood_server.cluster.units import check_names, decode_text
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
 from lastgood_server.tools.cli.output import Output, author, cut, json_text, moment
 from lastgood_server.tools.cli.refs import MOMENT_OR_LIVE, SPACE, SPACE_AT

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from lastgood_server.cluster.tokens import ROLES, new_token, token_line
+from lastgood_server.cluster.security.tokens import ROLES, new_token, token_line
 from lastgood_server.tools.cli.client import Failure, json_option, wrong_usage
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.tools.localfiles import write_atomically

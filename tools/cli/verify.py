@@ -15,10 +15,10 @@ import msgspec
 
 import lastgood
 from lastgood import requests
-from lastgood_server.cluster.datalock import DataLock, FolderBusy
-from lastgood_server.cluster.log import plain
-from lastgood_server.node.verify import VerifyReport
-from lastgood_server.node.verify import verify as verify_folder
+from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy
+from lastgood_server.cluster.telemetry.logs import plain
+from lastgood_server.node.checkpoint.verify import VerifyReport
+from lastgood_server.node.checkpoint.verify import verify as verify_folder
 from lastgood_server.tools.cli.client import (
     REFUSED,
     Client,

@@ -17,7 +17,7 @@ from blake3 import blake3
 
 import lastgood
 from lastgood_server.cluster.transfer.frames import Damaged, PageCodec, pack, unpack
-from lastgood_server.node.digest import DIGEST_BYTES
+from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.wal.checks import invariant
 
 MAGIC: Final = b"LGSN"

@@ -17,9 +17,9 @@ import msgspec
 from blake3 import blake3
 
 import lastgood
-from lastgood.calls import if_there
+from lastgood.connection.calls import if_there
 from lastgood.files import owned_info
-from lastgood.hidden import PREFIX, hidden_policy
+from lastgood.files.hidden_spaces import PREFIX, hidden_policy
 from lastgood_server.tools.streams.format import PageFrame
 from lastgood_server.tools.streams.outgoing import beside, root_of
 from lastgood_server.tools.streams.sinks import StateEnd, StreamSource

@@ -17,9 +17,9 @@ import numpy as np
 import numpy.typing as npt
 
 import lastgood
-from lastgood.hidden import Held
+from lastgood.files.hidden_spaces import Held
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.node.digest import (
+from lastgood_server.node.pages.digest import (
     DIGEST_BYTES,
     LEAF_PAGES,
     leaf_digest,
@@ -27,8 +27,8 @@ from lastgood_server.node.digest import (
     root_digest,
     zero_page_digest,
 )
-from lastgood_server.node.heap import runs_of
-from lastgood_server.node.pinned import DIGEST_ROW
+from lastgood_server.node.pages.heap import runs_of
+from lastgood_server.node.reads.pinned import DIGEST_ROW
 from lastgood_server.tools.streams.format import PageFrame, StreamHead, encode_pages, stream_id
 from lastgood_server.wal.checks import invariant
 

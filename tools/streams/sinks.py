@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import BinaryIO, Final, NamedTuple, Protocol
 
 from lastgood.files import clear
-from lastgood.inplace import sync_folder
+from lastgood.files.durable import sync_folder
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.streams.format import (
     FRAME,

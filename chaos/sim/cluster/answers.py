@@ -5,10 +5,10 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Any
 
-from lastgood_server.chaos.model import FIRST, PAGE, SPAN, decode
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.truth import BYTES, REGISTERS, SpaceTruth
-from lastgood_server.cluster.api.answer import Answer
+from lastgood_server.chaos.verdict.model import FIRST, PAGE, SPAN, decode
+from lastgood_server.cluster.answer import Answer
 
 
 def code_of(answer: Answer | None) -> str:

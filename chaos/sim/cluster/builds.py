@@ -10,7 +10,7 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from lastgood_server.node.levels import LEVEL, Build, NewerLevel
+from lastgood_server.node.log.levels import LEVEL, Build, NewerLevel
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.node import SimNode
@@ -75,5 +75,5 @@ class Builds:
 
 
 def takes_new_way(machine: Any) -> bool:
-    """The gate that node/levels.py asks for."""
+    """The gate that node/log/levels.py asks for."""
     return bool(machine.registry.level >= NEW.level)

@@ -11,7 +11,7 @@ from lastgood.answers import Read
 from lastgood.api import OPERATIONS
 from lastgood.api.operation import Author, Seated
 from lastgood_server.chaos.sim.cluster.life import Life
-from lastgood_server.cluster.api.answer import Answer, DataStream, problem
+from lastgood_server.cluster.answer import Answer, DataStream, problem
 from lastgood_server.cluster.api.checks import CHECKS, check_events_on_stream
 
 if TYPE_CHECKING:

@@ -11,20 +11,20 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zlib import crc32
 
-from lastgood_server.chaos.model import decode
 from lastgood_server.chaos.sim.cluster.digest import Facts, Look, common_facts, encoded_crc, space_mark, space_sum
 from lastgood_server.chaos.sim.cluster.promises import Promises
 from lastgood_server.chaos.sim.cluster.slots import SlotGuard
 from lastgood_server.chaos.sim.cluster.transfer_limits import TransferLimits
 from lastgood_server.chaos.sim.cluster.truth import BYTES, REGISTERS, SpaceTruth, Truth
 from lastgood_server.chaos.sim.cluster.watch import Watch
+from lastgood_server.chaos.verdict.model import decode
 from lastgood_server.cluster.consensus.seams import Base, EntryCommitted
-from lastgood_server.node.commands import decode_command
-from lastgood_server.node.events import EventRecord
-from lastgood_server.node.follow import resolved
-from lastgood_server.node.results import Refusal
-from lastgood_server.node.space import SpaceState
-from lastgood_server.node.state import StateMachine
+from lastgood_server.node.log.commands import decode_command
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.rollback.catch_up import resolved
+from lastgood_server.node.state.space import SpaceState
+from lastgood_server.node.tables.events import EventRecord
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.node import SimNode

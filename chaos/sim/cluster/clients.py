@@ -8,13 +8,13 @@ from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from lastgood_server.chaos.history import Op
-from lastgood_server.chaos.model import PAGE, encode, offset_of
 from lastgood_server.chaos.sim.cluster.answers import code_of
 from lastgood_server.chaos.sim.cluster.keys import use_keys
 from lastgood_server.chaos.sim.cluster.many import PREFIXES, use_many
 from lastgood_server.chaos.sim.cluster.truth import BYTES, REGISTERS
-from lastgood_server.cluster.api.answer import Answer
+from lastgood_server.chaos.verdict.history import Op
+from lastgood_server.chaos.verdict.model import PAGE, encode, offset_of
+from lastgood_server.cluster.answer import Answer
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.workload import Workload

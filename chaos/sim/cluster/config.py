@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.cluster.config import NodeConfig, Peer
-from lastgood_server.node.settings import StateLimits
+from lastgood_server.node.log.limits import StateLimits
 
 RAFT_PORT = 7811
 BULK_PORT = 7821

@@ -11,15 +11,15 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import astuple
 
-from lastgood_server.node.digest import page_digest
-from lastgood_server.node.heap import HASHED, VERIFIED, Heap
-from lastgood_server.node.results import PolicyRecord, Replayed, SpaceDone
-from lastgood_server.node.space import SpaceState
-from lastgood_server.node.state import StateMachine
-from lastgood_server.node.table import Leaf, Leaves
+from lastgood_server.node.log.results import PolicyRecord, Replayed, SpaceDone
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.digest import page_digest
+from lastgood_server.node.pages.heap import HASHED, VERIFIED, Heap
+from lastgood_server.node.pages.page_table import Leaf, Leaves
+from lastgood_server.node.state.space import SpaceState
 
 _encode = msgspec.msgpack.Encoder(order="sorted").encode
-VERSIONS_STOP = 2048  # of a leaf's block (node/table.py): versions, then slots, then marks
+VERSIONS_STOP = 2048  # of a leaf's block (node/pages/page_table.py): versions, then slots, then marks
 MARKS_START = 3072
 
 Facts = tuple[object, ...]

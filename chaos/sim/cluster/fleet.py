@@ -23,7 +23,6 @@ from lastgood import requests
 from lastgood.api.operation import FLEET_KEYS
 from lastgood.errors import NoAnswer, Unavailable, UnknownOutcome, from_problem
 from lastgood.fleet import Fleet, new_map, steps
-from lastgood_server.chaos.model import encode, offset_of
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.clock import NodeClock
 from lastgood_server.chaos.sim.cluster.judge import judge_nodes, unsettled
@@ -34,11 +33,12 @@ from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.run import Verdict
 from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
-from lastgood_server.node.commands import ConfirmUpdateOp, KvOp, OpenUpdateOp, RollbackSpacesOp, TakeSnapshotsOp
-from lastgood_server.node.results import Refusal
+from lastgood_server.chaos.verdict.model import encode, offset_of
+from lastgood_server.node.log.commands import ConfirmUpdateOp, KvOp, OpenUpdateOp, RollbackSpacesOp, TakeSnapshotsOp
+from lastgood_server.node.log.results import Refusal
 
 if TYPE_CHECKING:
-    from lastgood_server.cluster.api.answer import Answer
+    from lastgood_server.cluster.answer import Answer
 
 LOAD_S: Final = 12.0
 SETTLE_S: Final = 60.0
@@ -53,7 +53,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SimStream:
-    """Sends requests to one cluster as `lastgood.stream` does: retries under one key until the outcome is known."""
+    """Sends requests to one cluster as `lastgood.connection.stream` does: retries under one key until the outcome is known."""
 
     def __init__(self, world: World, life: Life, rng: random.Random) -> None:
         self._world, self._life, self._rng = world, life, rng

@@ -23,8 +23,8 @@ from lastgood_server.cluster.consensus.core import (
 )
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
 from lastgood_server.cluster.consensus.seams import Message
-from lastgood_server.node.commands import configuration_of
-from lastgood_server.node.members import Configuration
+from lastgood_server.node.log.commands import configuration_of
+from lastgood_server.node.log.members import Configuration
 
 Removal: TypeAlias = Callable[[Patches], None]
 EVERYTHING: Final = 1 << 60  # an index that no log reaches

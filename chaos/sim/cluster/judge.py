@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from lastgood_server.chaos.checker import check
-from lastgood_server.chaos.history import Op
-from lastgood_server.chaos.model import judged
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.truth import SpaceTruth, Truth
+from lastgood_server.chaos.verdict.checker import check
+from lastgood_server.chaos.verdict.history import Op
+from lastgood_server.chaos.verdict.model import judged
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.node import SimNode

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from lastgood_server.node.commands import ExtendUpdateOp, KvOp, KvStep, RollbackKvOp, RollbackSpacesOp
-from lastgood_server.node.results import KvDone, KvRolledBack, Refusal
-from lastgood_server.node.state import StateMachine
+from lastgood_server.node.log.commands import ExtendUpdateOp, KvOp, KvStep, RollbackKvOp, RollbackSpacesOp
+from lastgood_server.node.log.results import KvDone, KvRolledBack, Refusal
+from lastgood_server.node.machine import StateMachine
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.clients import SimClient

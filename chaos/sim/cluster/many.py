@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from msgspec import UNSET
 
 from lastgood.routes.rules import hash_of
-from lastgood_server.node.bulk import BulkEnd
-from lastgood_server.node.commands import RestoreSpaceOp, RollbackSpacesOp, TakeSnapshotsOp
-from lastgood_server.node.levels import INVERSE, WIDE
-from lastgood_server.node.results import Refusal, SnapshotsDone, SpaceDone
-from lastgood_server.node.state import StateMachine
+from lastgood_server.node.log.commands import RestoreSpaceOp, RollbackSpacesOp, TakeSnapshotsOp
+from lastgood_server.node.log.levels import INVERSE, WIDE
+from lastgood_server.node.log.results import Refusal, SnapshotsDone, SpaceDone
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.tables.bulk import BulkEnd
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.clients import Seen, SimClient

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any, Final
 
 from lastgood_server.chaos.sim.cluster.config import peer
-from lastgood_server.cluster.api.answer import Answer
+from lastgood_server.cluster.answer import Answer
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.checker import Checker

@@ -21,7 +21,7 @@ from lastgood_server.chaos.sim.cluster.threads import SimThreads
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.runtime import NodeRuntime
-from lastgood_server.node.checkpoint import InstallRun
+from lastgood_server.node.checkpoint.checkpointer import InstallRun
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.world import World

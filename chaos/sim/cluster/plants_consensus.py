@@ -17,7 +17,7 @@ from lastgood_server.chaos.sim.cluster.planting import (
     planted,
 )
 from lastgood_server.chaos.sim.disk import SimFile
-from lastgood_server.cluster.api.answer import Answer
+from lastgood_server.cluster.answer import Answer
 from lastgood_server.cluster.consensus.core import ConsensusCore
 from lastgood_server.cluster.consensus.seams import Unknown
 from lastgood_server.cluster.service.pipeline import NOT_LEADER

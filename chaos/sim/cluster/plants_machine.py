@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-import lastgood_server.node.apply
-import lastgood_server.node.small
+import lastgood_server.node.apply.applier
+import lastgood_server.node.writes.small_writes
 from lastgood_server.chaos.sim.cluster import builds
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import (
@@ -17,22 +17,22 @@ from lastgood_server.chaos.sim.cluster.planting import (
     CRASHES,
     planted,
 )
-from lastgood_server.node.apply import Applier
-from lastgood_server.node.catalogue import Catalogue
-from lastgood_server.node.commands import Key
-from lastgood_server.node.events import EventBook, EventRecord
-from lastgood_server.node.freeze import Freezer
-from lastgood_server.node.idempotency import IdempotencyBook
-from lastgood_server.node.image import KEY, STAGE, StageImage
-from lastgood_server.node.preparing import Images, Preparation
-from lastgood_server.node.registry import SNAPSHOT_TTL, Registry
-from lastgood_server.node.results import Refusal
-from lastgood_server.node.rollback import Reverter
-from lastgood_server.node.rows import Table
-from lastgood_server.node.small import is_small
-from lastgood_server.node.snapshots import expire_snapshot
-from lastgood_server.node.state import StateMachine
-from lastgood_server.node.transact import check_tx
+from lastgood_server.node.apply.applier import Applier
+from lastgood_server.node.log.commands import Key
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.rollback.revert import Reverter
+from lastgood_server.node.snapshots.take import expire_snapshot
+from lastgood_server.node.state.freeze import Freezer
+from lastgood_server.node.state.freeze_ahead import Images, Preparation
+from lastgood_server.node.state.idempotency import IdempotencyBook
+from lastgood_server.node.state.image import KEY, STAGE, StageImage
+from lastgood_server.node.state.registry import SNAPSHOT_TTL, Registry
+from lastgood_server.node.tables.events import EventBook, EventRecord
+from lastgood_server.node.tables.rows import Table
+from lastgood_server.node.writes.catalogue import Catalogue
+from lastgood_server.node.writes.small_writes import is_small
+from lastgood_server.node.writes.transact import check_tx
 
 
 @planted("apply")
@@ -73,11 +73,13 @@ def stale_epoch(patches: Patches) -> None:
         return msgspec.structs.replace(tx, epoch=None)
 
     patches.set(
-        lastgood_server.node.apply,
+        lastgood_server.node.apply.applier,
         "check_tx",
         lambda space, tx, writes, limits: check_tx(space, blind(tx), writes, limits),
     )
-    patches.set(lastgood_server.node.small, "is_small", lambda space, tx, *rest: is_small(space, blind(tx), *rest))
+    patches.set(
+        lastgood_server.node.writes.small_writes, "is_small", lambda space, tx, *rest: is_small(space, blind(tx), *rest)
+    )
 
 
 @planted("apply")
@@ -88,7 +90,7 @@ def epoch_last(patches: Patches) -> None:
         refused = check_tx(space, msgspec.structs.replace(tx, epoch=None), writes, limits)
         return refused if refused is not None else check_tx(space, tx, writes, limits)
 
-    patches.set(lastgood_server.node.apply, "check_tx", check)
+    patches.set(lastgood_server.node.apply.applier, "check_tx", check)
 
 
 @planted("apply")
@@ -153,12 +155,12 @@ def clean_rollback(patches: Patches) -> None:
 @planted("apply")
 def torn_tx(patches: Patches) -> None:
     """A transaction of several ranges loses its last one."""
-    apply_slices = lastgood_server.node.apply.apply_slices
+    apply_slices = lastgood_server.node.apply.applier.apply_slices
 
     def torn(space: Any, tx: Any, writes: Any, *rest: Any) -> Any:
         return apply_slices(space, tx, writes[:-1] if len(writes) > 2 and tx.stage is None else writes, *rest)
 
-    patches.set(lastgood_server.node.apply, "apply_slices", torn)
+    patches.set(lastgood_server.node.apply.applier, "apply_slices", torn)
 
 
 @planted("apply")

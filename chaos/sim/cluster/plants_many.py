@@ -6,20 +6,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import lastgood_server.node.follow
-import lastgood_server.node.freeze
-import lastgood_server.node.updater
+import lastgood_server.node.apply.updates
+import lastgood_server.node.rollback.catch_up
+import lastgood_server.node.state.freeze
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import (
     CRASHES,
     WIDE,
     planted,
 )
-from lastgood_server.node.apply import Applier
-from lastgood_server.node.bulk import BulkBook
-from lastgood_server.node.follow import Follower
-from lastgood_server.node.registry import Registry
-from lastgood_server.node.space import SnapshotState, SpaceState
+from lastgood_server.node.apply.applier import Applier
+from lastgood_server.node.rollback.catch_up import Follower
+from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.state.space import SnapshotState, SpaceState
+from lastgood_server.node.tables.bulk import BulkBook
 
 
 @planted("many", sizes=WIDE)
@@ -49,7 +49,7 @@ def wrong_moment(patches: Patches) -> None:
         known = [space.snapshots[identity] for _, identity in space.taken if identity in space.snapshots]
         return known[-1] if space.has_any(end.to) else None
 
-    patches.set(lastgood_server.node.follow, "_target", newest)
+    patches.set(lastgood_server.node.rollback.catch_up, "_target", newest)
 
 
 @planted("many", sizes=WIDE)
@@ -103,12 +103,12 @@ def table_lost(patches: Patches) -> None:
 @planted("many", CRASHES, sizes=WIDE)
 def place_lost(patches: Patches) -> None:
     """Checkpoints leave out a bulk snapshot, and when a space was away."""
-    kept = lastgood_server.node.freeze.kept_policy
+    kept = lastgood_server.node.state.freeze.kept_policy
 
     def lossy(policy: Any, removed: Any, seen: int, taken: Any, gone: Any, away: Any, before: Any) -> Any:
         return kept(policy, removed, seen, taken[:-1], gone, (), before)
 
-    patches.set(lastgood_server.node.freeze, "kept_policy", lossy)
+    patches.set(lastgood_server.node.state.freeze, "kept_policy", lossy)
 
 
 @planted("many", CRASHES, sizes=WIDE)
@@ -120,8 +120,10 @@ def cover_lost(patches: Patches) -> None:
 @planted("many", sizes=WIDE)
 def made_stays(patches: Patches) -> None:
     """A space that was made during an update stays at its end."""
-    made = lastgood_server.node.updater.made_under
-    patches.set(lastgood_server.node.updater, "made_under", lambda registry, info: iter([*made(registry, info)][1:]))
+    made = lastgood_server.node.apply.updates.made_under
+    patches.set(
+        lastgood_server.node.apply.updates, "made_under", lambda registry, info: iter([*made(registry, info)][1:])
+    )
 
 
 @planted("many", sizes=WIDE)

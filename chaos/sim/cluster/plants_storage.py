@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-import lastgood_server.node.freeze
-import lastgood_server.node.undo
+import lastgood_server.node.rollback.undo_records
+import lastgood_server.node.state.freeze
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import (
     CRASHES,
@@ -17,13 +17,13 @@ from lastgood_server.chaos.sim.cluster.planting import (
     planted,
 )
 from lastgood_server.cluster.transfer.store import FreshPages, SlotPool
-from lastgood_server.node.checkpoint import Checkpointer
-from lastgood_server.node.heap import VERIFIED, Heap
-from lastgood_server.node.kv import KvBook
-from lastgood_server.node.packed import Packed
-from lastgood_server.node.table import Leaf, Table
-from lastgood_server.node.window import UndoBook
-from lastgood_server.wal.undo import UndoLog
+from lastgood_server.node.checkpoint.checkpointer import Checkpointer
+from lastgood_server.node.pages.heap import VERIFIED, Heap
+from lastgood_server.node.pages.page_table import Leaf, Table
+from lastgood_server.node.state.packed import Packed
+from lastgood_server.node.tables.keys import KvBook
+from lastgood_server.node.undo.window import UndoBook
+from lastgood_server.wal.undo_log import UndoLog
 
 
 @planted("checkpoint", CRASHES)
@@ -75,7 +75,7 @@ def freed_early(patches: Patches) -> None:
 @planted("checkpoint")
 def written_in_place(patches: Patches) -> None:
     """The checkpoint being written is overwritten in place."""
-    image = lastgood_server.node.freeze._space_image
+    image = lastgood_server.node.state.freeze._space_image
 
     def careless(space: Any, rows_from_lvc: int) -> Any:
         generation = space.table.generation
@@ -94,9 +94,11 @@ def written_in_place(patches: Patches) -> None:
         return made
 
     for name in ("pack", "repack"):
-        patches.set(lastgood_server.node.freeze, name, uncounted(getattr(lastgood_server.node.freeze, name)))
+        patches.set(
+            lastgood_server.node.state.freeze, name, uncounted(getattr(lastgood_server.node.state.freeze, name))
+        )
     patches.set(Packed, "__del__", lambda packed: None)
-    patches.set(lastgood_server.node.freeze, "_space_image", careless)
+    patches.set(lastgood_server.node.state.freeze, "_space_image", careless)
 
 
 @planted("heap")
@@ -160,14 +162,14 @@ def undo_twice(patches: Patches) -> None:
 @planted("undo")
 def undo_skips(patches: Patches) -> None:
     """Undoing several ranges leaves the first one out."""
-    undo = lastgood_server.node.undo.undo_record
+    undo = lastgood_server.node.rollback.undo_records.undo_record
 
     def partly(table: Any, record: Any, window: Any) -> Any:
         if len(record.ranges) > 1:
             record = type(record)(**{**_fields(record), "ranges": record.ranges[1:]})
         return undo(table, record, window)
 
-    patches.set(lastgood_server.node.undo, "undo_record", partly)
+    patches.set(lastgood_server.node.rollback.undo_records, "undo_record", partly)
 
 
 def _fields(record: Any) -> dict[str, Any]:

@@ -13,12 +13,12 @@ from lastgood_server.chaos.sim.cluster.planting import (
     UPDATES,
     planted,
 )
-from lastgood_server.node.results import Refusal, UpdateInfo
-from lastgood_server.node.rollback import Reverter
-from lastgood_server.node.space import SnapshotState, SpaceState
-from lastgood_server.node.state import StateMachine
-from lastgood_server.node.updater import Updater
-from lastgood_server.node.updates import OPEN, UpdateBook
+from lastgood_server.node.apply.updates import Updater
+from lastgood_server.node.log.results import Refusal, UpdateInfo
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.rollback.revert import Reverter
+from lastgood_server.node.state.space import SnapshotState, SpaceState
+from lastgood_server.node.tables.updates import OPEN, UpdateBook
 
 GRACE_MS = 40
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from lastgood_server.node.commands import InitCluster, configuration_of, decode_command
+from lastgood_server.node.log.commands import InitCluster, configuration_of, decode_command
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.checker import Checker

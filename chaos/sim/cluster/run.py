@@ -17,7 +17,8 @@ from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.scenario import draw
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
-from lastgood_server.node import preparing, spaces
+from lastgood_server.node.state import freeze_ahead as preparing
+from lastgood_server.node.state import space_cache as spaces
 
 STEP_S = 0.25
 LOOK_S = 0.05  # while something is waited for: time without load or faults finds little, and costs as much

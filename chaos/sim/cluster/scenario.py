@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
-from lastgood_server.node.settings import StateLimits
+from lastgood_server.node.log.limits import StateLimits
 
 KIB: Final = 1024
 WRITE_PAGES: Final = 6  # that a small write may copy: its registers' and what a size cuts

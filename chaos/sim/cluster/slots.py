@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.node.heap import Heap, HeapSet, distinct
-from lastgood_server.node.packed import AnyImage, Packed
+from lastgood_server.node.pages.heap import Heap, HeapSet, distinct
+from lastgood_server.node.state.packed import AnyImage, Packed
 
 Bad = Callable[[str, str], None]
 Numbers = np.ndarray[Any, Any]

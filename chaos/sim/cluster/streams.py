@@ -15,16 +15,16 @@ from typing import Any, Final, NamedTuple
 from aiohttp import WSMsgType
 
 from lastgood.api.operation import Role
-from lastgood.frames import Frames
+from lastgood.connection.websocket import Frames
 from lastgood_server.chaos.sim.cluster.loop import NodeLoop
 from lastgood_server.chaos.sim.cluster.network import Address, End, SimNetwork
+from lastgood_server.cluster.answer import Client
 from lastgood_server.cluster.api.access import Access, Caller
-from lastgood_server.cluster.api.answer import Client
-from lastgood_server.cluster.api.pace import ByteBudget, LoopBudget, Outbox
 from lastgood_server.cluster.api.stream import StreamSession
-from lastgood_server.cluster.metrics import Metrics
 from lastgood_server.cluster.service.forward import CONNECT_TIMEOUT_S, StreamSocket
+from lastgood_server.cluster.service.pace import ByteBudget, LoopBudget, Outbox
 from lastgood_server.cluster.service.service import NodeService
+from lastgood_server.cluster.telemetry.metrics import Metrics
 
 DATA: Final = b"d"
 PING: Final = b"p"

@@ -1,4 +1,4 @@
-"""Feeds each entry, when the first node applies it, to the model of `chaos/model.py`, in log order.
+"""Feeds each entry, when the first node applies it, to the model of `chaos/verdict/model.py`, in log order.
 
 The order is known, so no search is needed. Each operation and its outcome must be a step of the model, and the node's
 bytes must then equal the model's. `checker.py` compares nodes that apply the entry later with the first. All states are
@@ -12,13 +12,23 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from lastgood_server.chaos.history import Op
-from lastgood_server.chaos.model import FIRST, PAGE, SPAN, ModelState, SpaceModel, decode, encode, length_of, offset_of
 from lastgood_server.chaos.sim.cluster.digest import Look, Memory, encoded_crc
 from lastgood_server.chaos.sim.cluster.keys import KeysTruth
 from lastgood_server.chaos.sim.cluster.many import ManyTruth
 from lastgood_server.chaos.sim.cluster.updates import UpdatesTruth
-from lastgood_server.node.commands import (
+from lastgood_server.chaos.verdict.history import Op
+from lastgood_server.chaos.verdict.model import (
+    FIRST,
+    PAGE,
+    SPAN,
+    ModelState,
+    SpaceModel,
+    decode,
+    encode,
+    length_of,
+    offset_of,
+)
+from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     Authored,
     Command,
@@ -46,14 +56,22 @@ from lastgood_server.node.commands import (
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.faults import RottenPage
-from lastgood_server.node.follow import resolved
-from lastgood_server.node.idempotency import NOT_STORED
-from lastgood_server.node.policy import lately_max
-from lastgood_server.node.results import Refusal, Replayed, RollbackDone, SnapshotsDone, SpaceDone, TxDone, UpdateInfo
-from lastgood_server.node.space import SnapshotState, SpaceState
-from lastgood_server.node.state import StateMachine
-from lastgood_server.node.undo_record import Context
+from lastgood_server.node.log.results import (
+    Refusal,
+    Replayed,
+    RollbackDone,
+    SnapshotsDone,
+    SpaceDone,
+    TxDone,
+    UpdateInfo,
+)
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.damage import RottenPage
+from lastgood_server.node.rollback.catch_up import resolved
+from lastgood_server.node.snapshots.policy import lately_max
+from lastgood_server.node.state.idempotency import NOT_STORED
+from lastgood_server.node.state.space import SnapshotState, SpaceState
+from lastgood_server.node.undo.record import Context
 
 REGISTERS = 4
 BYTES = length_of(REGISTERS)

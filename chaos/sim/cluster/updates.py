@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import UNSET
 
 from lastgood.routes.rules import hash_of, limits_of
-from lastgood_server.node.bulk import BulkSnapshot
-from lastgood_server.node.commands import AbortUpdateOp, ConfirmUpdateOp, ExtendUpdateOp, GrowUpdateOp, OpenUpdateOp
-from lastgood_server.node.levels import WIDE
-from lastgood_server.node.results import Refusal, UpdateInfo
-from lastgood_server.node.space import SpaceState
-from lastgood_server.node.state import StateMachine
+from lastgood_server.node.log.commands import AbortUpdateOp, ConfirmUpdateOp, ExtendUpdateOp, GrowUpdateOp, OpenUpdateOp
+from lastgood_server.node.log.levels import WIDE
+from lastgood_server.node.log.results import Refusal, UpdateInfo
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.state.space import SpaceState
+from lastgood_server.node.tables.bulk import BulkSnapshot
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.truth import SpaceTruth, Truth

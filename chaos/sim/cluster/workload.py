@@ -10,11 +10,11 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from lastgood_server.chaos.history import OperationHistory
 from lastgood_server.chaos.sim.cluster.answers import Answers, code_of
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.clients import Seen, SimClient, SimRequest, Wait
-from lastgood_server.cluster.api.answer import Answer
+from lastgood_server.chaos.verdict.history import OperationHistory
+from lastgood_server.cluster.answer import Answer
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.world import World

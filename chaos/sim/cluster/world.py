@@ -15,7 +15,7 @@ from lastgood_server.chaos.sim.cluster.network import SimNetwork
 from lastgood_server.chaos.sim.cluster.node import SimNode
 from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.watch import Watch
-from lastgood_server.cluster import log
+from lastgood_server.cluster.telemetry import logs as log
 
 STEP_S = 0.25  # the run looks for violations so often
 

@@ -26,7 +26,7 @@ from lastgood.api.operation import (
 from lastgood.api.snapshots import RolledBack, Writer
 from lastgood.api.spaces import SPACE
 
-DeadlineS = Annotated[float, Meta(ge=0.01, le=604_800)]  # node/updater.py has the bounds that decide
+DeadlineS = Annotated[float, Meta(ge=0.01, le=604_800)]  # node/apply/updates.py has the bounds that decide
 LostS = Annotated[float, Meta(ge=0.5, le=3_600)]  # with less, a busy machine would count as dead
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from lastgood.arena.errors import ArenaBusy, ArenaError
 from lastgood.arena.index import NAMES
-from lastgood.inplace import overwrite_in_place, sync_folder, write_at
+from lastgood.files.durable import overwrite_in_place, sync_folder, write_at
 
 MFD_NOEXEC_SEAL: Final = 8  # since Linux 6.3; Python has no name for it
 

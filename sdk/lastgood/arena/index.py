@@ -20,7 +20,7 @@ import numpy.typing as npt
 
 from lastgood.arena.errors import ArenaDamaged
 from lastgood.arena.history import History, LocalSnapshot, Table
-from lastgood.inplace import write_at
+from lastgood.files.durable import write_at
 
 NAMES: Final = ("a", "b")
 MAGIC: Final = b"LGAI"

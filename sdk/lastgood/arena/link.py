@@ -22,8 +22,8 @@ from lastgood.arena.index import Position
 from lastgood.arena.linked import HeldRanges, LinkedArena
 from lastgood.errors import Conflict, StaleEpoch
 from lastgood.files import in_parallel
-from lastgood.hidden import Held, held_snapshot
-from lastgood.memory import Memory
+from lastgood.files.hidden_spaces import Held, held_snapshot
+from lastgood.loaded_states import Memory
 from lastgood.space import READ_BYTES_MAX, Space
 
 _LOAD_ATTEMPTS: Final = 5

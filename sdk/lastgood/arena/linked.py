@@ -24,7 +24,7 @@ from lastgood.arena.index import Position
 from lastgood.arena.local import LocalArena
 from lastgood.arena.settings import Settings
 from lastgood.arena.wire import SOCKET, Sums, page_sums
-from lastgood.forks import opening
+from lastgood.process.forks import opening
 
 
 @dataclass(frozen=True)

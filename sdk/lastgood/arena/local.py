@@ -31,7 +31,7 @@ from lastgood.arena.index import Index, State
 from lastgood.arena.kernel import CompareTracker, KernelTracker, Tracker, choose, differing, put_back, save
 from lastgood.arena.settings import Settings
 from lastgood.arena.views import Record, check_view, typed
-from lastgood.forks import opening, own
+from lastgood.process.forks import opening, own
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ import numpy.typing as npt
 from lastgood.arena.errors import ArenaDamaged, ArenaError
 from lastgood.arena.folder import memory_file
 from lastgood.arena.history import Table
-from lastgood.inplace import write_at
+from lastgood.files.durable import write_at
 
 VERSION: Final = 1
 MESSAGE_BYTES_MAX: Final = 4096

@@ -26,8 +26,8 @@ from lastgood.answers import (
     UpdateHolder,
 )
 from lastgood.api.operation import FLEET_KEYS, FLEET_MAP
-from lastgood.calls import PAGE, if_there, listed
-from lastgood.endpoints import Endpoints, parse_endpoints
+from lastgood.connection.calls import PAGE, if_there, listed
+from lastgood.connection.endpoints import Endpoints, parse_endpoints
 from lastgood.errors import BadRequest, Conflict, NoAnswer, NoLeader, NotFound, Refused, Unavailable, UpdateInProgress
 from lastgood.fleet import history
 from lastgood.fleet.map import Map, read_map

@@ -13,7 +13,7 @@ from lastgood import requests
 from lastgood.answers import Happening, Update
 from lastgood.api.events import NAMED, rollback_text
 from lastgood.api.operation import FLEET_KEYS
-from lastgood.calls import PAGE, listed
+from lastgood.connection.calls import PAGE, listed
 from lastgood.fleet.steps import UNDO, undo_in
 from lastgood.store import Store
 

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from lastgood.endpoints import parse_endpoints
+from lastgood.connection.endpoints import parse_endpoints
 from lastgood.errors import BadRequest
 from lastgood.routes.rules import hash_of
 

@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from lastgood import requests
 from lastgood.answers import Cut, KeyEntry, KeysRolledBack, SpacesRolledBack, Update, UpdateHolder
 from lastgood.api.operation import FLEET_KEYS, FLEET_STEP
-from lastgood.calls import PAGE, if_there, listed
+from lastgood.connection.calls import PAGE, if_there, listed
 from lastgood.errors import (
     Conflict,
     LastgoodError,

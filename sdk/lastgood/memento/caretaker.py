@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec, Protocol, TypeV
 
 import msgspec
 
-from lastgood.calls import if_there
+from lastgood.connection.calls import if_there
 from lastgood.errors import BadRequest, Conflict, LastgoodError, NotFound, UnknownOutcome
+from lastgood.loaded_states import Memory
 from lastgood.memento.frame import HEAD_BYTES, Memento, looks_like_memento, memento_size
 from lastgood.memento.placing import looks_placed, read_placed
-from lastgood.memory import Memory
 from lastgood.names import is_label
 
 if TYPE_CHECKING:

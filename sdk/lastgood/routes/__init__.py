@@ -1,4 +1,6 @@
-"""Routes: rules that say which version of a service a user gets. Pure functions, no cluster needed.
+"""Routes, which say which version of a service a user gets, and the releases that change them.
+
+The rules are pure functions, and need no cluster:
 
 router = Router(parse_rules(b'{"default": "v1", "weights": [{"name": "canary", "percent": 10, "target": "v2"}]}'))
 router.choose("ann").target

@@ -116,7 +116,7 @@ class Connection(apsw.Connection):
         """Makes SQLite read the schema again after a rollback of the space.
 
         SQLite does that itself when it next uses the database. But it may find a table of the same name in an attached
-        one first: tests/unit/sdk/test_sqlite.py.
+        one first: tests/unit/sdk/sqlite/test_sqlite.py.
         """
         if self._files.several and not self.in_transaction and self._files.went_back():
             super().execute("pragma writable_schema = reset")

@@ -28,7 +28,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import apsw
 
-from lastgood.forks import FORKED
+from lastgood.process.forks import FORKED
 from lastgood.space import SyncSpace
 from lastgood.sqlite import connection
 from lastgood.sqlite.texts import Text, undecoded

@@ -10,7 +10,7 @@ from typing import Any
 from peewee import SqliteDatabase
 from playhouse.db_url import register_database
 
-from lastgood.endpoints import DEFAULT_PORT
+from lastgood.connection.endpoints import DEFAULT_PORT
 from lastgood.sqlite import dbapi
 
 

@@ -17,8 +17,8 @@ from sqlalchemy.engine.url import URL, make_url
 from sqlalchemy.pool import QueuePool
 from sqlalchemy.util import asbool, to_list
 
-from lastgood.endpoints import DEFAULT_PORT
-from lastgood.forks import FORKED
+from lastgood.connection.endpoints import DEFAULT_PORT
+from lastgood.process.forks import FORKED
 from lastgood.sqlite import dbapi
 
 OPTIONS: Final[dict[str, Callable[[str], Any]]] = {

@@ -40,8 +40,8 @@ from lastgood.errors import (
     Unauthorized,
     UpdateInProgress,
 )
-from lastgood.hidden import rewrite
-from lastgood.memory import Memory
+from lastgood.files.hidden_spaces import rewrite
+from lastgood.loaded_states import Memory
 from lastgood.names import is_snapshot_text, moment_text
 from lastgood.space import Space, SyncSpace
 from lastgood.sqlite.pages import FORMATS, NO_LOG, PagesFile
@@ -479,7 +479,7 @@ def _joined(written: dict[int, bytes], size: int) -> Sequence[tuple[int, bytes]]
 
 
 # ------------------------------------------------------------------
-# Write lease of a space. For the cluster's side see `cluster/holders.py`.
+# Write lease of a space. For the cluster's side see `cluster/service/holders.py`.
 
 AGAIN_S: Final = 0.25  # interval at which the client renews the lease
 

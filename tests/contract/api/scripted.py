@@ -14,9 +14,7 @@ import msgspec
 
 from lastgood.answers import Read
 from lastgood.requests import GetEvents, Request
-from lastgood_server.cluster.api.access import Access, NodePass
-from lastgood_server.cluster.api.access import headers as pass_headers
-from lastgood_server.cluster.api.answer import (
+from lastgood_server.cluster.answer import (
     About,
     Answer,
     Client,
@@ -24,13 +22,15 @@ from lastgood_server.cluster.api.answer import (
     EventMembers,
     FallenBehind,
     Reply,
+    format_event,
     problem,
 )
+from lastgood_server.cluster.api.access import Access, NodePass
 from lastgood_server.cluster.api.http import ApiOptions, ApiRunner, serve
-from lastgood_server.cluster.api.ranges import plan_read
-from lastgood_server.cluster.api.render import format_event
-from lastgood_server.cluster.metrics import Metrics
-from lastgood_server.cluster.tokens import TokenTable
+from lastgood_server.cluster.security.tokens import TokenTable
+from lastgood_server.cluster.security.tokens import headers as pass_headers
+from lastgood_server.cluster.service.ranges import plan_read
+from lastgood_server.cluster.telemetry.metrics import Metrics
 
 Script = Callable[[str, Any], Answer]
 SECRET = "what only members know"

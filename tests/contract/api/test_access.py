@@ -16,22 +16,13 @@ from aiohttp import WSMsgType
 
 from lastgood.api import OPERATIONS
 from lastgood.api.operation import Author, Role, operation
+from lastgood_server.cluster.answer import Answer, problem
 from lastgood_server.cluster.api import access
-from lastgood_server.cluster.api.answer import Answer, problem
-from lastgood_server.cluster.tokens import parse_tokens
+from lastgood_server.cluster.security.tokens import parse_tokens
 from tests.contract.api.scripted import from_node, running
+from tests.contract.api.tokens import bearer, table
 
-TOKENS = {"read": "tok-r-\u00e9", "write": "tok-w", "admin": "tok-a"}
 RANK = {None: 0, "read": 1, "write": 2, "admin": 3}
-
-
-def table(*roles):
-    lines = [f"{role} {hashlib.sha256(TOKENS[role].encode()).hexdigest()} {role}" for role in roles or TOKENS]
-    return parse_tokens("\n".join(lines), "tokens")
-
-
-def bearer(role, scheme="Bearer"):
-    return {} if role is None else {"Authorization": f"{scheme} {TOKENS[role]}"}
 
 
 @pytest.fixture

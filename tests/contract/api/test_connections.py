@@ -7,11 +7,11 @@ import json
 
 import pytest
 
-from lastgood_server.cluster import log
 from lastgood_server.cluster.api import connections
 from lastgood_server.cluster.api.connections import ConnectionLimits
 from lastgood_server.cluster.api.http import ApiOptions
-from lastgood_server.cluster.api.pace import LoopBudget
+from lastgood_server.cluster.service.pace import LoopBudget
+from lastgood_server.cluster.telemetry import logs as log
 from tests.contract.api.scripted import running
 
 LIVEZ = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"

@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.cluster.api.console import FOLDER
 from tests.contract.api.scripted import running
-from tests.contract.api.test_access import bearer, table
+from tests.contract.api.tokens import bearer, table
 
 TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 FILES = sorted(path.relative_to(FOLDER).as_posix() for path in FOLDER.rglob("*") if path.suffix in TYPES)

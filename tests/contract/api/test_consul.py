@@ -9,8 +9,8 @@ import pytest
 
 from lastgood.answers import Found, KeyEntry
 from lastgood.requests import KeyStep, ListKeys
-from lastgood_server.cluster.api.answer import Answer, problem
-from lastgood_server.cluster.tokens import parse_tokens
+from lastgood_server.cluster.answer import Answer, problem
+from lastgood_server.cluster.security.tokens import parse_tokens
 from tests.contract.api.scripted import running
 
 ENTRIES = [

@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 import pytest
 
-from lastgood_server.cluster.api.answer import problem
+from lastgood_server.cluster.answer import problem
 from lastgood_server.cluster.api.http import ApiOptions
 from lastgood_server.cluster.api.render import BEHIND, COMMENT, STOPPING
 from tests.contract.api.scripted import running

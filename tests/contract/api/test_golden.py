@@ -8,8 +8,7 @@ from aiohttp import WSMsgType
 
 from lastgood.answers import Read
 from lastgood.codes import CODES
-from lastgood_server.cluster.api.answer import About, Answer, problem
-from lastgood_server.cluster.api.render import format_event
+from lastgood_server.cluster.answer import About, Answer, format_event, problem
 from tests.contract.api.scripted import from_node
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "api"

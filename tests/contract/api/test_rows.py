@@ -1,6 +1,6 @@
 """HTTP requests reach the service as their operation, with all arguments, and the answer comes back.
 
-A row for each way in which an argument travels. Every operation is asked in tests/cluster/test_contract.py.
+A row for each way in which an argument travels. Every operation is asked in tests/system/test_contract.py.
 """
 
 import base64
@@ -8,7 +8,7 @@ import base64
 import msgspec
 import pytest
 
-from lastgood_server.cluster.api.answer import About, Answer
+from lastgood_server.cluster.answer import About, Answer
 from tests.contract.api.scripted import Bytes, from_node
 
 TX = {"writes": [{"offset": 0, "data": base64.b64encode(b"ab").decode()}]}

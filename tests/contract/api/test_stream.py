@@ -11,7 +11,7 @@ from aiohttp import WSMsgType
 from lastgood.answers import Read, WalRecord
 from lastgood.api import OPERATIONS
 from lastgood.api.operation import STREAM_MESSAGE_BYTES_MAX, STREAM_OPEN_MAX
-from lastgood_server.cluster.api.answer import About, Answer
+from lastgood_server.cluster.answer import About, Answer
 from lastgood_server.cluster.api.http import ApiOptions
 from lastgood_server.cluster.api.stream import ENTRANCES, READ_BYTES_OPEN_MAX, REQUESTS_A_MESSAGE_MAX, pack_frames
 from tests.contract.api.scripted import Bytes, from_node, running

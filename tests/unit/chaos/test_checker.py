@@ -5,9 +5,9 @@ import random
 
 import pytest
 
-from lastgood_server.chaos.checker import check
-from lastgood_server.chaos.history import Op, OperationHistory
-from lastgood_server.chaos.model import TORN, SpaceModel, check_space, decode, encode, length_of, offset_of
+from lastgood_server.chaos.verdict.checker import check
+from lastgood_server.chaos.verdict.history import Op, OperationHistory
+from lastgood_server.chaos.verdict.model import TORN, SpaceModel, check_space, decode, encode, length_of, offset_of
 
 ZERO = (0, 0)
 

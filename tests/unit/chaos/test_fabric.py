@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from lastgood_server.chaos.fabric import Fabric
+from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.localfiles import LocalNode
 
 

@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from lastgood_server.chaos.fabricbase import BaseFabric
-from lastgood_server.chaos.history import Op
-from lastgood_server.chaos.judge import HistoryPiece, Judge, _Space
-from lastgood_server.chaos.model import PastOperations, SpaceModel
+from lastgood_server.chaos.clients.workload import SpaceSeen
+from lastgood_server.chaos.network.links import BaseFabric
 from lastgood_server.chaos.timeline import FaultTimeline
-from lastgood_server.chaos.workload import SpaceSeen
+from lastgood_server.chaos.verdict.history import Op
+from lastgood_server.chaos.verdict.judge import HistoryPiece, Judge, _Space
+from lastgood_server.chaos.verdict.model import PastOperations, SpaceModel
 
 
 def write(value, lvc=None, **args):

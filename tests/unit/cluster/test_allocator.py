@@ -10,7 +10,7 @@ import pytest
 from lastgood_server.cluster.node_main import GROWTH_BYTES_MAX, find_trim, give_back_free_memory
 
 HOLES = """
-from lastgood_server.cluster.metrics import private_bytes
+from lastgood_server.cluster.telemetry.metrics import private_bytes
 from lastgood_server.cluster.node_main import find_trim
 blocks = [bytearray(20_000) for _ in range(5_000)]
 full = private_bytes()

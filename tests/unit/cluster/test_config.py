@@ -9,7 +9,7 @@ import click
 import pytest
 
 from lastgood_server.cluster.config import ConfigError, NodeConfig, Peer, collector_address, config_to_toml, load_config
-from lastgood_server.cluster.tokens import TokenFileError, load_tokens, new_token, token_line
+from lastgood_server.cluster.security.tokens import TokenFileError, load_tokens, new_token, token_line
 from lastgood_server.tools.cli.client import read_token
 
 PEER = {"id": "n2", "raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood_server.cluster import node_main
-from lastgood_server.cluster.log import plain
+from lastgood_server.cluster.telemetry.logs import plain
 
 
 async def test_garbage_is_collected_before_anybody_waits_for_this_node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import gc
+import math
 from collections.abc import Callable
 from random import Random
 
-from lastgood_server.node.checkpoint import Checkpointer
-from lastgood_server.node.commands import (
+from lastgood_server.node.checkpoint.checkpointer import Checkpointer
+from lastgood_server.node.checkpoint.recovery import open_storage
+from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     AdoptOp,
     ConfirmUpdateOp,
@@ -26,14 +28,13 @@ from lastgood_server.node.commands import (
     Tx,
     encode_command,
 )
-from lastgood_server.node.heap import HeapSet
-from lastgood_server.node.levels import THIS, Build
-from lastgood_server.node.recovery import open_storage
-from lastgood_server.node.settings import StateLimits
-from lastgood_server.node.state import SlicedEntry, StateMachine
-from lastgood_server.node.table import read_leaves
+from lastgood_server.node.log.levels import THIS, Build
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.machine import SlicedEntry, StateMachine
+from lastgood_server.node.pages.heap import HeapSet
+from lastgood_server.node.pages.page_table import read_leaves
 from lastgood_server.wal.disk import RealDisk
-from lastgood_server.wal.undo import UndoConfig
+from lastgood_server.wal.undo_log import UndoConfig
 from tests.unit.node.rig import HEAP_OPTIONS
 
 LIMITS = StateLimits(
@@ -247,3 +248,34 @@ def rows(leaves) -> dict[int, tuple[object, ...]]:
         if any(row[0]) or any(row[1]) or any(row[2]):
             found[number] = row
     return found
+
+
+def same(found: DurableNode, expected: DurableNode) -> None:
+    left, right = everything(found), everything(expected)
+    for part in left:
+        assert left[part] == right[part], part
+
+
+class Looks(dict):
+    """Counts the blobs that somebody looks at."""
+
+    count = 0
+    lowest = math.inf
+
+    def __getitem__(self, number):
+        self._look(number)
+        return super().__getitem__(number)
+
+    def get(self, number):
+        self._look(number)
+        return super().get(number)
+
+    def _look(self, number):
+        self.count += 1
+        if number in self:
+            self.lowest = min(self.lowest, number)
+
+    def items(self):
+        for item in super().items():
+            self.count += 1
+            yield item

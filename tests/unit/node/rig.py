@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.node.commands import LogOperation, encode_command
-from lastgood_server.node.heap import HeapSet
-from lastgood_server.node.results import Outcome
-from lastgood_server.node.settings import StateLimits
-from lastgood_server.node.state import SlicedEntry, StateMachine
-from lastgood_server.wal.undo import UndoConfig, UndoLog
+from lastgood_server.node.log.commands import LogOperation, encode_command
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.results import Outcome
+from lastgood_server.node.machine import SlicedEntry, StateMachine
+from lastgood_server.node.pages.heap import HeapSet
+from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 HEAP_OPTIONS = {"address_bytes": 1 << 28, "extent_bytes": 1 << 18}
 
@@ -72,7 +72,7 @@ class Rig:
 
         import numpy as np
 
-        from lastgood_server.node.table import Leaf, Small
+        from lastgood_server.node.pages.page_table import Leaf, Small
 
         gc.collect()
         for heap in self.heaps.heaps.values():

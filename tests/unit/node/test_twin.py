@@ -11,11 +11,12 @@ from unittest.mock import patch
 from hypothesis import HealthCheck, event, given, note, settings
 from hypothesis import strategies as st
 
-from lastgood_server.node import small, transact
-from lastgood_server.node.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tick, Tx
-from lastgood_server.node.levels import TAILS
-from lastgood_server.node.results import Refusal, RollbackDone, SnapshotsDone, SpaceDone, TxDone
-from lastgood_server.node.settings import StateLimits
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tick, Tx
+from lastgood_server.node.log.levels import TAILS
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.results import Refusal, RollbackDone, SnapshotsDone, SpaceDone, TxDone
+from lastgood_server.node.writes import small_writes as small
+from lastgood_server.node.writes import transact
 from tests.unit.node.rig import Rig
 from tests.unit.node.twin import PAGE, TwinSpace, naive_root
 

@@ -13,7 +13,7 @@ import pytest
 import lastgood
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
-from tests.unit.sdk.memento.test_caretaker import Doubtful
+from tests.unit.sdk.memento.doubtful import Doubtful
 
 
 @dataclasses.dataclass

@@ -12,7 +12,7 @@ import pytest
 
 import lastgood
 from lastgood.files import stream_out
-from lastgood.hidden import held_snapshot
+from lastgood.files.hidden_spaces import held_snapshot
 from tests.unit.sdk.fake_cluster import FakeCluster
 
 

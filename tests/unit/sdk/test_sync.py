@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import lastgood
-from lastgood import blocking
+from lastgood.process import blocking
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
 
@@ -57,7 +57,7 @@ def test_threads_share_a_store(url: str, cluster: FakeCluster) -> None:
 
 def test_clients_share_a_loop_where_all_threads_are_one(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """As with gevent, where a second loop could not run."""
-    monkeypatch.setattr("lastgood.blocking.is_one_thread", lambda: True)
+    monkeypatch.setattr("lastgood.process.blocking.is_one_thread", lambda: True)
     before = set(threading.enumerate())
     with lastgood.sync.connect(url, timing=QUICK) as store:
         with lastgood.sync.connect(url, timing=QUICK) as other:

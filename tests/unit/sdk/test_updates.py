@@ -10,14 +10,15 @@ from typing import Any
 import pytest
 
 import lastgood
-from lastgood import events as events_module
 from lastgood import updates
 from lastgood.answers import RolledBack, Update, UpdatePart
-from lastgood.background import BackgroundTasks
+from lastgood.process.background import BackgroundTasks
 from lastgood.updates import Window
+from lastgood.watch import events as events_module
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
+from tests.unit.sdk.turns import turned
 
 LONG_S = 60.0
 
@@ -362,12 +363,6 @@ async def test_a_refusal_for_good_is_not_asked_again() -> None:
 
 
 # ------------------------------------------------------------------ watching, and bringing clients back in line
-
-
-def turned(seq: int, epoch: int, uid: int = 1, space: str = "room") -> dict[str, Any]:
-    done = {"lvc": epoch + 10, "epoch": epoch, "from_lvc": 5, "to_lvc": 3, "snapshot": 1, "left_snapshot": 2}
-    done |= {"pages_reverted": 1, "verified": True, "reason": "red", "uid": uid, "update": 4}
-    return {"seq": seq, "index": seq, "type": "rollback.confirmed", "space": space, "at": "2026-01-01T00:00:00Z"} | done
 
 
 async def test_rollbacks_are_seen_once_each_from_the_epoch_of_the_handle_on(

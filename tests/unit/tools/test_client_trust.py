@@ -12,7 +12,7 @@ from aiohttp import web
 from click.testing import CliRunner
 
 import lastgood
-from lastgood.endpoints import Trust
+from lastgood.connection.endpoints import Trust
 from lastgood_server.tools import certs
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.localfiles import write_atomically

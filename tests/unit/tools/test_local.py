@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.cluster.config import load_config
-from lastgood_server.cluster.datalock import DataLock, FolderBusy, holder
+from lastgood_server.cluster.storage.folder_lock import DataLock, FolderBusy, holder
 from lastgood_server.tools import local
 from lastgood_server.tools.local import (
     NODE_COMMAND,
@@ -29,7 +29,7 @@ from lastgood_server.tools.probe import cluster_view, usable
 DUMMY = (sys.executable, str(Path(__file__).with_name("dummy_node.py")))
 HOLD = """
 import sys
-from lastgood_server.cluster.datalock import DataLock
+from lastgood_server.cluster.storage.folder_lock import DataLock
 lock = DataLock.take(sys.argv[1])
 print("held", flush=True)
 sys.stdin.read()
@@ -61,7 +61,7 @@ def test_lock_names_the_process_that_holds_it_and_dies_with_it(tmp_path):
 def test_asking_does_not_drop_the_own_lock(tmp_path):
     lock = DataLock.take(tmp_path)
     assert holder(tmp_path) == os.getpid()
-    ask = "import sys; from lastgood_server.cluster.datalock import holder; print(holder(sys.argv[1]))"
+    ask = "import sys; from lastgood_server.cluster.storage.folder_lock import holder; print(holder(sys.argv[1]))"
     for _ in range(2):
         seen = subprocess.run([sys.executable, "-c", ask, tmp_path], capture_output=True, text=True, check=True)
         assert int(seen.stdout) == os.getpid()

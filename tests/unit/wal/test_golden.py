@@ -11,7 +11,7 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.frame import SEGMENT_HEADER_BYTES, Purpose, SegmentHead, pack_segment_head, unpack_segment_head
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
-from lastgood_server.wal.undo import UndoConfig, UndoLog
+from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "wal"
 CONFIG = JournalConfig(bytes_max=32768, segment_bytes=8192)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.node.verify import inspect_journal
+from lastgood_server.node.checkpoint.verify import inspect_journal
 from lastgood_server.wal.journal import RaftJournal
 from tests.unit.wal.twin import SMALL
 

@@ -10,9 +10,9 @@ import logging
 import pytest
 from aiohttp import web
 
-from lastgood_server.cluster import log
 from lastgood_server.cluster.api.connections import ConnectionLimits, ConnectionServer
-from lastgood_server.cluster.metrics import Metrics
+from lastgood_server.cluster.telemetry import logs as log
+from lastgood_server.cluster.telemetry.metrics import Metrics
 
 MOST = 16
 MORE = 5

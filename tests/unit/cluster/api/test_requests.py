@@ -8,7 +8,7 @@ import pytest
 from lastgood import requests
 from lastgood.api import OPERATIONS
 from lastgood.api.operation import HIDDEN
-from lastgood_server.cluster.api.answer import ProblemError
+from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.api.requests import BINDERS, Binder, HostRule, Router, host_name, parse_query
 
 

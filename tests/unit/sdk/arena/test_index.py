@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from lastgood import inplace
 from lastgood.arena import ArenaDamaged, ArenaFull, LocalArena, Settings, index
 from lastgood.arena.history import History, LocalSnapshot
 from lastgood.arena.index import Index, Position, State
-from tests.unit.sdk.arena.test_tracking import BOTH
+from lastgood.files import durable as inplace
+from tests.unit.sdk.arena.tracking import BOTH
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "sdk"
 PAGE = 4096

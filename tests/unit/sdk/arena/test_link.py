@@ -18,14 +18,8 @@ from lastgood.arena import Arena, ArenaBusy, ArenaError, SyncArena
 from lastgood.arena.link import TX_BYTES_MAX, TX_RANGES_MAX, transactions
 from lastgood.errors import Conflict, LastgoodError, NoLeader, StaleEpoch, UnknownOutcome
 from tests.effort import first
+from tests.unit.sdk.arena.linked import PAGES, made
 from tests.unit.sdk.fake_cluster import PAGE, FakeCluster
-
-PAGES = 64
-
-
-def made(opened: Any, folder: Path | None = None, **settings: Any) -> Arena:
-    path = None if folder is None else str(folder / "arena")
-    return Arena(opened, PAGES * PAGE, path=path, tracking="compare", **settings)
 
 
 class Room:

@@ -22,7 +22,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from lastgood.arena import ArenaBusy, ArenaError, LocalArena, LocalSnapshot, NoSuchSnapshot, Settings, local
 from lastgood.arena.folder import MFD_NOEXEC_SEAL
-from tests.unit.sdk.arena.test_tracking import BOTH, WHY_NOT
+from tests.unit.sdk.arena.tracking import BOTH, WHY_NOT
 
 PAGE = 4096
 PAGES = 24

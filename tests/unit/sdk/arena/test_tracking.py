@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import mmap
 import os
@@ -15,46 +14,8 @@ import numpy as np
 import pytest
 
 from lastgood.arena import TrackingUnavailable, kernel
-from lastgood.arena.kernel import CompareTracker, Faults, KernelTracker, Tracker, choose
-
-PAGE = 4096
-
-
-class Memory:
-    """Live pages beside what the last look saw."""
-
-    def __init__(self, pages: int, page_size: int = PAGE) -> None:
-        self.bytes = mmap.mmap(-1, pages * page_size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-        self.bytes.madvise(mmap.MADV_NOHUGEPAGE)
-        self.address = ctypes.addressof(ctypes.c_char.from_buffer(self.bytes))
-        self.live = np.frombuffer(self.bytes, dtype=np.uint8).reshape(pages, page_size)
-        self.seen = np.zeros((pages + 1, page_size), dtype=np.uint8)
-        self.table = np.arange(1, pages + 1, dtype=np.uint32)
-        self.page_size = page_size
-
-    def tracker(self, kind: str) -> Tracker:
-        if kind == "compare":
-            return CompareTracker(self.live, self.seen, self.table)
-        return KernelTracker(self.address, self.live.size, self.page_size)
-
-    def look(self, tracker: Tracker) -> list[int]:
-        pages = [int(page) for page in tracker.written()]
-        for page in pages:
-            self.seen[page + 1] = self.live[page]
-        return pages
-
-
-def kernel_tracks() -> str:
-    """Why the kernel's way can't be tried here, or nothing."""
-    try:
-        Memory(1).tracker("kernel").forget()
-    except TrackingUnavailable as error:
-        return str(error)
-    return ""
-
-
-WHY_NOT = kernel_tracks()
-BOTH = [pytest.param("kernel", marks=pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT or "-")), "compare"]
+from lastgood.arena.kernel import Faults, KernelTracker, choose
+from tests.unit.sdk.arena.tracking import BOTH, PAGE, WHY_NOT, Memory
 
 
 @pytest.mark.parametrize("kind", BOTH)

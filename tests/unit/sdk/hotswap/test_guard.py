@@ -18,9 +18,9 @@ import lastgood
 from lastgood import hotswap
 from lastgood.hotswap import Outcome, Reason
 from tests.unit.sdk.hotswap import plugins
-from tests.unit.sdk.hotswap.test_host import SHORT_S, limits, made, swap
-from tests.unit.sdk.hotswap.test_threads import made as made_threads
-from tests.unit.sdk.hotswap.test_threads import swap as swap_in_thread
+from tests.unit.sdk.hotswap.hosts import SHORT_S, limits, made, swap
+from tests.unit.sdk.hotswap.thread_hosts import made as made_threads
+from tests.unit.sdk.hotswap.thread_hosts import swap as swap_in_thread
 
 
 class Guard:

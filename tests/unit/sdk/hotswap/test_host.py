@@ -10,48 +10,22 @@ import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import ModuleType
-from typing import Any
 
 import pytest
 
 from lastgood import hotswap
-from lastgood.hotswap import Host, Limits, Outcome, Phase, Reason
+from lastgood.hotswap import Host, Phase, Reason
 from tests.unit.sdk.hotswap import plugins
+from tests.unit.sdk.hotswap.hosts import HANGS, PATIENT, SHORT_S, limits, made, swap, turns
 from tests.unit.sdk.hotswap.plugins import Gate
 
-PATIENT = Limits(probation_ticks=5, tick_s=30, load_s=30, migrate_s=30, check_s=30, guard_s=30, probation_s=60)
-SHORT_S = 0.05
 """A limit for what hangs until the test ends; nothing that is to succeed runs under it."""
-
-
-def limits(**other: float) -> Limits:
-    return Limits(**{**vars(PATIENT), **other})
 
 
 @pytest.fixture
 async def host(tmp_path: Path) -> AsyncIterator[Host]:
     async with made(tmp_path) as host:
         yield host
-
-
-def made(tmp_path: Path, **options: Any) -> Host:
-    """A host of v1, two turns old."""
-    code = hotswap.load(plugins.good(tmp_path, "v1.py", "v1"), name="rules")
-    return Host(code, plugins.start(), **{"codec": plugins.COUNTER, "limits": PATIENT, **options})
-
-
-async def swap(host: Host, path: Any) -> tuple[Outcome, list[str]]:
-    """Swaps while ticks go on; what those said."""
-    swapping = asyncio.ensure_future(host.swap(path))
-    said = []
-    while not swapping.done():
-        said.append(await host.tick())
-        await asyncio.wait({swapping}, timeout=0.001)  # leaves the processor to the swap
-    return await swapping, said
-
-
-def turns(said: list[str]) -> list[int]:
-    return [int(one.split()[0]) for one in said]
 
 
 async def test_a_good_version_takes_over_between_two_ticks(host: Host, tmp_path: Path) -> None:
@@ -146,9 +120,6 @@ async def test_a_tick_that_hangs(tmp_path: Path, gate: threading.Event, source: 
         assert outcome.error == "tick was not done after 0.05 s"
         assert turns(said) == list(range(1, len(said) + 1)) and host.state == {"turn": len(said), "by": "v1"}
         assert beats > len(said)
-
-
-HANGS = "import builtins\n{}builtins.lastgood_test_gate.wait()\n"
 
 
 @pytest.mark.parametrize(

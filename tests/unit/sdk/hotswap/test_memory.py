@@ -13,10 +13,9 @@ from lastgood import hotswap
 from lastgood.hotswap import Host, Reason
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.hotswap import plugins
-from tests.unit.sdk.hotswap.test_host import PATIENT, swap
-from tests.unit.sdk.hotswap.test_room import NEVER_S
-from tests.unit.sdk.hotswap.test_threads import swap as threads_swap
-from tests.unit.sdk.test_updates import turned
+from tests.unit.sdk.hotswap.hosts import NEVER_S, PATIENT, swap
+from tests.unit.sdk.hotswap.thread_hosts import swap as threads_swap
+from tests.unit.sdk.turns import turned
 
 SIZE = 8 * 4096
 RULES = """

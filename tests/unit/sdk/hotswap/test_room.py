@@ -13,8 +13,8 @@ from lastgood import hotswap
 from lastgood.hotswap import Host, Phase, Reason, state_sync
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.hotswap import plugins
-from tests.unit.sdk.hotswap.test_host import PATIENT, limits, swap
-from tests.unit.sdk.test_updates import turned
+from tests.unit.sdk.hotswap.hosts import NEVER_S, PATIENT, limits, swap
+from tests.unit.sdk.turns import turned
 
 RULES = (
     plugins.GOOD
@@ -26,7 +26,6 @@ def invariant(state):
     return state["turn"] >= 0
 """
 )
-NEVER_S = 1000.0
 """The tests save when they want to."""
 
 

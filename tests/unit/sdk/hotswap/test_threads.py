@@ -3,33 +3,18 @@
 from __future__ import annotations
 
 import threading
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import lastgood
 from lastgood import hotswap
-from lastgood.hotswap import Outcome, Phase, Reason, ThreadHost
+from lastgood.hotswap import Phase, Reason, ThreadHost
 from lastgood.hotswap.threads import _Lock
 from tests.unit.sdk.hotswap import plugins
-from tests.unit.sdk.hotswap.test_host import HANGS, PATIENT, SHORT_S, limits, turns
-
-
-def made(tmp_path: Path, **options: Any) -> ThreadHost:
-    code = hotswap.load(plugins.good(tmp_path, "v1.py", "v1"), name="rules")
-    return ThreadHost(code, plugins.start(), **{"codec": plugins.COUNTER, "limits": PATIENT, **options})
-
-
-def swap(host: ThreadHost, pool: ThreadPoolExecutor, path: Any) -> tuple[Outcome, list[str]]:
-    """Swaps in a thread while this one ticks."""
-    swapping: Future[Outcome] = pool.submit(host.swap, path)
-    said = []
-    while not swapping.done():
-        said.append(host.tick())
-        wait([swapping], 0.001)  # leaves the processor to the swap
-    return swapping.result(), said
+from tests.unit.sdk.hotswap.hosts import HANGS, PATIENT, SHORT_S, limits, turns
+from tests.unit.sdk.hotswap.thread_hosts import made, swap
 
 
 def test_a_good_version(tmp_path: Path) -> None:

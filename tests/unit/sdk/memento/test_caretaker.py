@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
 import lastgood
 from tests.unit.sdk.fake_cluster import FakeCluster
+from tests.unit.sdk.memento.doubtful import Doubtful
 
 
 class Scores:
@@ -24,34 +24,6 @@ class Scores:
 
     def restore(self, memento: lastgood.Memento) -> None:
         self.by_name = self.codec.unpack(memento)
-
-
-class Doubtful:
-    """A space whose next calls of `tx` or `snapshot` leave their outcome open: applied, lost, or applied later."""
-
-    def __init__(self, space: lastgood.Space, **fates: list[str]) -> None:
-        self.space = space
-        self.fates = fates
-        self.late: list[Callable[[], Awaitable[Any]]] = []
-
-    def __getattr__(self, name: str) -> Any:
-        real = getattr(self.space, name)
-        if name not in self.fates:
-            return real
-
-        async def call(*args: Any, **named: Any) -> Any:
-            fate = self.fates[name].pop(0) if self.fates[name] else "answered"
-            if fate == "answered":
-                return await real(*args, **named)
-            if fate == "applied":
-                await real(*args, **named)
-            if fate == "late":
-                self.late.append(lambda: real(*args, **named))
-            if fate == "refused":
-                raise lastgood.NoLeader("no leader")
-            raise lastgood.UnknownOutcome(fate)
-
-        return call
 
 
 async def test_keep_and_restore(room: lastgood.Space, cluster: FakeCluster) -> None:

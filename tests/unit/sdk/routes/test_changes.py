@@ -1,4 +1,4 @@
-"""The keys that calls of `Routes` and steps of a release write. Real nodes: tests/cluster/test_releases.py."""
+"""The keys that calls of `Routes` and steps of a release write. Real nodes: tests/system/test_releases.py."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
-from lastgood.checks import Health
-from lastgood.releases import _Moving
 from lastgood.routes import Router
+from lastgood.routes.checks import Health
+from lastgood.routes.client import Routes
+from lastgood.routes.releases import _Moving
 from lastgood.routes.state import ReleaseState
-from lastgood.routing import Routes
-from tests.unit.sdk.routes.test_state import Keys
+from tests.unit.sdk.routes.keys import Keys
 
 
 def routes_of(keys: Keys) -> Routes:

@@ -5,45 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from lastgood.answers import Found, KeyEntry
 from lastgood.errors import BadRequest, Conflict
-from lastgood.requests import KeyStep
 from lastgood.routes import Cohort, Match, Rules, Weight, parse_rules
-from lastgood.routes.state import KEPT, Draft
-
-
-class Keys:
-    """The keys of one route, as a node would change them."""
-
-    def __init__(self) -> None:
-        self.rows: dict[str, tuple[bytes, int]] = {}
-        self.index = 1
-
-    def draft(self) -> Draft:
-        rows = [KeyEntry(key, value, 0, index, index) for key, (value, index) in sorted(self.rows.items())]
-        return Draft("shop", Found(self.index, rows))
-
-    def do(self, steps: list[KeyStep]) -> Rules:
-        self.index += 1
-        for step in steps:
-            if step.verb == "delete":
-                del self.rows[step.key]
-                continue
-            assert self.rows.get(step.key, (b"", 0))[1] == step.index, step
-            if step.verb == "cas":
-                self.rows[step.key] = step.value, self.index
-        return self.draft().rules
-
-    def begin(self, version: str) -> Rules:
-        return self.do(self.draft().steps(version, Rules(default=version)))
-
-    def start(self, version: str, percent: float = 10, url: str | None = None) -> Rules:
-        draft = self.draft()
-        return self.do(draft.steps(version, draft.started(version, percent, url)))
-
-    def promote(self) -> Rules:
-        draft = self.draft()
-        return self.do(draft.steps(draft.state.version or "", draft.promoted()))
+from lastgood.routes.state import KEPT
+from tests.unit.sdk.routes.keys import Keys
 
 
 def test_a_version_comes_and_goes() -> None:

@@ -1,0 +1,1 @@
+"""Machines for faults: namespaces, control groups, small disks and wrong clocks."""

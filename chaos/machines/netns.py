@@ -1,0 +1,195 @@
+"""Every node in a network namespace of its own, on a bridge: packets that are really cut, lost, doubled and reordered.
+
+                     bridge br0 (clients at 10.99.0.1)
+    n1: eth0 ──┬───────────┬───────────┐          cuts: nft drops directed pairs on the bridge, atomically
+    n1: eth1 ──┴ user-space switch ────┘          delay, jitter, loss, duplication, reordering, rate
+
+Bytes go over the bridge; only a directed pair that has a shape is routed through the switch (`chaos.tapswitch`), so a
+link without one costs nothing. To be used inside `chaos.namespaces`: names are not made unique here, because they are
+not shared with anybody, and nothing has to be removed, because the kernel does it with the last process.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from lastgood_server.chaos.machines.namespaces import NETNS, NamespaceError, sh
+from lastgood_server.chaos.network.links import LISTENERS, BaseFabric, Carrier, FabricError
+from lastgood_server.cluster.config import Peer
+from lastgood_server.tools.localfiles import LocalNode
+
+BRIDGE: Final = "br0"
+CLIENTS: Final = "10.99.0.1"
+RESET_S: Final = 0.15  # longer than a heartbeat, so that every connection carries a packet that is answered with RST
+RULES: Final = """
+table bridge chaos {
+  set cut { type ifname . ifname; }
+  chain pass {
+    type filter hook forward priority 0; policy accept;
+    meta iifname . meta oifname @cut drop
+  }
+}
+"""
+
+
+def address_of(number: int) -> str:
+    return f"10.99.0.{10 + number}"
+
+
+class NamespaceFabric(BaseFabric):
+    """`start` builds the network of the nodes n1 … ; `command_of` says how a process gets into it."""
+
+    def __init__(self, count: int, *, seed: int = 0, switch: bool = True) -> None:
+        self.nodes = [f"n{number}" for number in range(1, count + 1)]
+        self._number = {node_id: number for number, node_id in enumerate(self.nodes, 1)}
+        self._seed = seed
+        self._with_switch = switch
+        self._switch: Carrier | None = None
+        self._cut: set[tuple[str, str]] = set()
+        self._shapes: dict[tuple[str, str], dict[str, float]] = {}
+
+    # ------------------------------------------------------------------ set-up
+
+    def host_of(self, node_id: str) -> str:
+        return address_of(self._number[node_id])
+
+    def command_of(self, node_id: str, command: Sequence[str]) -> list[str]:
+        """`nsenter` and not `ip netns exec`, which would keep a mount of every node's disk in every node."""
+        return ["nsenter", f"--net={NETNS / node_id}", *command]
+
+    def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
+        return [Peer(node.id, node.raft, node.bulk, node.http) for node in nodes]
+
+    def start(self) -> None:
+        """Raises FabricError. Anything built until then disappears with the namespace."""
+        try:
+            sh("ip", "link", "add", BRIDGE, "type", "bridge")
+            sh("ip", "addr", "add", f"{CLIENTS}/24", "dev", BRIDGE)
+            sh("ip", "link", "set", BRIDGE, "up")
+            for node_id in self.nodes:
+                self._add_node(node_id)
+            sh("nft", "-f", "-", stdin=RULES)
+            if self._with_switch:
+                self._add_switch()
+        except NamespaceError as error:
+            raise FabricError(str(error)) from error
+
+    def _add_node(self, node_id: str) -> None:
+        port = f"v-{node_id}"
+        sh("ip", "netns", "add", node_id)
+        sh("ip", "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", node_id)
+        sh("ip", "link", "set", port, "master", BRIDGE, "up")
+        sh("ip", "-n", node_id, "addr", "add", f"{self.host_of(node_id)}/24", "dev", "eth0")
+        for device in ("lo", "eth0"):
+            sh("ip", "-n", node_id, "link", "set", device, "up")
+
+    def _add_switch(self) -> None:
+        self._switch = Carrier("lastgood_server.chaos.machines.tapswitch", str(self._seed), *self.nodes)
+        self._switch.ask({"owners": [[self._mac_of(node_id), node_id] for node_id in self.nodes]})
+        # One way through the switch, the other over the bridge, is what a filter of return paths would drop.
+        loose = "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 > $f; done"
+        for node_id in self.nodes:
+            sh("ip", "link", "set", f"t-{node_id}", "netns", node_id, "name", "eth1", "address", self._mac_of(node_id))
+            sh("ip", "-n", node_id, "link", "set", "eth1", "up")
+            sh(*self.command_of(node_id, ["sh", "-c", loose]))
+            for other in self.nodes:
+                if other != node_id:  # known for good: where packets are lost, questions about addresses are too
+                    where = (self.host_of(other), "lladdr", self._mac_of(other), "dev", "eth1", "nud", "permanent")
+                    sh("ip", "-n", node_id, "neigh", "replace", *where)
+
+    def _mac_of(self, node_id: str) -> str:
+        return f"02:00:00:00:99:{self._number[node_id]:02x}"
+
+    def close(self) -> None:
+        switch, self._switch = self._switch, None
+        if switch is not None:
+            switch.close()
+
+    # ------------------------------------------------------------------ rules
+
+    def cut_pairs(self, pairs: Iterable[tuple[str, str]], *, listeners: Iterable[str] = LISTENERS) -> None:
+        if set(listeners) != set(LISTENERS):
+            raise FabricError("namespaces cut whole links, not single listeners")
+        fresh = [pair for pair in dict.fromkeys(pairs) if pair not in self._cut]
+        if not fresh:
+            return
+        rows = ", ".join(f'"v-{src}" . "v-{dst}"' for src, dst in fresh)
+        self._sh("nft", "add", "element", "bridge", "chaos", "cut", f"{{ {rows} }}")
+        self._cut.update(fresh)
+        self._tell_switch([pair for pair in fresh if pair in self._shapes])
+
+    def heal(self) -> None:
+        self._sh("nft", "flush", "set", "bridge", "chaos", "cut")
+        healed, self._cut = self._cut, set()
+        self._tell_switch([pair for pair in healed if pair in self._shapes])
+
+    def shape(
+        self,
+        src: str,
+        dst: str,
+        *,
+        delay_ms: float = 0,
+        rate: int = 0,
+        jitter_ms: float = 0,
+        loss: float = 0,
+        duplicate: float = 0,
+        reorder: float = 0,
+        listeners: Iterable[str] = LISTENERS,
+    ) -> None:
+        if self._switch is None:
+            raise FabricError("no TAP devices here: links can be cut, but neither slowed nor made lossy")
+        rule = {
+            "delay_ms": delay_ms,
+            "jitter_ms": jitter_ms,
+            "rate": float(rate),
+            "loss": loss,
+            "duplicate": duplicate,
+            "reorder": reorder,
+        }
+        if any(rule.values()):
+            self._shapes[src, dst] = rule
+            self._tell_switch([(src, dst)])
+            self._sh("ip", "-n", src, "route", "replace", f"{self.host_of(dst)}/32", "dev", "eth1", *self._from(src))
+        elif (src, dst) in self._shapes:
+            del self._shapes[src, dst]
+            self._sh("ip", "-n", src, "route", "del", f"{self.host_of(dst)}/32", "dev", "eth1")
+
+    def clear(self) -> None:
+        self.heal()
+        for src, dst in list(self._shapes):
+            self.shape(src, dst)
+
+    def reset(self, one: str, other: str, *, listeners: Iterable[str] = LISTENERS) -> None:
+        """Answers every packet between the two with RST for a moment."""
+        for node_id, sender in ((one, other), (other, one)):
+            rules = (
+                "table inet chaos {\n chain hear {\n  type filter hook input priority 0; policy accept;\n"
+                f"  ip saddr {self.host_of(sender)} tcp flags & rst == 0 reject with tcp reset\n }}\n}}\n"
+            )
+            self._sh(*self.command_of(node_id, ["nft", "-f", "-"]), stdin=rules)
+        time.sleep(RESET_S)
+        for node_id in (one, other):
+            self._sh(*self.command_of(node_id, ["nft", "delete", "table", "inet", "chaos"]))
+
+    def counts(self) -> dict[str, int]:
+        """`frames` and `lost` of the switch since the start."""
+        return self._switch.ask({}) if self._switch is not None else {"frames": 0, "lost": 0}
+
+    # ------------------------------------------------------------------ hands
+
+    def _from(self, node_id: str) -> list[str]:
+        return ["src", self.host_of(node_id)]
+
+    def _tell_switch(self, pairs: Iterable[tuple[str, str]]) -> None:
+        rules = [[src, dst, {**self._shapes[src, dst], "cut": (src, dst) in self._cut}] for src, dst in pairs]
+        if rules and self._switch is not None:
+            self._switch.ask({"rules": rules})
+
+    @staticmethod
+    def _sh(*command: str, stdin: str | None = None) -> None:
+        try:
+            sh(*command, stdin=stdin)
+        except NamespaceError as error:
+            raise FabricError(str(error)) from error

@@ -1,0 +1,1 @@
+"""Links between nodes that can be cut, delayed and limited."""

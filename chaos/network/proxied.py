@@ -1,0 +1,175 @@
+"""The network between the nodes of a local cluster, in a proxy process of its own, as tests and scenarios handle it.
+
+    with Fabric() as fabric, fabric.cluster(folder).up() as cluster:
+        fabric.isolate("n1")
+        fabric.heal()
+
+Clients stand outside: they talk to the nodes' own HTTP ports and are never cut off.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from lastgood_server.chaos.network.links import LISTENERS, BaseFabric, Carrier, FabricError
+from lastgood_server.cluster.config import Peer
+from lastgood_server.tools.local import HOST, PROXY_PORTS, LocalCluster, free_ports
+from lastgood_server.tools.localfiles import LocalNode
+
+__all__ = ["LISTENERS", "Fabric", "FabricError"]
+
+
+def bound_socket() -> socket.socket:
+    """Returns a socket that is bound to an unused port, but not listening.
+
+    A port that the kernel chose would be released as soon as a link stops listening. An explicitly requested one stays.
+    """
+    while True:
+        sock = socket.socket()
+        try:
+            sock.bind((HOST, free_ports(1, PROXY_PORTS)[0]))
+        except OSError:
+            sock.close()
+            continue
+        return sock
+
+
+class Fabric(BaseFabric):
+    """Every directed pair of nodes and every listener has a proxy; rules are set by pair, listener and direction."""
+
+    def __init__(self) -> None:
+        self._links: list[dict[str, Any]] = []
+        self.nodes: list[str] = []
+        self._sockets: list[socket.socket] = []  # hold the ports until the proxy process has them
+        self._proxies: Carrier | None = None
+
+    # ------------------------------------------------------------------ set-up
+
+    def cluster(self, folder: str | Path, **options: Any) -> LocalCluster:
+        """Creates a cluster whose nodes dial each other through proxies, and starts the proxies, not the nodes."""
+        made = LocalCluster.create(folder, **{"peers_of": self.peers_of, **options})
+        self.start()
+        return made
+
+    def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
+        """Returns the addresses that `node_id` dials, for LocalCluster.create: proxies for the others, and its own."""
+        self.nodes = [node.id for node in nodes]
+        peers = []
+        for node in nodes:
+            if node.id == node_id:
+                peers.append(Peer(node.id, node.raft, node.bulk, node.http))
+                continue
+            raft, bulk, http = (self._link(node_id, node, listener) for listener in LISTENERS)
+            peers.append(Peer(node.id, raft, bulk, f"http://{http}"))
+        return peers
+
+    def _link(self, dialer: str, node: LocalNode, listener: str) -> str:
+        target = {"raft": node.raft, "bulk": node.bulk, "http": node.http.removeprefix("http://")}[listener]
+        host, _, target_port = target.rpartition(":")
+        sock = bound_socket()
+        self._sockets.append(sock)
+        self._links.append(
+            {
+                "dialer": dialer,
+                "target": node.id,
+                "listener": listener,
+                "fd": sock.fileno(),
+                "address": [host, int(target_port)],
+            }
+        )
+        return f"{HOST}:{sock.getsockname()[1]}"
+
+    def start(self) -> None:
+        """Starts the proxy process, which inherits the ports."""
+        fds = [sock.fileno() for sock in self._sockets]
+        self._proxies = Carrier("lastgood_server.chaos.network.proxy", pass_fds=fds)
+        self._release()
+        self._ask({"links": self._links})
+
+    def close(self) -> None:
+        """Ends the proxy process; connections through it break."""
+        self._release()
+        proxies, self._proxies = self._proxies, None
+        if proxies is not None:
+            proxies.close()
+
+    def _release(self) -> None:
+        for sock in self._sockets:
+            sock.close()
+        self._sockets.clear()
+
+    # ------------------------------------------------------------------ rules
+
+    def cut_pairs(self, pairs: Iterable[tuple[str, str]], *, listeners: Iterable[str] = LISTENERS) -> None:
+        self._rules(pairs, listeners, cut=True)
+
+    def heal(self) -> None:
+        """Ends all present and scheduled cuts, and delivers the held bytes. Delays and rates stay."""
+        self._rules(self.pairs(), LISTENERS, cut=False, cut_after=None)
+
+    def shape(
+        self,
+        src: str,
+        dst: str,
+        *,
+        delay_ms: float = 0,
+        rate: int = 0,
+        jitter_ms: float = 0,
+        loss: float = 0,
+        duplicate: float = 0,
+        reorder: float = 0,
+        listeners: Iterable[str] = LISTENERS,
+    ) -> None:
+        if jitter_ms or loss or duplicate or reorder:
+            raise FabricError("proxies carry streams, not packets: they can't lose, double or reorder any")
+        self._rules([(src, dst)], listeners, delay_ms=delay_ms, rate=rate)
+
+    def cut_after(self, src: str, dst: str, listener: str, count: int) -> None:
+        """Cuts the pair, both ways on this listener, when exactly `count` more bytes have gone from `src` to `dst`."""
+        self._rules([(src, dst)], [listener], cut_after=count)
+
+    def clear(self) -> None:
+        """No rule is left."""
+        self._rules(self.pairs(), LISTENERS, cut=False, cut_after=None, delay_ms=0, rate=0)
+
+    def reset(self, one: str, other: str, *, listeners: Iterable[str] = LISTENERS) -> None:
+        """Resets every connection between the two, in both directions."""
+        links = [[a, b, listener] for a, b in ((one, other), (other, one)) for listener in listeners]
+        self._ask({"reset": links})
+
+    # ------------------------------------------------------------------ counts
+
+    def sent(self, src: str, dst: str, listener: str) -> int:
+        """Bytes that have gone from `src` to `dst` on this listener since the start."""
+        return int(self._flow(src, dst, listener)[3])
+
+    def tripped(self, src: str, dst: str, listener: str) -> int:
+        """How often `cut_after` has cut this flow."""
+        return int(self._flow(src, dst, listener)[4])
+
+    def longest_silence_s(self, src: str, dst: str, listener: str) -> float:
+        """The longest time between two arrivals of bytes from `src` since the last `forget_silence`."""
+        return float(self._flow(src, dst, listener)[6])
+
+    def forget_silence(self, src: str, dst: str, listener: str) -> None:
+        self._ask({"forget": [[src, dst, listener]]})
+
+    def _flow(self, src: str, dst: str, listener: str) -> list[Any]:
+        for row in self._ask({"flows": True})["flows"]:
+            if row[:3] == [src, dst, listener]:
+                return list(row)
+        raise FabricError(f"no flow {src} -> {dst} {listener}")
+
+    def _rules(self, pairs: Iterable[tuple[str, str]], listeners: Iterable[str], **rule: Any) -> None:
+        kinds = list(listeners)
+        self._ask(
+            {"rules": [{"src": src, "dst": dst, "listener": kind, **rule} for src, dst in pairs for kind in kinds]}
+        )
+
+    def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
+        if self._proxies is None:
+            raise FabricError("the proxy process does not run")
+        return self._proxies.ask(request)

@@ -1,0 +1,1 @@
+"""Judges the history of a run against a model of the store."""

@@ -1,0 +1,58 @@
+"""Present addresses of the members: from this node's own file for initial ones, from the log for those added later."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from lastgood_server.cluster.config import NodeConfig, Peer
+from lastgood_server.node.log.members import Configuration, MemberRecord
+
+
+class AddressBook:
+    """Address book of the members. Has only the addresses of the node's file until `attach`. Changed on the loop
+    thread, read by any."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._config = config
+        self._file = {peer.id: peer for peer in (*config.others, config.advertised)}
+        self._peers: dict[str, Peer] = {peer.id: peer for peer in config.others}
+        self.me = config.advertised  # addresses under which others reach this node
+        self._contacts: Callable[[], Mapping[str, MemberRecord | None]] = dict
+        self._configuration: Callable[[], Configuration | None] = lambda: None
+
+    def attach(
+        self,
+        contacts: Callable[[], Mapping[str, MemberRecord | None]],
+        configuration: Callable[[], Configuration | None],
+    ) -> None:
+        """Follows the consensus from now on. `refresh` has to be called after each change of members."""
+        self._contacts, self._configuration = contacts, configuration
+        self.refresh()
+
+    def refresh(self) -> None:
+        self._peers = {
+            name: peer
+            for name, member in sorted(self._contacts().items())
+            if (peer := self._place(name, member)) is not None
+        }
+        found = self._configuration()
+        self.me = self._place(self._config.id, found.find(self._config.id) if found else None) or self.me
+
+    def _place(self, name: str, member: MemberRecord | None) -> Peer | None:
+        own = self._file.get(name)
+        if member is None or not member.raft or (own is not None and not member.since):
+            return own
+        return Peer(name, member.raft, member.bulk, member.http)
+
+    # ---------------------------------------------------------------- answers
+    def known(self) -> list[Peer]:
+        """All members that the node's own file names, including itself."""
+        return list(self._file.values())
+
+    @property
+    def others(self) -> list[Peer]:
+        return list(self._peers.values())
+
+    def url_of(self, node_id: str) -> str | None:
+        peer = self._peers.get(node_id)
+        return None if peer is None else peer.http

@@ -1,0 +1,1 @@
+"""Certificates and tokens, and their reloading while a node runs."""

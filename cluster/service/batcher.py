@@ -1,0 +1,225 @@
+"""Group commit: operations that arrive while a batch is on its way form the next one.
+
+A plain object without I/O. `add` queues an operation with its reply; `take` returns the next batch while fewer than
+`in_flight_max` are on their way; `finished` ends one. The queue is bounded in bytes, count and time. While more waits
+than fits into the next batch, further operations that need disk space are refused in two cases: the oldest one has
+waited too long, or the new one would have to, at the pace of the last batches. A bound in bytes alone would answer
+everything, but seconds late. Age alone would let in seconds of work before the oldest operation is old.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+from typing import Any, Final
+
+from lastgood_server.node.apply.disk_reserve import takes_room
+from lastgood_server.node.log.commands import BulkSnapshotOp, LogOperation
+
+Reply = Callable[[Any], None]
+PACE_WEIGHT: Final = 0.25  # weight of the newest batch in the average duration
+OPERATION_BYTES: Final = 160  # upper estimate of the bytes that msgpack and names add to the data of one operation
+
+
+class Overloaded(Exception):
+    """Raised if the queue is full. The operation was not queued."""
+
+    def __init__(self, queued_operations: int, queued_bytes: int, bound: str) -> None:
+        super().__init__(f"{queued_operations} operations with {queued_bytes} bytes are queued, the bound is {bound}")
+
+
+@dataclass(frozen=True)
+class BatchLimits:
+    """Bounds of the queue: `batch_*` for one command, `queue_*` for all that waits, `in_flight_max` for commands on
+    their way."""
+
+    batch_bytes_max: int
+    batch_operations_max: int
+    queue_bytes_max: int
+    queue_operations_max: int
+    in_flight_max: int
+    queue_age_ms_max: int = 500
+
+
+@dataclass
+class Batch:
+    """Operations in the order of their arrival, with the reply of each."""
+
+    operations: list[LogOperation]
+    replies: list[Reply]
+    bytes_estimated: int
+
+
+class Batcher:
+    """Queue between the API and consensus. Used on the loop's thread only."""
+
+    def __init__(self, limits: BatchLimits) -> None:
+        self.limits = limits
+        self.in_flight = 0
+        self.queued_bytes = 0
+        self._queue: deque[tuple[LogOperation, Reply, int]] = deque()
+        self._ticks: deque[tuple[int, float]] = deque()  # number of the tick's first operation, and when the tick began
+        self._added = self._taken = 0  # operations so far
+        self._late = False  # the oldest operation has waited too long
+        self._paced_at_ms: float | None = None  # when a batch was taken that left operations in the queue
+        self._batch_ms: float | None = None  # average time between such batches; None = not yet known in this burst
+        self._batches_room = inf  # batches that fit into `queue_age_ms_max` at that pace
+
+    def begin_tick(self, now_ms: float) -> None:
+        """Begins a tick of the loop. Operations added in it count as queued at `now_ms`."""
+        if not self._queue:
+            self._ticks.clear()
+            self._late = False
+        elif self._ticks and self._ticks[-1][0] == self._added:
+            self._ticks.pop()  # nothing was queued in that tick
+        self._ticks.append((self._added, now_ms))
+        if self._queue:
+            self._look(now_ms)
+
+    def oldest_ms(self, now_ms: float) -> float:
+        """Time that the oldest queued operation has waited; 0 if the queue is empty."""
+        return now_ms - self._ticks[0][1] if self._queue and self._ticks else 0.0
+
+    def _look(self, now_ms: float) -> None:
+        ticks = self._ticks
+        while len(ticks) > 1 and ticks[1][0] <= self._taken:
+            ticks.popleft()
+        limits = self.limits
+        more_than_a_batch = (
+            len(self._queue) >= limits.batch_operations_max or self.queued_bytes >= limits.batch_bytes_max
+        )
+        self._late = more_than_a_batch and self.oldest_ms(now_ms) > limits.queue_age_ms_max
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    @property
+    def crowded(self) -> bool:
+        """True if operations that need disk space are refused now: the oldest one has waited too long, or a new one
+        would have to."""
+        if self._late or self._batches_room == inf:
+            return self._late
+        limits = self.limits
+        behind = max(len(self._queue) / limits.batch_operations_max, self.queued_bytes / limits.batch_bytes_max)
+        return behind >= self._batches_room
+
+    def add(self, operation: LogOperation, data_bytes: int, reply: Reply) -> None:
+        """Queues an operation. Raises Overloaded if the queue is full. `data_bytes`: size of its writes; headers are
+        estimated."""
+        size = data_bytes + OPERATION_BYTES
+        limits = self.limits
+        if (self._late or self._batches_room < inf) and self.crowded and takes_room(operation):
+            # Rollbacks, deletes and unpins are accepted, because an overloaded service may need them.
+            raise Overloaded(len(self._queue), self.queued_bytes, f"{limits.queue_age_ms_max} ms in the queue")
+        if len(self._queue) >= limits.queue_operations_max or self.queued_bytes + size > limits.queue_bytes_max:
+            raise Overloaded(
+                len(self._queue),
+                self.queued_bytes,
+                f"{limits.queue_operations_max} operations or {limits.queue_bytes_max} bytes",
+            )
+        self._queue.append((operation, reply, size))
+        self.queued_bytes += size
+        self._added += 1
+
+    def take(self, now_ms: float) -> Batch | None:
+        """Returns the next batch, with at least one operation, however large. None if nothing waits or too many are on
+        their way."""
+        limits = self.limits
+        if not self._queue or self.in_flight >= limits.in_flight_max:
+            return None
+        operations: list[LogOperation] = []
+        replies: list[Reply] = []
+        total = 0
+        queue = self._queue
+        while queue and len(operations) < limits.batch_operations_max:
+            operation, reply, size = queue[0]
+            # Headers are not counted here: an operation with exactly `batch_bytes_max` of data fits alone.
+            if operations and total + size > limits.batch_bytes_max:
+                break
+            alone = type(operation) is BulkSnapshotOp  # later operations name it by the index of its entry
+            if alone and operations:
+                break
+            queue.popleft()
+            operations.append(operation)
+            replies.append(reply)
+            total += size
+            if alone:
+                break
+        self.queued_bytes -= total
+        self._taken += len(operations)
+        self.in_flight += 1
+        if queue or self._paced_at_ms is not None:
+            self._see_pace(now_ms)
+        return Batch(operations, replies, total)
+
+    def _see_pace(self, now_ms: float) -> None:
+        """Measures how long a batch takes. That is known only while each one leaves operations for the next."""
+        if self._paced_at_ms is not None:
+            took_ms = now_ms - self._paced_at_ms
+            before_ms = took_ms if self._batch_ms is None else self._batch_ms
+            self._batch_ms = before_ms + PACE_WEIGHT * (took_ms - before_ms)
+        if self._queue:
+            self._paced_at_ms = now_ms
+        else:  # the burst is over, and says nothing about the next one
+            self._paced_at_ms = self._batch_ms = None
+        # At least one batch, so that the next one can be filled, however slow the disk is.
+        self._batches_room = max(1.0, self.limits.queue_age_ms_max / self._batch_ms) if self._batch_ms else inf
+
+    def halves(self, batch: Batch) -> tuple[Batch, Batch]:
+        """Splits a batch that was taken. Both halves count as on their way, even if that is one too many."""
+        middle = len(batch.operations) // 2
+        self.in_flight += 1
+        return (
+            Batch(batch.operations[:middle], batch.replies[:middle], batch.bytes_estimated // 2),
+            Batch(batch.operations[middle:], batch.replies[middle:], batch.bytes_estimated // 2),
+        )
+
+    def finished(self) -> None:
+        """Ends a batch, whatever its outcome."""
+        self.in_flight -= 1
+
+    def drain(self) -> list[Reply]:
+        """Empties the queue after the leadership was lost. Returns the replies of its operations, none of which was
+        submitted."""
+        replies = [reply for _, reply, _ in self._queue]
+        self._queue.clear()
+        self._ticks.clear()
+        self._taken = self._added
+        self.queued_bytes = 0
+        self._late = False
+        self._paced_at_ms = self._batch_ms = None
+        self._batches_room = inf
+        return replies
+
+
+class Stamper:
+    """Replicated time: the newest stamp in the log, plus the time that has passed since on this node's monotonic clock.
+
+    It continues while nothing is written and while others lead, so that a change of leader does not extend deadlines.
+    """
+
+    def __init__(self, monotonic_ms: Callable[[], float]) -> None:
+        self._monotonic_ms = monotonic_ms
+        self._seen_ms = self._base_ms = 0
+        self._started_ms = monotonic_ms()
+        self.last_ms = 0  # newest stamp made by this node
+
+    def follow(self, now_ms: int) -> None:
+        """Follows the time of another leader. `now_ms` is the newest stamp in the applied log. Called often."""
+        if now_ms != self._seen_ms:
+            self._seen_ms = self._base_ms = now_ms
+            self._started_ms = self._monotonic_ms()
+
+    def catch_up(self, now_ms: int) -> None:
+        """Adopts later stamps of the previous leader, whose entries may still be applied here. Called often on the
+        leader."""
+        if now_ms > self.stamp():
+            self.follow(now_ms)
+        self._seen_ms = now_ms  # mostly the leader's own stamp; the next leader's time must not be taken for a new one
+
+    def stamp(self) -> int:
+        """Returns the stamp for a command made now. It is never lower than an earlier one."""
+        self.last_ms = max(self.last_ms, self._base_ms + int(self._monotonic_ms() - self._started_ms))
+        return self.last_ms

@@ -1,0 +1,1 @@
+"""A node's data folder: its lock, its disk space, its checkpoints and its archive."""

@@ -1,0 +1,336 @@
+"""Durable parts of a node: journal, page heaps, undo log, checkpoint, and the state machine that uses them.
+
+`open_node` opens them at the start. It moves a damaged state aside; the node then replays its journal, or copies
+another node's state. `CheckpointKeeper` decides when to take checkpoints.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import posixpath
+import struct
+from collections.abc import Callable
+from concurrent.futures import Executor
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Final
+
+from lastgood_server.cluster import identity as identities
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.replica import Replica
+from lastgood_server.cluster.identity import Identity
+from lastgood_server.cluster.storage import lost_state
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics
+from lastgood_server.cluster.threads import Pool, Post
+from lastgood_server.node.checkpoint.checkpointer import Checkpointer, Storage
+from lastgood_server.node.checkpoint.recovery import (
+    CHECKPOINT_FOLDER,
+    HEAP_FOLDER,
+    JOURNAL_FOLDER,
+    open_storage,
+    require_pages,
+)
+from lastgood_server.node.log.commands import COMMAND_BYTES_MAX
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.heap import HeapSet
+from lastgood_server.node.state.image import Base
+from lastgood_server.wal.checks import Corrupt, InvariantViolation
+from lastgood_server.wal.frame import NO_OWNER
+from lastgood_server.wal.journal import JournalConfig, RaftJournal
+from lastgood_server.wal.segments import SUFFIX
+from lastgood_server.wal.undo_log import UndoConfig
+
+if TYPE_CHECKING:
+    from lastgood_server.cluster.system import System
+
+
+log = get_log("cluster.storage")
+# Writes are refused when the free disk space, not counting the emergency reserve, is less than this many segments each
+# of journal and undo log, plus this many times the size of all batches that may be in flight.
+SPARE_SEGMENTS: Final = 2
+SPARE_BATCHES: Final = 6
+
+
+def open_node(config: NodeConfig, system: System, pool: Pool, post: Post) -> tuple[Identity, NodeStorage]:
+    """Opens a node's folder. Returns its identity and its storage. Raises WrongFolder, FolderDamaged, FailStop or
+    OSError.
+
+    At the first start the identity is staged, and renamed into place only after the journal exists. So a folder with an
+    identity but without a journal has lost it.
+    """
+    folder, disk = posixpath.normpath(config.data), system.disk
+    names = {"cluster_id": config.cluster_id, "node_id": config.id}
+    try:
+        identity = identities.load(disk, folder, **names)
+    except Corrupt as damage:
+        raise lost_state.identity_damaged(config.id, folder, f"The identity is damaged: {damage}") from damage
+    known = identity is not None
+    has_journal = any(name.endswith(SUFFIX) for name in lost_state.names_in(disk, f"{folder}/{JOURNAL_FOLDER}"))
+    if known and not has_journal:
+        raise lost_state.journal_missing(config.id, folder)
+    if identity is None:
+        if has_journal and not disk.exists(f"{folder}/{identities.STAGED}"):
+            raise lost_state.identity_damaged(config.id, folder, f"{folder}/{identities.NAME} is missing")
+        identity = identities.stage(disk, folder, **names)
+    storage = NodeStorage(config, system, pool, post, owner=bytes.fromhex(identity.incarnation))
+    if not known:
+        identities.settle(disk, folder)
+    return identity, storage
+
+
+class NodeStorage:
+    """Storage opened from the folder `config.data`. The machine has the state of the newest durable checkpoint.
+
+    `post` runs a call on the loop thread. If the state was damaged, `damage` is the reason, and `must_fetch` is True if
+    another node's state must be copied before any entry is applied. Raises FolderDamaged for damage that no peer can
+    repair, with the remedy; FailStop; or OSError.
+    """
+
+    def __init__(
+        self, config: NodeConfig, system: System, pool: Pool | Executor, post: Post, *, owner: bytes = NO_OWNER
+    ) -> None:
+        """`owner`: the folder's incarnation."""
+        folder = self._folder = posixpath.normpath(config.data)
+        self._config, self._system, self._disk, self._owner = config, system, system.disk, owner
+        self._now = system.now
+        segment_bytes = config.journal_segment_bytes()
+        journal = JournalConfig(bytes_max=config.journal_bytes_max, segment_bytes=segment_bytes)
+        try:
+            self.journal = RaftJournal.open(self._disk, f"{folder}/{JOURNAL_FOLDER}", journal, owner)
+        except Corrupt as damage:
+            raise lost_state.journal_damaged(config.id, folder, damage) from damage
+        undo = UndoConfig(segment_bytes=config.undo_segment_bytes())
+        self._undo_config = undo
+        self.damage: str | None = None  # why the state in the folder is not used
+        self._open_state()
+        self.machine = StateMachine(
+            heaps=self.heaps,
+            undo=self.stored.undo,
+            submit=pool.submit,
+            post=post,
+            monotonic_ms=system.work_ms,
+            limits=config.limits(),
+            spare_bytes=SPARE_SEGMENTS * (max(segment_bytes, COMMAND_BYTES_MAX) + undo.segment_bytes)
+            + SPARE_BATCHES * config.batches_in_flight_max * config.batch_bytes_max,
+        )
+        self.machine.checkpoint_base = lambda: self.stored.base
+        if self.stored.recovered is not None:
+            self.machine.restore(self.stored.recovered)
+
+    @property
+    def must_fetch(self) -> bool:
+        """True if another node's state must be copied: this node's is damaged, and its journal is too short to rebuild
+        it."""
+        return self.damage is not None and self._journal_is_cut
+
+    @property
+    def _journal_is_cut(self) -> bool:
+        """True if the journal lacks its first entries, or may drop them. Then the state can't be made from it alone."""
+        return self.journal.first_index > 1 or self.journal.base > 1
+
+    def _open_state(self) -> None:
+        """Opens checkpoint, heaps and undo log. If they are damaged, sets them aside and begins with empty ones."""
+        self.damage = lost_state.invalid_reason(self._disk, self._folder)
+        if self.damage is None:
+            try:
+                self._open_files()
+                self._require_newest()
+                return
+            except Corrupt as damage:
+                self.damage = str(damage)
+            except (ValueError, LookupError, InvariantViolation, struct.error) as error:
+                # The checksums are right, but the parts contradict each other: written by another version, or a mix of
+                # two copies.
+                self.damage = f"{self._folder}/{CHECKPOINT_FOLDER} does not fit together: {error}"
+            self._close_files()
+        if not self._config.others and self._journal_is_cut:
+            raise lost_state.only_copy(self._config.id, self._folder, self.damage)
+        log.error("node.state_damaged", damage=self.damage, fetches=self._journal_is_cut)
+        lost_state.mark_invalid(self._disk, self._folder, self.damage)
+        lost_state.set_aside(self._disk, self._folder)
+        self._open_files()
+
+    def _open_files(self) -> None:
+        disk, folder = self._disk, self._folder
+        disk.makedirs(f"{folder}/{HEAP_FOLDER}")
+        self.heaps = HeapSet(disk, f"{folder}/{HEAP_FOLDER}", **self._system.heap_options)
+        self.stored = open_storage(
+            disk,
+            folder,
+            self.heaps,
+            undo_config=self._undo_config,
+            ballast_bytes=self._config.ballast_bytes,
+            owner=self._owner,
+            open_store=self._system.open_store,
+            build=self._system.build,
+        )
+        self.journal.on_disk_full(self.stored.ballast.give)
+        require_pages(self.heaps)
+
+    def _close_files(self) -> None:
+        stored: Storage | None = getattr(self, "stored", None)
+        if stored is not None:
+            stored.undo.close()
+            stored.store.close()
+        self.heaps.close()
+
+    def _require_newest(self) -> None:
+        """Raises Corrupt if the checkpoint is older than the one that the journal knows to be durable: then it is an
+        old copy."""
+        base, journal, path = self.stored.base, self.journal, self.stored.store.path
+        least = max(journal.base, journal.first_index)
+        if base is None:
+            if journal.first_index > 1:
+                raise Corrupt(path, 0, f"a checkpoint of index {least} or later", "none")
+        elif base.index < least:
+            raise Corrupt(path, 0, f"a checkpoint of index {least} or later", f"an older one, of {base.index}")
+
+    def monotonic_ms(self) -> float:
+        return self._now() * 1000
+
+    def term_at(self, index: int) -> int:
+        """Returns the term of an entry, or 0 if the journal no longer knows it.
+
+        For the entry before a checkpoint that does no harm: its term is only informative, and a short journal may drop
+        the entry at once.
+        """
+        return self.journal.term_at(index) or 0
+
+    def make_checkpointer(
+        self,
+        pool: Pool,
+        post: Post,
+        on_durable: Callable[[Base, float], None],
+        on_fatal: Callable[[BaseException], None],
+    ) -> Checkpointer:
+        """Makes the only checkpointer of this machine. Callbacks run on the loop thread."""
+        return Checkpointer(
+            machine=self.machine,
+            storage=self.stored,
+            term_at=self.term_at,
+            submit=pool.submit,
+            post=post,
+            monotonic_ms=self.monotonic_ms,
+            on_durable=on_durable,
+            on_fatal=on_fatal,
+        )
+
+    def close(self) -> None:
+        """Closes all files. No promise depends on this: a stop is as good as a kill.
+
+        Raises FailStop if the journal's last records can't be made durable; all files are closed then too.
+        """
+        with ExitStack() as closing:
+            closing.callback(self.heaps.close)
+            closing.callback(self.stored.store.close)
+            closing.callback(self.stored.undo.close)
+            self.journal.close()
+
+
+# ------------------------------------------------------------------
+# Decides when to take a checkpoint: when so much was applied that a restart would take long, after some time, or for
+# lack of disk space.
+
+CHECK_S: Final = 0.05
+NO_ROOM_RETRY_S: Final = 1.0
+# Spaces that changed since the last checkpoint. Each adds 0.1 ms to the recovery from a crash.
+CHANGED_MAX: Final = 32_768
+
+
+class CheckpointKeeper:
+    """Starts checkpoints, and tells consensus which ones are durable. Loop thread only."""
+
+    checkpointer: Checkpointer  # set later, because it is made with this object's callbacks
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        machine: StateMachine,
+        replica: Replica,
+        metrics: Metrics,
+        now: Callable[[], float],
+    ) -> None:
+        self._config = config
+        self._machine = machine
+        self._replica = replica
+        self._metrics = metrics
+        self._now = now
+        self._last_bytes = 0  # applied bytes at the start of the last checkpoint
+        self._last_s = now()
+        self._failures = 0  # checkpoints that failed for lack of disk space
+        self._not_before_s = 0.0
+        self.wanted = False  # set it to get a checkpoint soon, for example to free space
+        self.after_durable: Callable[[], None] = lambda: None
+
+    def on_durable(self, base: Base, seconds: float) -> None:
+        """Handles a durable checkpoint: the journal may be cut at `base`."""
+        self._metrics.add("checkpoints")
+        self._metrics.checkpoint_duration.observe(seconds)
+        self._metrics.set("checkpoint_index", base.index)
+        log.debug("checkpoint.durable", index=base.index, seconds=round(seconds, 4))
+        self._replica.checkpointed(base)
+        self.after_durable()
+
+    async def run(self) -> None:
+        """Takes checkpoints and frees the undo log's space, until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            self._check_failures()
+            self.checkpointer.drop_undo()
+            if self._can_start():
+                self.checkpointer.thin_undo()
+            if self._is_due() and await self._prepare() and self.checkpointer.start():
+                self._last_bytes = self._machine.applied_bytes
+                self._last_s = self._now()
+                self.wanted = False
+
+    async def final_checkpoint(self, seconds: float) -> None:
+        """Waits for a checkpoint of the present state before a planned stop, so that the next start has almost nothing
+        to replay.
+
+        Waits for at most `seconds`, and not if no checkpoint can be taken.
+        """
+        index, until_s = self._machine.applied_index, self._now() + seconds
+        while self._replica.is_open and self._now() < until_s:
+            base = self.checkpointer.base
+            if base is not None and base.index >= index:
+                return
+            self.wanted = True
+            await asyncio.sleep(CHECK_S)
+
+    async def _prepare(self) -> bool:
+        """Prepares the checkpoint of many changed spaces, some in each tick of the loop, so that the freeze itself
+        takes only one. Returns False if no checkpoint is due any more."""
+        machine = self._machine
+        for whole in (True, False) if self.checkpointer.wants_whole else (False,):
+            while machine.prepare_freeze(whole=whole):
+                await asyncio.sleep(0)
+                if not self._is_due():
+                    return False
+        return True
+
+    def _check_failures(self) -> None:
+        failures = self.checkpointer.failures
+        if failures != self._failures:
+            self._metrics.raft_snap_save_failures += failures - self._failures
+            self._failures = failures
+            self._not_before_s = self._now() + NO_ROOM_RETRY_S
+            log.warning("checkpoint.no_room", failures=failures)
+
+    def _can_start(self) -> bool:
+        replica = self._replica
+        return not (self.checkpointer.running or self._machine.busy or replica.installing) and replica.is_open
+
+    def _is_due(self) -> bool:
+        machine, base = self._machine, self.checkpointer.base
+        if not self._can_start():
+            return False
+        now_s = self._now()
+        if now_s < self._not_before_s:
+            return False
+        if base is not None and base.index >= machine.applied_index and not self.checkpointer.anew:
+            return False
+        grown = machine.applied_bytes - self._last_bytes  # bytes
+        late = (now_s - self._last_s) * 1000 >= self._config.checkpoint_interval_ms
+        much = grown >= self._config.checkpoint_bytes or len(machine.registry.changed) >= CHANGED_MAX
+        return self.wanted or late or much

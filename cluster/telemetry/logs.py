@@ -1,0 +1,144 @@
+"""Structured logs: one JSON object per line, with the name of an event and its facts. No secrets, no free text.
+
+`log = get_log("cluster.api")`, then `log.info("transfer.resumed", peer=peer, done_bytes=n)`. `configure` is called once
+at start.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from datetime import UTC, datetime
+from functools import partialmethod
+from typing import Any, Final, TextIO
+
+import msgspec
+
+LEVELS: Final[dict[str, int]] = {"debug": 10, "info": 20, "warning": 30, "error": 40}
+SECRET_WORDS: Final = ("token", "secret", "password", "authorization", "cookie", "private_key", "credential")
+REDACTED: Final = "[redacted]"
+VALUE_CHARS_MAX: Final = 8_192
+
+
+class _LogSink:
+    """Destination of all logs of the process. Separate from `EventLog`, so that loggers made before `configure` use it
+    too."""
+
+    def __init__(self) -> None:
+        self.stream: TextIO | None = None
+        self.threshold = LEVELS["info"]
+        self.facts: dict[str, object] = {}
+        self.wall_s: Callable[[], float] = time.time
+
+
+_sink: Final = _LogSink()
+
+
+def configure(
+    *,
+    stream: TextIO | None = None,
+    level: str = "info",
+    wall_s: Callable[[], float] = time.time,
+    bridge_stdlib: bool = True,
+    **facts: object,
+) -> None:
+    """Sets the stream (default stderr), the lowest level, and facts that every line has (`node="n1"`).
+
+    `bridge_stdlib` also logs what libraries write to `logging`. Raises ValueError for an unknown level.
+    """
+    if level not in LEVELS:
+        raise ValueError(f"log level {level!r}: one of {', '.join(LEVELS)}")
+    _sink.stream = stream
+    _sink.threshold = LEVELS[level]
+    _sink.facts = dict(facts)
+    _sink.wall_s = wall_s
+    if bridge_stdlib:
+        root = logging.getLogger()
+        root.handlers[:] = [_Bridge()]
+        root.setLevel(max(LEVELS[level], logging.WARNING))
+
+
+class EventLog:
+    """Logger of one part of the program. Lines below the threshold cost one comparison."""
+
+    __slots__ = ("name",)
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def write(self, level: str, event: str, /, **facts: object) -> None:
+        if LEVELS[level] < _sink.threshold:
+            return
+        line: dict[str, object] = {
+            "at": datetime.fromtimestamp(_sink.wall_s(), UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+            "level": level,
+            "log": self.name,
+            "event": event,
+            **_sink.facts,
+        }
+        for key, value in facts.items():
+            line[key] = clean(key, value)
+        stream = _sink.stream if _sink.stream is not None else sys.stderr
+        try:
+            stream.write(msgspec.json.encode(line).decode() + "\n")
+            stream.flush()
+        except (OSError, ValueError):
+            # A full disk or a closed pipe under the log must not stop the node:
+            # tests/unit/cluster/telemetry/test_logs.py
+            return
+
+    debug = partialmethod(write, "debug")
+    info = partialmethod(write, "info")
+    warning = partialmethod(write, "warning")
+    error = partialmethod(write, "error")
+
+
+get_log: Final = EventLog
+
+
+def clean(key: str, value: object) -> object:
+    """Makes a value fit for the log: hides secrets, which it knows by the name of the fact, adds the trace of an
+    exception, and cuts long text."""
+    lowered = key.lower()
+    if any(word in lowered for word in SECRET_WORDS):
+        return REDACTED
+    if isinstance(value, BaseException):
+        lines = traceback.format_exception(value)
+        return {
+            "type": type(value).__name__,
+            "text": str(value)[:VALUE_CHARS_MAX],
+            "trace": "".join(lines)[-VALUE_CHARS_MAX:],
+        }
+    if isinstance(value, str):
+        return value.encode("utf-8", "backslashreplace").decode()[:VALUE_CHARS_MAX]
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value[:64]).hex()
+    if value is None or isinstance(value, bool | int):
+        return value
+    if isinstance(value, float):
+        return value if value - value == 0 else str(value)
+    if isinstance(value, dict):
+        return {str(name): clean(str(name), entry) for name, entry in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [clean("", entry) for entry in value]
+    return str(value)[:VALUE_CHARS_MAX]
+
+
+class _Bridge(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        facts: dict[str, Any] = {"text": record.getMessage()}
+        if record.exc_info and record.exc_info[1] is not None:
+            facts["error"] = record.exc_info[1]
+        level = "error" if record.levelno >= 40 else "warning" if record.levelno >= 30 else "info"
+        EventLog(record.name).write(level, "library.message", **facts)
+
+
+def plain(error: BaseException) -> str:
+    """Formats an error as a line for people. Errors of the system come without their number: `FILE: Permission
+    denied`."""
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return str(error)

@@ -1,0 +1,158 @@
+"""State transfers of one node in both directions: the listener that sends, and installs that receive."""
+
+from __future__ import annotations
+
+import asyncio
+import posixpath
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from lastgood_server.cluster.config import NodeConfig, split_address
+from lastgood_server.cluster.consensus.address_book import AddressBook
+from lastgood_server.cluster.security.tls import NodeTls
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.metrics import Metrics
+from lastgood_server.cluster.transfer.bulk_server import BulkServer, PageFinder
+from lastgood_server.cluster.transfer.fetcher import Fetcher
+from lastgood_server.cluster.transfer.registry import TransferRegistry
+from lastgood_server.cluster.transfer.source import StateSource
+from lastgood_server.cluster.transfer.wire import (
+    LoopCalls,
+    PeerAddress,
+    TokenBucket,
+    TransferContext,
+    TransferSettings,
+)
+from lastgood_server.node.checkpoint.checkpointer import Checkpointer
+
+if TYPE_CHECKING:
+    from lastgood_server.cluster.storage.node_storage import NodeStorage
+    from lastgood_server.cluster.system import System
+
+
+log = get_log("cluster.transfers")
+PROGRESS_FOLDER: Final = "transfer"
+
+
+class NodeTransfers:
+    """Transfers of one node. Created on the loop after recovery and before the first apply, so that slots of an
+    unfinished install are taken first."""
+
+    def __init__(
+        self,
+        *,
+        config: NodeConfig,
+        system: System,
+        storage: NodeStorage,
+        checkpointer: Checkpointer,
+        registry: TransferRegistry,
+        addresses: AddressBook,
+        loop: asyncio.AbstractEventLoop,
+        pause_apply: Callable[[bool], None],
+        is_invalid: Callable[[], bool],
+        tls: NodeTls | None = None,
+    ) -> None:
+        """`pause_apply` and `is_invalid`: see `Fetcher`. An invalid state is not sent to others either."""
+        self._addresses = addresses
+        self.registry = registry
+        self._failures_told = 0
+        threads, now = system.threads, system.now
+        self._calls = LoopCalls(loop, threads)
+        folder = posixpath.join(posixpath.normpath(config.data), PROGRESS_FOLDER)
+        system.disk.makedirs(folder)
+        self.link = TransferContext(
+            cluster_id=config.cluster_id,
+            node=config.id,
+            bucket=TokenBucket(config.transfer_bytes_per_s_max, now, threads),
+            now=now,
+            settings=TransferSettings(frame_bytes=config.transfer_frame_bytes),
+            tls=tls.between_client if tls is not None else None,
+            threads=threads,
+            sockets=system.sockets,
+        )
+        self.fetcher = Fetcher(
+            machine=storage.machine,
+            checkpointer=checkpointer,
+            heaps=storage.heaps,
+            disk=system.disk,
+            folder=folder,
+            calls=self._calls,
+            peers=self.peers,
+            registry=registry,
+            link=self.link,
+            new_id=lambda: system.rng.randbytes(8).hex(),
+            pause_apply=pause_apply,
+            is_invalid=is_invalid,
+            build=system.build,
+        )
+        self._source = StateSource(
+            machine=storage.machine,
+            on_loop=self._calls,
+            term_at=storage.term_at,
+            open_spool=system.spool_in(folder),
+            threads=threads,
+            is_invalid=is_invalid,
+        )
+
+        def tell_failed(error: ssl.SSLError) -> None:
+            if tls is not None:
+                with suppress(RuntimeError):  # the loop has ended, and with it the node
+                    loop.call_soon_threadsafe(lambda: tls.on_handshake_failed(error))
+
+        self._server = BulkServer(
+            split_address(config.bulk_listen, name="bulk_listen"),
+            self._source,
+            cluster_id=config.cluster_id,
+            node=config.id,
+            registry=registry,
+            now=now,
+            tls=tls.between_server if tls is not None else None,
+            threads=threads,
+            sockets=system.sockets,
+            find_pages=PageFinder(machine=storage.machine, heaps=storage.heaps, on_loop=self._calls).find,
+            on_handshake_failed=tell_failed,
+        )
+
+    def start(self) -> None:
+        self._server.start()
+
+    def stop_serving(self) -> None:
+        """Stops sending this node's state, because it is invalid. Receivers ask another node."""
+        self._server.drop_all()
+        self._source.forget()
+
+    def drop_leftovers(self) -> None:
+        """Drops an unfinished install, because this node has caught up without it."""
+        self.fetcher.drop_leftovers()
+
+    def stop(self) -> None:
+        """Ends transfers in both directions. Received data is kept for the next start."""
+        self.fetcher.stop()
+        self._server.stop()
+
+    def sample(self, metrics: Metrics) -> None:
+        counters = self.registry.counters
+        metrics.transfer_bytes["in"] = counters.received_bytes
+        metrics.transfer_bytes["out"] = counters.sent_bytes
+        metrics.snapshot_send_rate = self.registry.send_rate()
+        metrics.counters["transfer_resent_bytes"] = counters.resent_bytes
+        metrics.counters["transfer_resumes"] = counters.resumes
+        metrics.counters["transfers_outrun"] = counters.outrun
+        metrics.counters["stream_bytes_sent"] = counters.stream_bytes_sent
+        metrics.counters["stream_bytes_received"] = counters.stream_bytes_received
+        metrics.page_bytes.update(self.registry.page_bytes)
+        metrics.raft_snap_save_failures += counters.snap_save_failures - self._failures_told
+        self._failures_told = counters.snap_save_failures
+        running = [row for row in self.registry.rows() if row.state not in ("done", "failed")]
+        metrics.set("transfers_running", len(running))
+        metrics.backups = {prefix: at_ms / 1000 for prefix, at_ms in self.registry.backed_up_ms.items()}
+        limits = [row.limit_bytes_per_s for row in running if row.limit_bytes_per_s is not None]
+        metrics.set("transfer_limit_bytes_per_s", min(limits, default=0))
+
+    def peers(self) -> list[PeerAddress]:
+        return [
+            PeerAddress(peer.id, *split_address(peer.bulk, name=f"peers.{peer.id}.bulk"))
+            for peer in self._addresses.others
+        ]

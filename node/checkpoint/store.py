@@ -1,0 +1,409 @@
+"""The LMDB file of the checkpoint: one transaction for each checkpoint, rows in named tables.
+
+LMDB replaces its root page only after everything below it is synced, so a crash leaves the old checkpoint or the new
+one. The map grows when necessary. Tests stop at a step by `fault`, which is called with the name of each.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import threading
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, NoReturn, Protocol
+
+import lmdb
+
+from lastgood_server.wal.checks import Corrupt, FailStop
+from lastgood_server.wal.disk import Disk, RealDisk, is_disk_full
+
+MAP_BYTES: Final = 64 << 20
+MAP_GROWTH: Final = 2
+TABLES_MAX: Final = 32
+TREE_PAGES: Final = 16  # new pages of a table's tree above its leaves, and of the list of free pages
+ROW_BYTES: Final = 256  # bytes of a row besides twice its value: node header and key, in pages that may be half empty
+
+Row = tuple[bytes, bytes | None]  # key, value; None deletes the key
+
+
+class NoRoom(Exception):
+    """The disk is full. The previous checkpoint stands."""
+
+
+class Writer(Protocol):
+    """Yields the changes of a checkpoint as (table, rows); None for rows empties the table. Called again if the map had
+    to grow."""
+
+    def __call__(self) -> Iterable[tuple[str, Iterable[Row] | None]]: ...
+
+
+class CheckpointTarget(Protocol):
+    """The store that a checkpoint is committed to: `CheckpointStore`, or its twin on a simulated disk."""
+
+    path: str
+
+    @property
+    def used_bytes(self) -> int: ...
+
+    def write(self, writer: Writer) -> None: ...
+
+    def get(self, table: str, key: bytes) -> bytes | None: ...
+
+    def rows(self, table: str) -> Iterator[tuple[bytes, bytes]]: ...
+
+    def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]: ...
+
+    def write_anew(self, writer: Writer) -> None: ...
+
+    def close(self) -> None: ...
+
+
+def no_fault(step: str) -> None:
+    """Does nothing: no step fails."""
+
+
+class CheckpointStore:
+    """Tables of one checkpoint. One thread at a time. Only `write` and `write_anew` change it."""
+
+    def __init__(
+        self,
+        folder: str,
+        tables: Iterable[str],
+        *,
+        map_bytes: int = MAP_BYTES,
+        readonly: bool = False,
+        may_lack: frozenset[str] = frozenset(),
+        fault: Callable[[str], None] = no_fault,
+    ) -> None:
+        """Opens or makes the file in `folder`. Raises Corrupt if it is no LMDB file, or lacks a table.
+
+        `may_lack`: tables that older versions didn't write; when only reading, a missing one counts as empty.
+        """
+        self.path = str(Path(folder) / "data.mdb")
+        self._fault = fault
+        if not readonly:
+            RealDisk().makedirs(folder)
+        self._may_lack = may_lack
+        self._open(folder, tables, map_bytes, readonly=readonly)
+        if not readonly:
+            RealDisk().fsync_dir(folder)
+            self._make_durable()
+
+    def _make_durable(self) -> None:
+        """Syncs the checkpoint that was found. Its bytes may be only in the page cache, if the process that wrote them
+        ended before its sync.
+
+        This node will reuse slots that only an older checkpoint needs, so that one must not come back after a power
+        cut.
+        """
+        try:
+            self._env.sync(True)
+        except lmdb.Error as error:
+            self._env.close()
+            raise FailStop("the checkpoint cannot be made durable", path=self.path, error=str(error)) from error
+
+    def _open(self, folder: str, tables: Iterable[str], map_bytes: int, *, readonly: bool) -> None:
+        size = max(map_bytes, 2 * Path(self.path).stat().st_size if Path(self.path).exists() else 0)
+        try:
+            self._env = lmdb.open(
+                folder,
+                map_size=size,
+                max_dbs=TABLES_MAX,
+                readonly=readonly,
+                create=not readonly,
+                readahead=False,
+                mode=0o600,
+                lock=not readonly,
+            )
+            self._tables = {
+                name: self._env.open_db(name.encode(), create=not readonly)
+                for name in tables
+                if not readonly or name not in self._may_lack or self._has(name)
+            }
+        except lmdb.Error as error:
+            if hasattr(self, "_env"):
+                self._env.close()  # a second environment of one file in one process would not be safe
+            raise Corrupt(self.path, 0, "an LMDB file", str(error)) from error
+
+    def _has(self, table: str) -> bool:
+        """Whether the file has the table."""
+        with self._env.begin() as txn:
+            return txn.get(table.encode()) is not None
+
+    @property
+    def map_bytes(self) -> int:
+        return int(self._env.info()["map_size"])
+
+    @property
+    def _page_bytes(self) -> int:
+        """Page size of LMDB: that of the kernel on the machine that made the file."""
+        return int(self._env.stat()["psize"])
+
+    @property
+    def used_bytes(self) -> int:
+        """Bytes from the start of the file to its last used page."""
+        return int(self._env.info()["last_pgno"] + 1) * self._page_bytes
+
+    def write(self, writer: Writer) -> None:
+        """Commits all that `writer` yields as (table, rows), durably, or nothing. Raises NoRoom or FailStop."""
+        while True:
+            try:
+                with _Transaction(self._env) as txn:
+                    fresh_bytes = touched = 0
+                    for table, rows in writer():
+                        nbytes, count = self._fill(txn, table, rows)
+                        fresh_bytes, touched = fresh_bytes + nbytes, touched + count
+                        self._fault(f"written {table}")
+                    self._reserve(fresh_bytes + min(touched * self._page_bytes, self.used_bytes))
+                    self._fault("before commit")
+            except lmdb.MapFullError:
+                self._env.set_mapsize(self.map_bytes * MAP_GROWTH)
+            except (lmdb.DiskError, lmdb.Error, OSError) as error:
+                if is_disk_full(error):
+                    raise NoRoom(str(error)) from error
+                raise FailStop("the checkpoint cannot be committed", path=self.path, error=str(error)) from error
+            else:
+                self._fault("committed")
+                return
+
+    def _fill(self, txn: Any, table: str, rows: Iterable[Row] | None) -> tuple[int, int]:
+        """Puts the rows. Returns upper bounds of the bytes of new pages, and of the old pages that they touch."""
+        handle = self._tables[table]
+        nbytes, count = TREE_PAGES * self._page_bytes, 0
+        if rows is None:
+            txn.drop(handle, delete=False)
+            return nbytes, count
+        for key, value in rows:
+            nbytes += ROW_BYTES
+            count += 1
+            if value is None:
+                txn.delete(key, db=handle)
+            else:
+                txn.put(key, value, db=handle)
+                nbytes += 2 * len(value)
+        return nbytes, count
+
+    def _reserve(self, nbytes: int) -> None:
+        """Allocates the space that the commit may need, because LMDB reports a full disk as EIO, like a broken one."""
+        fd = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
+        try:
+            before = os.fstat(fd).st_size
+            try:
+                os.posix_fallocate(fd, 0, max(before, self.used_bytes + nbytes))
+            except OSError:
+                os.ftruncate(fd, before)
+                raise
+        finally:
+            os.close(fd)
+
+    @contextmanager
+    def _reading(self, table: str) -> Iterator[Any]:
+        """Opens a transaction for reading. Raises Corrupt if LMDB finds its pages damaged."""
+        try:
+            with self._env.begin() as txn:
+                yield txn
+        except lmdb.Error as error:
+            raise Corrupt(self.path, 0, f"rows of table {table}", str(error)) from error
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        with self._reading(table) as txn:
+            found = txn.get(key, db=self._tables[table])
+        return bytes(found) if found is not None else None
+
+    def rows(self, table: str) -> Iterator[tuple[bytes, bytes]]:
+        """Yields all rows of a table in the order of their keys. Raises Corrupt if LMDB finds its pages damaged."""
+        if table not in self._tables and table in self._may_lack:
+            return
+        with self._reading(table) as txn:
+            yield from txn.cursor(db=self._tables[table])
+
+    def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]:
+        """Returns rows with keys above `key` (None: from the first), about `bytes_max`, but at least one. Raises
+        Corrupt."""
+        found: list[tuple[bytes, bytes]] = []
+        nbytes = 0
+        with self._reading(table) as txn:
+            cursor = txn.cursor(db=self._tables[table])
+            more = cursor.first() if key is None else cursor.set_range(key + b"\0")
+            while more and nbytes < bytes_max:
+                row = bytes(cursor.key()), bytes(cursor.value())
+                found.append(row)
+                nbytes += len(row[0]) + len(row[1])
+                more = cursor.next()
+        return found
+
+    def write_anew(self, writer: Writer) -> None:
+        """Writes a new file with everything that `writer` yields, and replaces the old one, of which nothing is read.
+
+        A crash leaves the old file or the new one. Raises NoRoom or FailStop.
+        """
+        folder = os.path.dirname(self.path)
+        beside = folder + ".new"
+        shutil.rmtree(beside, ignore_errors=True)
+        tables, map_bytes = list(self._tables), self.map_bytes
+        fresh = CheckpointStore(beside, tables, map_bytes=map_bytes)
+        try:
+            fresh.write(writer)
+        finally:
+            fresh.close()
+        self._fault("written anew")
+        try:
+            os.rename(fresh.path, self.path)
+            RealDisk().fsync_dir(folder)
+        except OSError as error:
+            raise FailStop(
+                "the new checkpoint file cannot be put in place", path=self.path, error=str(error)
+            ) from error
+        shutil.rmtree(beside, ignore_errors=True)
+        self._env.close()
+        self._open(folder, tables, map_bytes, readonly=False)
+
+    def close(self) -> None:
+        self._env.close()
+
+
+class _Transaction:
+    """A write transaction that commits unless its block raises."""
+
+    def __init__(self, env: Any) -> None:
+        self._txn = env.begin(write=True)
+
+    def __enter__(self) -> Any:
+        return self._txn
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if kind is None:
+            self._txn.commit()
+        else:
+            self._txn.abort()
+
+
+class Ballast:
+    """A file that reserves disk space for emergencies. It is released if a checkpoint, which frees space, finds the
+    disk full."""
+
+    def __init__(self, disk: Disk, path: str, nbytes: int) -> None:
+        self.path = path
+        self.nbytes = nbytes
+        self._disk = disk
+        self._lock = threading.Lock()  # apply, journal and checkpoint are in three threads
+
+    @property
+    def held_bytes(self) -> int:
+        """Bytes that `release` would free."""
+        try:
+            file = self._disk.open(self.path)
+        except FileNotFoundError:
+            return 0
+        try:
+            return file.size()
+        finally:
+            file.close()
+
+    def hold(self) -> bool:
+        """Reserves the space again. Returns False while the disk is too full."""
+        with self._lock:
+            return self._hold()
+
+    def _hold(self) -> bool:
+        held = self.held_bytes
+        if held >= self.nbytes or self.nbytes == 0:
+            return True
+        file = self._disk.open(self.path, create=True)
+        try:
+            file.fallocate(self.nbytes)
+        except OSError as error:
+            file.truncate(held)
+            if not is_disk_full(error):
+                raise
+            return False
+        finally:
+            file.close()
+        return True
+
+    def give(self, nbytes: int) -> bool:
+        """Frees so many bytes for an entry that has to be applied, and keeps the rest for the checkpoint. Returns
+        False, with nothing changed, if the file is smaller."""
+        with self._lock:
+            held = self.held_bytes
+            if held < nbytes:
+                return False
+            file = self._disk.open(self.path)
+            try:
+                file.truncate(held - nbytes)
+            finally:
+                file.close()
+        return True
+
+    def release(self) -> None:
+        """Frees all of the space."""
+        if self.held_bytes:
+            file = self._disk.open(self.path)
+            try:
+                file.truncate(0)
+            finally:
+                file.close()
+
+
+# ------------------------------------------------------------ whether the file can be read at all
+# LMDB trusts its pages. A damaged page, or one beyond the end of a truncated file, can kill the reader by a signal, at
+# every start and without a message. So a child process first walks all pages, including the free list. This checks only
+# LMDB's structure: rows have their own checksums (node/checkpoint/rows.py).
+
+READ_BYTES_PER_S: Final = 20 << 20  # a slower child counts as caught in a cycle of damaged pages
+LEAST_S: Final = 20
+TEXT_BYTES_MAX: Final = 500
+UNREADABLE: Final = 3
+
+
+def probe_checkpoint(folder: str) -> None:
+    """Reads `data.mdb` in `folder` in a child process. Raises Corrupt if that fails or kills the child. Blocks;
+    forks."""
+    path = Path(folder) / "data.mdb"
+    if not path.exists() or path.stat().st_size == 0:
+        return
+    read_fd, write_fd = os.pipe()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # about fork with threads: the child needs none of them
+        pid = os.fork()
+    if pid == 0:
+        _read_all(folder, path.stat().st_size, write_fd)
+    os.close(write_fd)
+    with os.fdopen(read_fd, "rb") as pipe:
+        said = pipe.read(TEXT_BYTES_MAX).decode(errors="replace")
+    _, status = os.waitpid(pid, 0)
+    code = os.waitstatus_to_exitcode(status)
+    if code != 0:
+        found = said or (f"signal {signal.Signals(-code).name} while it was read" if code < 0 else f"status {code}")
+        raise Corrupt(str(path), 0, "an LMDB file that can be read", found)
+
+
+def _read_all(folder: str, nbytes: int, write_fd: int) -> NoReturn:
+    """Runs in the child: exits silently, with the reason of a failure, or by a signal."""
+    status = UNREADABLE
+    try:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(LEAST_S + nbytes // READ_BYTES_PER_S)
+        env = lmdb.open(folder, readonly=True, lock=False, create=False, max_dbs=32)
+        nowhere = os.open(os.devnull, os.O_WRONLY)
+        env.copyfd(nowhere, compact=True)
+        status = 0
+    except BaseException as error:
+        os.write(write_fd, str(error).encode()[:TEXT_BYTES_MAX])
+    finally:
+        os._exit(status)
+
+
+def open_probed(folder: str, tables: Iterable[str], **options: Any) -> CheckpointStore:
+    """Opens a CheckpointStore after `probe_checkpoint`. Raises Corrupt. The caller must have the data folder's lock."""
+    lock = Path(folder) / "lock.mdb"
+    lock.unlink(missing_ok=True)  # a killed process may have left anything in LMDB's lock file
+    probe_checkpoint(folder)
+    return CheckpointStore(folder, tables, **options)

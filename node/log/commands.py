@@ -1,0 +1,679 @@
+"""Commands: the content of Raft entries. This file owns their bytes (docs/format.md, table "command").
+
+A command is a header and a msgpack array of operations. The leader stamps the header: `stamp_ms` is replicated time
+(monotonic, decides expiry), `wall_ms` is only for display. Operations are arrays that begin with their tag.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from struct import Struct as Layout
+from typing import Final, TypeAlias
+from zlib import compress, decompress
+
+import msgspec
+
+from lastgood.api.operation import Author
+from lastgood.routes.rules import hash_of
+from lastgood_server.node.log.levels import Build
+from lastgood_server.node.log.members import Configuration
+
+EVERY: Final = 1 << 32  # above the hash of each name
+
+COMMAND_VERSION: Final = 1
+HEADER: Final = Layout(">BBHQQ")  # version, flags, operations, stamp_ms, wall_ms
+CONFIGURES: Final = 1  # flag: the only operation is a Configure, which is in force as soon as it is in a log
+RAISES: Final = 2  # flag: the only operation is a RaiseLevel, which a build without that level must not skip
+CONFIGURE_HEAD: Final = bytes([COMMAND_VERSION, CONFIGURES, 0, 1])  # and how such headers begin
+RAISE_HEAD: Final = bytes([COMMAND_VERSION, RAISES, 0, 1])
+COMMAND_BYTES_MAX: Final = 2 * 1024 * 1024 - 4096  # a quarter of the append batch, less room for the entry's own header
+OPERATIONS_MAX: Final = 4096
+
+Struct = msgspec.Struct
+
+
+class Key(Struct, array_like=True, tag="k", frozen=True, gc=False):
+    """An `Idempotency-Key`, with 16 bytes of digest of its request."""
+
+    key: str
+    fingerprint: bytes
+
+
+class Seat(Struct, array_like=True, tag="s", frozen=True, gc=False):
+    """Sequence number of a request in an SDK session, from 1. Results below `ack` have arrived and are forgotten."""
+
+    session: int
+    seq: int
+    ack: int
+
+
+Ident: TypeAlias = Key | Seat
+
+
+class WithCaller(Struct, array_like=True, tag="b", frozen=True, gc=False):
+    """An ident with the name of the caller's token, for events. Known from level HOLDERS on."""
+
+    by: str
+    ident: Ident | None = None
+
+
+class Authored(Struct, array_like=True, tag="a", frozen=True, gc=False):
+    """An ident with the author, or the author's number if the leader knows it (node/tables/authors.py). Known from
+    level AUTHORS on."""
+
+    author: Author | int
+    ident: Ident | None = None
+
+
+RequestId: TypeAlias = Key | Seat | WithCaller | Authored
+
+
+class Tx(Struct, array_like=True, tag="tx", gc=False):
+    """One atomic set of byte-range writes. Conditions are checked in this order: epoch, lvc, etag, pages, bounds.
+
+    `pages` maps page number to expected version (0 = never written). `etag` is (uid, epoch, lvc) of an If-Match.
+    With `stage`, the writes of `stage_parts` earlier `StagePart`s under that id come before `writes`; whatever the
+    outcome, they are gone then. See `drop_stage`.
+    """
+
+    space: str
+    writes: list[tuple[int, memoryview]]
+    ident: RequestId | None = None
+    epoch: int | None = None
+    lvc: int | None = None
+    etag: tuple[int, int, int] | None = None
+    pages: dict[int, int] | None = None
+    size: int | None = None
+    tx_id: str | None = None
+    stage: str | None = None
+    stage_parts: int = 0
+
+
+class OwnedTx(Tx, array_like=True, tag="to"):
+    """A transaction of the space's owner. Known from level OWNED on, as `TakeOverOp`: before that no log has it."""
+
+    owner: int = 0
+
+
+class TakeOverOp(Struct, array_like=True, tag="ow"):
+    """Gives the space a new epoch, which is also the number of its new owner. With `leave` the space has no owner
+    afterwards."""
+
+    space: str
+    ident: RequestId | None = None
+    epoch: int | None = None
+    leave: bool = False
+
+
+class StagePart(Struct, array_like=True, tag="sp"):
+    """Part `part` (0, 1, 2 …) of a transaction that is too large for one command. Invisible until its `Tx`."""
+
+    stage: str
+    part: int
+    writes: list[tuple[int, memoryview]]
+
+
+def drop_stage(stage: str) -> Tx:
+    """Makes an operation that forgets the parts staged under `stage`: it commits them to no space, and is refused on
+    purpose."""
+    return Tx("", [], stage=stage)
+
+
+class CreateSpaceOp(Struct, array_like=True, tag="cs"):
+    """Creates a space, or accepts an existing one that fits. None: not given, so not compared and set to the default.
+
+    `label`: label of a snapshot that a new space begins with. It keeps the initial content, whoever writes next.
+    """
+
+    space: str
+    ident: RequestId | None = None
+    page_size: int | None = None
+    max_pages: int | None = None
+    policy: dict[str, float | int | None] | None = None
+    from_space: str | None = None
+    from_snapshot: str | None = None
+    label: str | None = None
+
+
+class SetPolicyOp(Struct, array_like=True, tag="po"):
+    """Changes the named members of a space's policy. Known from level HOLDERS on: before that it is in no log."""
+
+    space: str
+    policy: dict[str, float | int | None]
+    ident: RequestId | None = None
+    epoch: int | None = None
+
+
+class DeleteSpaceOp(Struct, array_like=True, tag="ds"):
+    space: str
+    ident: RequestId | None = None
+    epoch: int | None = None
+
+
+class DeleteCopyOp(DeleteSpaceOp, tag="dc"):
+    """Deletes a space for good, because another cluster of the fleet has it. Known from level FLEETS on."""
+
+
+class RestoreSpaceOp(Struct, array_like=True, tag="rs"):
+    """Brings back the space of that name that was deleted last, or the one with that `uid`.
+
+    Known from level WIDE on, as those below.
+    """
+
+    space: str
+    ident: RequestId | None = None
+    uid: int | None = None
+
+
+class PurgeOp(Struct, array_like=True, tag="pu"):
+    """Removes deleted spaces for good, because a disk is full."""
+
+
+class TakeSnapshotsOp(Struct, array_like=True, tag="sn"):
+    """Takes snapshots at one moment of `spaces`, or of all whose name begins with `prefix`.
+
+    `kind` is auto, incremental, full, or import: like auto, but kept until the next import. `pin`: name of a holder.
+    """
+
+    spaces: list[str] | None = None
+    prefix: str | None = None
+    ident: RequestId | None = None
+    label: str | None = None
+    kind: str = "auto"
+    ttl_ms: int | None = None
+    pin: str | None = None
+    epoch: int | None = None
+
+
+class DeleteSnapshotOp(Struct, array_like=True, tag="sd"):
+    """`snapshot` is a decimal id or `@label`, here and below."""
+
+    space: str
+    snapshot: str
+    ident: RequestId | None = None
+    epoch: int | None = None
+
+
+class PinSnapshotOp(Struct, array_like=True, tag="pi"):
+    space: str
+    snapshot: str
+    holder: str = "default"
+    pin: bool = True  # False = unpin
+    ident: RequestId | None = None
+    epoch: int | None = None
+
+
+class RollbackOp(Struct, array_like=True, tag="rb"):
+    """To `snapshot` or to `to_lvc`, exactly one of them. `if_lvc` and `epoch` are the caller's conditions.
+
+    Here `snapshot` may also be `update:LABEL` or `update:ID`: the one that this update took of the space.
+    """
+
+    space: str
+    snapshot: str | None = None
+    to_lvc: int | None = None
+    ident: RequestId | None = None
+    epoch: int | None = None
+    if_lvc: int | None = None
+    reason: str | None = None
+
+
+class AdoptOp(Struct, array_like=True, tag="ad"):
+    """Replaces a space's content by a snapshot of another space. Recorded as a rollback, so it can be rolled back
+    itself.
+
+    Used for received streams: the content is written to a hidden space, and appears under the final name all at once.
+    `label`: label of a snapshot of the new content, taken by the same entry; its id follows that of `left_snapshot`.
+    """
+
+    space: str
+    from_space: str
+    from_snapshot: str
+    ident: RequestId | None = None
+    epoch: int | None = None
+    if_lvc: int | None = None
+    reason: str | None = None
+    label: str | None = None
+
+
+class OwnedAdoptOp(AdoptOp, tag="ao"):
+    """An `AdoptOp` by the space's owner. Known from level OWNED on."""
+
+    owner: int = 0
+
+
+class RecallOp(AdoptOp, tag="rc"):
+    """Rolls a space back to `lvc` by adopting a helper space that was filled with that version's content. Known from
+    level WIDE on."""
+
+    lvc: int = 0
+
+
+class HolderRecord(Struct, array_like=True, frozen=True):
+    """The process that keeps an update open. The update is aborted if that process is silent for `lost_ms`."""
+
+    id: str
+    lost_ms: int
+
+
+class OpenUpdateOp(Struct, array_like=True, tag="uo"):
+    """Opens one commit-confirmed update over `spaces`, or over all whose name starts with `prefix`: all or none.
+
+    `deadline_ms` of replicated time from here on; `epoch` is a condition on the one space that is named.
+    """
+
+    label: str
+    deadline_ms: int
+    spaces: list[str] | None = None
+    prefix: str | None = None
+    ident: RequestId | None = None
+    epoch: int | None = None
+
+
+class OpenHeldUpdateOp(OpenUpdateOp, tag="uh"):
+    """Opens an update that a process may hold. Known from level HOLDERS on: before that no log has it.
+
+    `keys`: a prefix. Keys below it are rolled back with the spaces. The update may cover only keys.
+    """
+
+    holder: HolderRecord | None = None
+    keys: str | None = None
+
+
+class KvStep(Struct, array_like=True):
+    """One step of a `KvOp`, named as in Consul (node/writes/keys.py). `index`: the index that `cas` and similar steps
+    compare."""
+
+    verb: str
+    key: str
+    value: bytes = b""
+    flags: int = 0
+    index: int = 0
+
+
+class ExtendUpdateOp(Struct, array_like=True, tag="ux"):
+    """Adds these spaces to an open update, which ends no earlier than after `deadline_ms`.
+
+    `fence`: gives them new epochs, so that writes with the old ones are refused. `steps` on keys are applied atomically
+    with it. Known from level RELEASES on.
+    """
+
+    update: int
+    deadline_ms: int
+    spaces: list[str]
+    fence: bool = False
+    ident: RequestId | None = None
+    steps: list[KvStep] = msgspec.field(default_factory=list)
+    reason: str | None = None  # for the events of routes
+
+
+class GrowUpdateOp(Struct, array_like=True, tag="ug"):
+    """Extends an open update to `spaces`, and to a share of the spaces below `prefix`. The share is in parts of 10,000
+    and never shrinks. Otherwise like `ExtendUpdateOp`, but the spaces always get new epochs. Known from level WIDE
+    on."""
+
+    update: int
+    deadline_ms: int
+    prefix: str
+    parts: int
+    spaces: list[str] = msgspec.field(default_factory=list)
+    ident: RequestId | None = None
+    steps: list[KvStep] = msgspec.field(default_factory=list)
+    reason: str | None = None
+
+
+class BulkSnapshotOp(Struct, array_like=True, tag="mk"):
+    """Takes a bulk snapshot of all spaces below `prefix`, as the first step of a rollback to a point in time: see
+    `RecallSpacesOp`. `counter`: only spaces with a uid up to it. Alone in its command, because later operations name it
+    by the index of its entry. Known from level WIDE on."""
+
+    prefix: str
+    counter: int
+
+
+class Recalled(Struct, array_like=True, frozen=True):
+    """The state of one space at an earlier time: `writes` and `size` turn its state at the bulk snapshot, which was
+    that of LVC `base`, into the older one. `lvc`: the version that it had then."""
+
+    uid: int
+    base: int
+    lvc: int
+    size: int
+    writes: list[tuple[int, memoryview]]
+
+
+class RecallSpacesOp(Struct, array_like=True, tag="rl"):
+    """Replaces the snapshots that these spaces have of a bulk snapshot by older states, so that a rollback to the bulk
+    snapshot restores those. `snapshot_index`: the log entry of the `BulkSnapshotOp`. `stage`: name of the staged parts
+    that hold the writes, if those of one space are too large for an entry. Known from level WIDE on."""
+
+    snapshot_index: int
+    spaces: list[Recalled]
+    stage: str | None = None
+    stage_parts: int = 0
+
+
+class PastMoment(Struct, array_like=True, frozen=True):
+    """A time in the past, as the leader has resolved it for a rollback. All spaces go back to their snapshot of the
+    entry `snapshot_index`, of a `BulkSnapshotOp`: see `RecallSpacesOp` (0: for a dry run).
+
+    Spaces with a uid above `counter` were made later. Spaces deleted before replicated time `now_ms` were deleted then.
+    """
+
+    snapshot_index: int
+    counter: int
+    now_ms: int
+
+
+class RollbackSpacesOp(Struct, array_like=True, tag="rp"):
+    """Rolls all spaces below `prefix` back to one moment: all or none. Known from level WIDE on.
+
+    `to`: `@label` of snapshots, or `update:` with the label or id of an update: to before that, and without a `prefix`
+    all spaces of it. `keep_new`: keeps spaces that were made since. `fence`: all spaces below that prefix get new
+    epochs too. `steps` on keys are applied atomically with it. `then`: the moment as a time; `to` is only for display
+    then.
+    """
+
+    to: str
+    prefix: str | None = None
+    keep_new: bool = False
+    ident: RequestId | None = None
+    reason: str | None = None
+    fence: str | None = None
+    steps: list[KvStep] = msgspec.field(default_factory=list)
+    then: PastMoment | None = None
+
+
+class Replacement(Struct, array_like=True, frozen=True, gc=False):
+    """New content of one space, made from its state of LVC `base`: `size` bytes, and these pages changed.
+
+    `lvc`: the version that the content, or a part of it, comes from. `content`: see `pack_pages`. `undone`: how many
+    changes of `base` that version lacks (node/rollback/count.py); None if only a part comes from there, or none is
+    undone.
+    """
+
+    uid: int
+    base: int
+    lvc: int
+    size: int
+    pages: tuple[int, ...]
+    content: bytes
+    undone: int | None = None
+
+
+PLAIN: Final = b"\0"  # zlib begins with another byte
+PLAIN_BYTES_MAX: Final = 1_024
+
+
+def pack_pages(pages: Iterable[bytes | bytearray | memoryview]) -> bytes:
+    """Packs consecutive whole pages. If little is left without the trailing zeros, only strips those. Otherwise uses
+    zlib, which releases the GIL and then has to wait for it."""
+    content = b"".join(pages)
+    if content.endswith(bytes(max(0, len(content) - PLAIN_BYTES_MAX))):  # to strip them all would take far longer
+        return PLAIN + content[:PLAIN_BYTES_MAX].rstrip(b"\0")
+    return compress(content, 1)
+
+
+def unpack_pages(packed: bytes, nbytes: int) -> bytes:
+    """Inverse of `pack_pages`. `nbytes`: of all pages."""
+    return packed[1:].ljust(nbytes, b"\0") if packed[:1] == PLAIN else decompress(packed)
+
+
+def writes_of(made: Replacement, page_size: int) -> list[tuple[int, memoryview]]:
+    """Returns the new pages as writes: (offset, page)."""
+    content = memoryview(unpack_pages(made.content, len(made.pages) * page_size))
+    return [(page * page_size, content[at * page_size :][:page_size]) for at, page in enumerate(made.pages)]
+
+
+class PrepareSpacesOp(Struct, array_like=True, tag="pr"):
+    """Like `RecallSpacesOp`, for small states. They are stored, and each space gets its state when it follows the bulk
+    snapshot. `room`: for each page size, the total number of pages. Known from level PREPARED on."""
+
+    snapshot_index: int
+    spaces: list[Replacement]
+    room: dict[int, int]
+
+
+class ReplaceSpacesOp(Struct, array_like=True, tag="re"):
+    """Gives each of these spaces the content that was made for it: all, or none if one has changed since its `base`.
+
+    `to`: the moment that they go back to, for display. `only`: the part of their states that goes back. `stage`: name
+    of earlier `StagePart`s with msgpack of further replacements; if a space has two, the one in `spaces` counts.
+    `room`: for each page size, the total number of pages. `without`: uids of staged replacements to leave out. Known
+    from level SELECTIVE on.
+    """
+
+    to: str
+    spaces: list[Replacement]
+    room: dict[int, int]
+    prefix: str | None = None
+    only: str | None = None
+    ident: RequestId | None = None
+    reason: str | None = None
+    stage: str | None = None
+    stage_parts: int = 0
+    without: list[int] = msgspec.field(default_factory=list)
+
+
+class ConfirmUpdateOp(Struct, array_like=True, tag="uc"):
+    """Ends an update and keeps what was written since it was opened. `space`, if given, must belong to the update."""
+
+    update: int
+    space: str | None = None
+    ident: RequestId | None = None
+    epoch: int | None = None
+
+
+class AbortUpdateOp(Struct, array_like=True, tag="ua"):
+    """Ends an update and rolls all its spaces back to the snapshots that it took."""
+
+    update: int
+    space: str | None = None
+    ident: RequestId | None = None
+    epoch: int | None = None
+    reason: str | None = None
+
+
+class KvOp(Struct, array_like=True, tag="kv"):
+    """Runs steps on keys and values: all or none. Known from level KV on: before that no log has it."""
+
+    steps: list[KvStep]
+    ident: RequestId | None = None
+    reason: str | None = None  # for the events of routes
+
+
+class RollbackKvOp(Struct, array_like=True, tag="kr"):
+    """Rolls all keys below `prefix` back to `index`. Known from level KV on: before that no log has it."""
+
+    prefix: str
+    index: int
+    ident: RequestId | None = None
+    reason: str | None = None
+
+
+class UndoKvOp(RollbackKvOp, array_like=True, tag="ku"):
+    """Rolls back only the keys below `prefix` that change `index` changed, to before it. Known from level KEYS_UNDONE
+    on."""
+
+
+class OpenSessionOp(Struct, array_like=True, tag="os"):
+    """Opens an SDK session; its id is drawn from a replicated counter."""
+
+    ident: RequestId | None = None
+
+
+class Tick(Struct, array_like=True, tag="ti"):
+    """Only moves replicated time on, so that everything due by then happens."""
+
+
+class AbsenceOp(Struct, array_like=True, tag="ab"):
+    """Reports that a member has returned after such a long absence. Known from level WIDE on."""
+
+    member: str
+    away_ms: int
+    reason: str | None = None
+
+
+class Audit(Struct, array_like=True, tag="au"):
+    """Changes nothing. Each node computes a digest of its whole state at this place, and they compare them
+    (node/state/audit.py)."""
+
+
+class InitCluster(Struct, array_like=True, tag="in"):
+    """The first command of a cluster: its id, the incarnation of each initial member, and the replicated limits.
+
+    `limits` (see node/log/limits.py) decide in apply, so all nodes must share them: they come from the log, not from
+    a file.
+    """
+
+    cluster_id: str
+    incarnations: dict[str, str]
+    limits: dict[str, int] | None = None
+
+
+class Configure(Struct, array_like=True, tag="cf"):
+    """Sets the cluster's members. Alone in its command, and marked in the header, so that `configuration_of` need not
+    decode every command. Consensus uses it from the moment it is appended; applying it only records it."""
+
+    configuration: Configuration
+    request_id: RequestId | None = None  # not `ident`: it is in force whatever the idempotency table says
+
+
+class RaiseLevel(Struct, array_like=True, tag="lv"):
+    """Raises the cluster to the level of `build` from the next entry on (node/log/levels.py). Alone in its command."""
+
+    build: Build
+
+
+class RefoundOp(Struct, array_like=True, tag="rf"):
+    """Gives the cluster another id, and new numbers everywhere. Known from level HOLDERS on.
+
+    `key`: drawn by the node that recovers the cluster, from level LINEAGE on. See node/tables/lineage.py.
+    """
+
+    cluster_id: str
+    key: str = ""
+
+
+LogOperation: TypeAlias = (
+    Tx
+    | OwnedTx
+    | TakeOverOp
+    | StagePart
+    | CreateSpaceOp
+    | SetPolicyOp
+    | DeleteSpaceOp
+    | DeleteCopyOp
+    | RestoreSpaceOp
+    | PurgeOp
+    | TakeSnapshotsOp
+    | DeleteSnapshotOp
+    | PinSnapshotOp
+    | RollbackOp
+    | BulkSnapshotOp
+    | RollbackSpacesOp
+    | AdoptOp
+    | OwnedAdoptOp
+    | RecallOp
+    | RecallSpacesOp
+    | PrepareSpacesOp
+    | ReplaceSpacesOp
+    | OpenUpdateOp
+    | OpenHeldUpdateOp
+    | ExtendUpdateOp
+    | GrowUpdateOp
+    | ConfirmUpdateOp
+    | AbortUpdateOp
+    | KvOp
+    | RollbackKvOp
+    | UndoKvOp
+    | OpenSessionOp
+    | Tick
+    | AbsenceOp
+    | Audit
+    | InitCluster
+    | Configure
+    | RaiseLevel
+    | RefoundOp
+)
+# Operations that are alone in a command, with its flag.
+ALONE: Final[dict[type, int]] = {Configure: CONFIGURES, RaiseLevel: RAISES}
+
+
+class Command(Struct, frozen=True):
+    """A decoded command. `operations` in the order in which they apply."""
+
+    stamp_ms: int
+    wall_ms: int
+    operations: list[LogOperation]
+
+
+class BadCommand(Exception):
+    """These bytes are no command of a version that this node knows. A node that finds one in its log halts."""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[LogOperation]).decode
+_ROLLBACK_HEAD: Final = _encode(RollbackOp(""))[:4]
+
+
+def encode_command(operations: Sequence[LogOperation], *, stamp_ms: int, wall_ms: int) -> bytes:
+    """Encodes one command. Raises ValueError beyond `OPERATIONS_MAX`. The batcher bounds its bytes."""
+    if len(operations) > OPERATIONS_MAX:
+        raise ValueError(f"{len(operations)} operations, at most {OPERATIONS_MAX}")
+    flags = ALONE.get(type(operations[0]), 0) if len(operations) == 1 else 0
+    header = HEADER.pack(COMMAND_VERSION, flags, len(operations), stamp_ms, wall_ms)
+    return header + _encode(operations)
+
+
+def emptied(raw: bytes | memoryview) -> bytes:
+    """Returns the command without its operations, so that it only moves time on."""
+    stamp_ms, wall_ms = HEADER.unpack_from(raw)[-2:]
+    return encode_command([Tick()], stamp_ms=stamp_ms, wall_ms=wall_ms)
+
+
+def decode_command(raw: bytes | memoryview) -> Command:
+    """Inverse of `encode_command`. Raises BadCommand; data of writes are views into `raw`."""
+    try:
+        version, flags, count, stamp_ms, wall_ms = HEADER.unpack_from(raw)
+        if version != COMMAND_VERSION or flags > RAISES:
+            raise BadCommand(f"command version {version} flags {flags}, known is version {COMMAND_VERSION} flags 0-2")
+        operations = _decode(memoryview(raw)[HEADER.size :])
+    except BadCommand:
+        raise
+    except Exception as error:
+        raise BadCommand(f"not a command: {error}") from error
+    if len(operations) != count:
+        raise BadCommand(f"header says {count} operations, body holds {len(operations)}")
+    alone = ALONE.get(type(operations[0]), 0) if count == 1 else 0
+    if flags != alone or not (alone or ALONE.keys().isdisjoint(map(type, operations))):
+        raise BadCommand("a configuration or a level stands alone in its command, and the header says so")
+    return Command(stamp_ms, wall_ms, operations)
+
+
+def may_roll_back(raw: bytes | memoryview) -> bool:
+    """Tells whether the operations may include a `RollbackOp`. Faster than decoding; never false if one is there."""
+    return _ROLLBACK_HEAD in bytes(raw)
+
+
+def configuration_of(raw: bytes | memoryview) -> Configure | None:
+    """Returns the `Configure` of this command, None for other commands. Those are not decoded. Raises BadCommand."""
+    if len(raw) <= HEADER.size or bytes(raw[:4]) != CONFIGURE_HEAD:
+        return None
+    operation = decode_command(raw).operations[0]
+    return operation if isinstance(operation, Configure) else None
+
+
+def level_of(raw: bytes | memoryview) -> Build | None:
+    """Returns the feature level to which the command raises the cluster, None for other commands. Those are not
+    decoded."""
+    if len(raw) <= HEADER.size or bytes(raw[:4]) != RAISE_HEAD:
+        return None
+    operation = decode_command(raw).operations[0]
+    return operation.build if isinstance(operation, RaiseLevel) else None
+
+
+def named(name: str, prefix: str, low: int, high: int) -> bool:
+    """Tells whether the name is below the prefix and its hash lies from `low` to below `high`."""
+    shown = name.startswith(prefix) and (prefix != "" or name[:1] != ".")  # lists hide spaces that receive a stream
+    return shown and (high - low == EVERY or low <= hash_of(name) < high)

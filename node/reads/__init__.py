@@ -1,0 +1,1 @@
+"""Reads of present and past states, which change nothing."""

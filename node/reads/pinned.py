@@ -1,0 +1,103 @@
+"""Pins one version of a space for reading: its leaves, and so its slots, stay unchanged as long as the object lives."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from struct import Struct as Layout
+from typing import Final
+
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.pages.damage import RottenPage
+from lastgood_server.node.pages.heap import Heap, RottenSlot
+from lastgood_server.node.pages.page_table import Leaves, read_leaves
+from lastgood_server.node.rollback.catch_up import find, live
+from lastgood_server.node.snapshots.take import UPDATE, before_update, unknown_snapshot
+from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.state.roots import hash_leaf
+from lastgood_server.node.state.space import SnapshotState
+from lastgood_server.node.writes.catalogue import unknown_space
+from lastgood_server.wal.checks import invariant
+
+DIGEST_ROW: Final = Layout(">Q4096s")  # leaf number, digests of its 256 pages (docs/format.md, "digest rows")
+invariant(DIGEST_ROW.size == 4104, "docs/format.md, table digest rows", size=DIGEST_ROW.size)
+
+
+@dataclass(frozen=True)
+class PinnedVersion:
+    """One pinned version. Its slots are released when the object is freed. `snapshot` is None for the live state."""
+
+    space: str
+    uid: int
+    size: int
+    lvc: int
+    epoch: int
+    snapshot: SnapshotState | None
+    heap: Heap
+    leaves: Leaves
+
+    def read(self, start: int, stop: int) -> bytes:
+        """Returns bytes [start, stop), which must lie below `size`. Raises RottenPage."""
+        if stop <= start:
+            return b""
+        try:
+            return read_leaves(self.heap, self.leaves, start, stop)
+        except RottenSlot as error:
+            raise self._named(start, stop, error) from error
+
+    def pages(self, ranges: Sequence[tuple[int, int]]) -> bytes:
+        """Returns whole pages, one after the other, of ranges (first page, count). Raises RottenPage."""
+        size = self.heap.page_size
+        return b"".join([self.read(first * size, (first + count) * size) for first, count in ranges])
+
+    def digest_rows(self, first_leaf: int, limit: int) -> bytes:
+        """Returns digests of the pages of up to `limit` leaves from `first_leaf` on (DIGEST_ROW), without absent
+        leaves. Only for versions whose root is known: then hardly anything has to be hashed here."""
+        numbers = sorted(number for number in self.leaves if number >= first_leaf)[:limit]
+        rows = []
+        for number in numbers:
+            leaf = self.leaves[number]
+            if leaf.digest is None:
+                hash_leaf(self.heap, leaf)
+            rows.append(DIGEST_ROW.pack(number, self.heap.digests[leaf.slots].tobytes()))
+        return b"".join(rows)
+
+    def _named(self, start: int, stop: int, error: RottenSlot) -> RottenPage:
+        size = self.heap.page_size
+        for page in range(start // size, -(-stop // size)):
+            leaf = self.leaves.get(page >> 8)
+            if leaf is not None and leaf.slot_of[page & 255] == error.slot:
+                return RottenPage(self.space, page, str(error), error)
+        return RottenPage(self.space, -1, str(error), error)
+
+
+def pin_live(registry: Registry, name: str, *, for_long: bool) -> PinnedVersion | Refusal:
+    """Pins the live state. `for_long`: it is read after this tick too, so the table is frozen (later writes copy)."""
+    packed = registry.spaces.packed(registry.spaces.uid_of(name)) if for_long else None
+    if packed is not None and not registry.bulk.reverts(now := packed.brief()):
+        epoch = registry.bulk.epoch_of(now)
+        return PinnedVersion(name, now.uid, now.size, now.lvc, epoch, None, packed.heap, packed.leaves())
+    found = registry.by_name.get(name)
+    if found is None:
+        return unknown_space(name)
+    space, epoch = live(registry, found)
+    leaves = space.table.freeze() if for_long else space.table.leaves
+    return PinnedVersion(name, space.uid, space.size, space.lvc, epoch, None, space.heap, leaves)
+
+
+def pin_snapshot(registry: Registry, name: str, ref: str) -> PinnedVersion | Refusal:
+    """Pins a living snapshot, given by id, `@label` or `update:LABEL`."""
+    space = find(registry, name)
+    if space is None:
+        return unknown_space(name)
+    if ref.startswith(UPDATE):
+        found = before_update(registry, space, ref.removeprefix(UPDATE))
+        if isinstance(found, Refusal):
+            return found
+        snapshot = found
+    elif (known := space.find(ref)) is not None:
+        snapshot = known
+    else:
+        return unknown_snapshot(space, ref)
+    facts = snapshot.facts
+    return PinnedVersion(name, space.uid, facts.size, facts.lvc, facts.epoch, snapshot, space.heap, snapshot.leaves)

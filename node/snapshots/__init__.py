@@ -1,0 +1,1 @@
+"""Snapshots: whether one is full or incremental, and how long it is kept."""

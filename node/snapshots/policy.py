@@ -1,0 +1,80 @@
+"""Decides when an automatic snapshot is due, and checks policies. Pure functions of replicated counters."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from lastgood_server.node.log.limits import RING_MAX
+from lastgood_server.node.log.results import PolicyRecord
+
+Reason = Literal["chain", "dirty_ratio", "lvc_delta"]
+
+LABELLED_DEFAULT: Final = 64
+LATELY_MS: Final = 3_600_000
+LATELY_DEFAULT: Final = 4
+POLICY_FIELDS: Final = frozenset(PolicyRecord.__struct_fields__)
+POLICY_FIRST: Final = PolicyRecord()  # the default below level HOLDERS
+POLICY_DEFAULT: Final = PolicyRecord(labelled=LABELLED_DEFAULT)
+
+
+def decide_snapshot(
+    *, baseline_dirty_pages: int, pages: int, transactions: int, chain: int, policy: PolicyRecord, chain_max: int
+) -> Reason | None:
+    """Returns the reason why a hybrid snapshot is due now, or None. Only for a space that has a baseline.
+
+    `transactions` and `chain` (incrementals) count since the baseline. Thresholds: `policy.dirty_ratio` of `pages` with
+    at least `policy.dirty_pages_min`, `policy.lvc_delta` transactions, more than `chain_max` incrementals.
+    """
+    if baseline_dirty_pages >= policy.dirty_pages_min and 0 < baseline_dirty_pages >= policy.dirty_ratio * pages:
+        return "dirty_ratio"
+    if transactions >= policy.lvc_delta:
+        return "lvc_delta"
+    if chain > chain_max:
+        return "chain"
+    return None
+
+
+def lately_max(policy: PolicyRecord) -> int:
+    """Returns how many automatic snapshots of the last LATELY_MS to keep. By default few: a busy space takes one every
+    few seconds, and the undo log and the archive cover that time in more detail."""
+    return LATELY_DEFAULT if policy.ring == POLICY_DEFAULT.ring else policy.ring
+
+
+def make_policy(given: dict[str, float | int | None] | None, present: PolicyRecord = POLICY_DEFAULT) -> PolicyRecord:
+    """Returns `present` changed by `given`. Raises ValueError, which names the member, its value and its bounds."""
+    members = dict(given or {})
+    for name, value in members.items():
+        if name not in POLICY_FIELDS or getattr(present, name) is UNSET:
+            raise ValueError(f"policy has no member {name!r}")
+        if name == "ttl_s" and value is None:
+            continue
+        if isinstance(value, bool) or not isinstance(value, int | float):
+            raise ValueError(f"policy.{name} is {value!r}, expected a number")
+        if name not in ("dirty_ratio", "interval_s", "ttl_s") and not isinstance(value, int):
+            raise ValueError(f"policy.{name} is {value!r}, expected a whole number")
+    policy = replace(present, **members)
+    check_policy(policy)
+    return policy
+
+
+def check_policy(policy: PolicyRecord) -> None:
+    """Raises ValueError unless every member is within its bounds."""
+    if not 0 < policy.dirty_ratio <= 1:
+        raise ValueError(f"policy.dirty_ratio is {policy.dirty_ratio}, over 0 and at most 1")
+    if policy.dirty_pages_min < 0:
+        raise ValueError(f"policy.dirty_pages_min is {policy.dirty_pages_min}, at least 0")
+    if policy.lvc_delta < 1:
+        raise ValueError(f"policy.lvc_delta is {policy.lvc_delta}, at least 1")
+    if not 0 <= policy.interval_s <= 1e9:
+        raise ValueError(f"policy.interval_s is {policy.interval_s}, 0 (off) to 1e9")
+    if not 1 <= policy.ring <= RING_MAX:
+        raise ValueError(f"policy.ring is {policy.ring}, 1 to {RING_MAX}")
+    if not isinstance(policy.labelled, UnsetType) and not 1 <= policy.labelled <= RING_MAX:
+        raise ValueError(f"policy.labelled is {policy.labelled}, 1 to {RING_MAX}")
+    if policy.ttl_s is not None and not 1 <= policy.ttl_s <= 1e9:
+        raise ValueError(f"policy.ttl_s is {policy.ttl_s}, 1 to 1e9 or null")
+    if policy.undo_bytes < 0:
+        raise ValueError(f"policy.undo_bytes is {policy.undo_bytes}, at least 0")

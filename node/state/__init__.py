@@ -1,0 +1,1 @@
+"""Spaces in memory, and the frozen copies that checkpoints, audits and transfers read."""

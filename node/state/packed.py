@@ -1,0 +1,812 @@
+"""Packed spaces: a small, idle space as one row of bytes, in memory and in the checkpoint.
+
+A row has everything that an image has (node/state/image.py) and is unpacked when the space is needed. The fields that
+writes change are apart from the rest, so a write unpacks only those (node/state/partly_unpacked.py). Spaces with more
+than a few pages, snapshots or undo records are not packed: they are as large as their objects anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import islice
+from struct import Struct as Layout
+from struct import error as layout_error
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+from msgspec import UNSET
+from msgspec.structs import asdict, astuple, replace
+
+from lastgood_server.node.log.results import PolicyRecord
+from lastgood_server.node.pages.digest import DIGEST_BYTES, absent_digests, domain, leaf_digest
+from lastgood_server.node.pages.heap import U8, U32, Heap
+from lastgood_server.node.pages.page_table import Leaf, Leaves, Small, few_entries
+from lastgood_server.node.state.image import (
+    Before,
+    Gone,
+    KeptPolicy,
+    RemovedLabel,
+    SnapshotImage,
+    SnapshotMeta,
+    SpaceImage,
+    SpaceMeta,
+    WindowImage,
+)
+from lastgood_server.node.state.roots import page_digests_in
+from lastgood_server.node.tables.bulk import Absences
+from lastgood_server.node.undo.record import Context
+from lastgood_server.node.undo.window import ENTRY, WEIGHTS, UndoWindow, columns_of
+from lastgood_server.wal.checks import Corrupt, invariant
+
+PACKED_VERSION: Final = 1  # also distinguishes such a row from a msgpack array
+
+LEAVES_MAX: Final = 64  # of the live state, snapshots and undo records together
+RECORDS_FEW: Final = 64  # so many undo records are written again with each change of the space
+RECORDS_MAX: Final = 4_096  # written once, when the space has become idle
+
+Table: TypeAlias = tuple[tuple[int, bytes], ...]  # leaf number, versions and marks of its first entries
+
+
+class Row(NamedTuple):
+    """Fields at fixed places in the row of a packed space. From `page_shift` on they are the same on all nodes, byte by
+    byte."""
+
+    version: int
+    is_special: int  # whether recovery has to look into the row
+    retains: int  # whether undo records retain pages
+    snapshots: int
+    live: int  # entries of the leaves of the live state
+    taken: int  # of those of snapshots
+    retained: int  # of those that undo records retain
+    lasting_bytes: int
+    retained_bytes: int  # bytes that the undo window counts for retained pages
+    counted: int  # bytes that it counts in all
+    page_shift: int  # log2 of the page size
+    leaves: int  # of the live state
+    records: int
+    first_lvc: int
+    pages: int
+    interval: int
+    baseline_interval: int
+    chain: int
+    max_pages: int
+    uid: int
+    epoch: int
+    lvc: int
+    size: int
+    log_seq: int
+    seen: int
+    last_snapshot: int
+    baseline: int
+    dirty_pages: int
+    baseline_dirty_pages: int
+    transactions: int
+
+
+RETAINS, LVC, SEEN = map(Row._fields.index, ("retains", "lvc", "seen"))
+HEAD: Final = Layout("<BBBBHHHIQQ")
+ROW: Final = Layout(f"{HEAD.format}BBIQIIIIQQQQQQQQQQQQ")
+invariant((HEAD.size, ROW.size) == (30, 156), "docs/format.md, table packed space", head=HEAD.size, row=ROW.size)
+LEAF: Final = Layout("<IB")  # number and entries; their versions and marks follow
+LASTING: Final = Layout("<BB")  # bytes of the name, and of the policy
+
+
+class _Look(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Immutable fields that listings need."""
+
+    created_ms: int
+    forked_from: tuple[str, str] | None
+    interval_due_ms: int | None
+    snapshot_seq: int
+    snapshot_lvc: int
+    removed: tuple[RemovedLabel, ...]
+    taken: tuple[tuple[int, int], ...]
+    gone: Gone | None
+    away: Absences
+
+
+class _Lasting(_Look, array_like=True, frozen=True, gc=False):
+    """All immutable fields except the name and the policy. `tables` are those of the snapshots."""
+
+    tables: tuple[Table, ...]
+    snapshots: tuple[SnapshotMeta, ...]  # without roots
+
+
+class _Rest(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Fields at the end of the row, which differ between nodes. `retained`: LVCs of undo records, with the tables that
+    they retain."""
+
+    roots: tuple[bytes | None, ...]  # of the snapshots; none at all where no root is known
+    retained: tuple[tuple[int, Table], ...]
+
+
+_PRESENT: Final = Layout(f"<{ROW.format[len(HEAD.format) :]}")
+_ROWS: Final = np.dtype(
+    {
+        "names": list(Row._fields),
+        "formats": [{"B": "u1", "H": "<u2", "I": "<u4", "Q": "<u8"}[code] for code in ROW.format[1:]],
+        "offsets": [Layout(ROW.format[: at + 1]).size for at in range(len(Row._fields))],
+        "itemsize": ROW.size,
+    }
+)
+_BLOB_AT: Final = Layout("<Q").size  # in an undo record, behind its key
+_new_tuple: Final = tuple.__new__
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder().decode
+_lasting: Final = msgspec.msgpack.Decoder(_Lasting).decode
+_rest: Final = msgspec.msgpack.Decoder(_Rest).decode
+_look: Final = msgspec.msgpack.Decoder(_Look).decode
+ROWS_TOGETHER: Final = 16_384  # rows processed by one NumPy step
+
+
+class Brief(NamedTuple):
+    """Facts of a packed space for bulk rollbacks and for pinning it, named as in `SpaceState`."""
+
+    name: str
+    uid: int
+    created_ms: int
+    epoch: int
+    lvc: int
+    size: int
+    log_seq: int
+    gone: Gone | None
+    seen: int
+    taken: tuple[tuple[int, int], ...]
+    away: Absences
+    snapshots: dict[int, SnapshotMeta]
+
+
+class Due(NamedTuple):
+    """Timers of a space. `snapshots`: for each that expires, when, and its id."""
+
+    uid: int
+    interval_ms: int | None
+    gone: Gone | None
+    away: Absences
+    snapshots: list[tuple[int, int]]
+
+
+class Packed(msgspec.Struct, eq=False, gc=False):
+    """One packed space, immutable. Refers to the slots of its pages like a leaf, and releases them when it is freed."""
+
+    heap: Heap
+    raw: bytes
+    digest: bytes | None = None  # cached from the first request until a checkpoint has stored it
+
+    @property
+    def row(self) -> Row:
+        return _new_tuple(Row, ROW.unpack_from(self.raw))  # twice as fast as `Row._make`
+
+    @property
+    def slots(self) -> bytes:
+        """One u32 for each entry, 0 = absent."""
+        raw, row = self.raw, ROW.unpack_from(self.raw)
+        at = ROW.size + LEAF.size * row[11] + 12 * row[4]
+        live = raw[at : at + 4 * row[4]]
+        others = row[5] + row[6]
+        if not others:
+            return live
+        at += 4 * row[4] + ENTRY.size * row[12] + row[7]
+        return live + raw[at : at + 4 * others]
+
+    @property
+    def is_special(self) -> bool:
+        """Whether recovery has to look into the row, because the space has a timer or was deleted once."""
+        return self.raw[1] != 0
+
+    @property
+    def name(self) -> str:
+        return self.look()[0].name
+
+    def look(self) -> tuple[SpaceMeta, int]:
+        """Returns the space's facts and the first LVC of its undo window. Takes a tenth of the time of unpacking it."""
+        row = self.row
+        name, policy, lasting = lasting_of(self.raw, row)
+        return _meta_of(row, name, policy, _look(lasting)), row.first_lvc
+
+    def brief(self) -> Brief:
+        """Returns its facts without unpacking it, which would take twenty times as long."""
+        row = self.row
+        name, _, rest = lasting_of(self.raw, row)
+        lasting = _lasting(rest)
+        return Brief(
+            name, row.uid, lasting.created_ms, row.epoch, row.lvc, row.size, row.log_seq, lasting.gone, row.seen,
+            lasting.taken, lasting.away, {one.facts.id: one for one in lasting.snapshots},
+        )  # fmt: skip
+
+    def is_plainly_at(self, lvc: int, seen: int) -> bool:
+        """Tells whether the space is at that LVC and has followed bulk operation `seen`. May be false for one that has
+        timers or was deleted once."""
+        row = ROW.unpack_from(self.raw)
+        return not self.is_special and (row[LVC], row[SEEN]) == (lvc, seen)
+
+    def leaves(self) -> Leaves:
+        """Returns the page table of the live state, for readers."""
+        raw, row = self.raw, self.row
+        leaves: Leaves = {}
+        at = slots_at(row)
+        for number, said in _live_of(raw, row):
+            after = at + len(said) // 3
+            leaves[number] = Borrowed(self, raw[at:after], said)
+            at = after
+        return leaves
+
+    def window(self) -> UndoWindow:
+        """Returns the undo window, for readers. It tells which records retain pages, but does not have these pages."""
+        raw, row = self.raw, self.row
+        window = UndoWindow(row.uid, row.first_lvc, raw[slots_at(row) + 4 * row.live : lasting_at(row)], row.counted)
+        for lvc, _ in _rest_of(raw, row).retained if row.retains else ():
+            window.retain(lvc, {})
+        return window
+
+    def due(self) -> Due:
+        """Returns what is due for the space: its next snapshot, snapshots that expire, its removal."""
+        row = self.row
+        lasting = _lasting(lasting_of(self.raw, row)[2])
+        snapshots = [(one.due_ms, one.facts.id) for one in lasting.snapshots if one.due_ms is not None]
+        return Due(row.uid, lasting.interval_due_ms, lasting.gone, lasting.away, snapshots)
+
+    @property
+    def newest_key(self) -> int:
+        """The place of the last change in the log, as its undo window has it."""
+        row = self.row
+        if not row.records:
+            return 0
+        at = lasting_at(row) - ENTRY.size
+        return int.from_bytes(self.raw[at : at + 8], "little")
+
+    def __del__(self) -> None:
+        self.heap.released.append(self.slots)
+
+
+AnyImage: TypeAlias = SpaceImage | Packed
+
+
+def slots_at(row: Row) -> int:
+    """Returns the offset of the slots of the live state. The entries of the undo records follow them."""
+    return ROW.size + LEAF.size * row.leaves + 12 * row.live
+
+
+def lasting_at(row: Row) -> int:
+    """Returns the offset of the immutable fields."""
+    return slots_at(row) + 4 * row.live + ENTRY.size * row.records
+
+
+def policy_at(raw: bytes, at: int) -> PolicyRecord:
+    """Returns the offset of the policy within the immutable fields."""
+    name_bytes, policy_bytes = LASTING.unpack_from(raw, at)
+    at += LASTING.size + name_bytes
+    return policy_in(raw[at : at + policy_bytes])
+
+
+def lasting_of(raw: bytes, row: Row) -> tuple[str, PolicyRecord, bytes]:
+    """Returns name, policy, and the other immutable fields, still packed."""
+    at = lasting_at(row)
+    name_bytes, policy_bytes = LASTING.unpack_from(raw, at)
+    name_at = at + LASTING.size
+    rest = raw[name_at + name_bytes + policy_bytes : at + row.lasting_bytes]
+    return str(raw[name_at : name_at + name_bytes], "utf-8"), policy_at(raw, at), rest
+
+
+def pack(
+    meta: SpaceMeta,
+    heap: Heap,
+    leaves: Leaves,
+    snapshots: Sequence[SnapshotImage],
+    window: UndoWindow,
+    records_max: int = RECORDS_MAX,
+) -> Packed | None:
+    """Packs a space, with references of its own to its slots. Thread that applies.
+
+    Returns None, with nothing changed, if the space is too large or has too many undo records.
+    """
+    records = len(window)
+    if records > records_max:
+        return None
+    slots: list[bytes] = []
+    facts = _say(meta, leaves, snapshots, window.first_lvc, records, slots)
+    if facts is None:
+        return None
+    present, lasting = facts
+    retained: tuple[tuple[int, Table], ...] = ()
+    shared = len(slots)
+    if window.retained:
+        tables = [(lvc, _pack_table(kept, slots)) for lvc, kept in window.retained.items()]
+        retained = tuple((lvc, table) for lvc, table in tables if table is not None)
+        if len(retained) < len(tables) or len(slots) > LEAVES_MAX:
+            return None
+    roots = tuple(snapshot.meta.root for snapshot in snapshots)
+    policy = meta.policy
+    is_special = (
+        meta.interval_due_ms is not None
+        or any(snapshot.meta.due_ms is not None for snapshot in snapshots)
+        or bool(policy.gone or policy.away)
+    )
+    live, taken, kept = (b"".join(part) for part in (slots[: len(leaves)], slots[len(leaves) : shared], slots[shared:]))
+    head = HEAD.pack(
+        PACKED_VERSION, is_special, bool(retained), len(roots), len(live) // 4, len(taken) // 4, len(kept) // 4,
+        len(lasting), window.retained_bytes, window.bytes,
+    )  # fmt: skip
+    rest = _encode(_Rest(roots if any(roots) else (), retained))
+    packed = Packed(heap, b"".join((head, present, live, window.stored_entries(), lasting, taken, kept, rest)))
+    retain(heap, packed.slots)
+    return packed
+
+
+def _say(
+    meta: SpaceMeta,
+    leaves: Leaves,
+    snapshots: Sequence[SnapshotImage],
+    first_lvc: int,
+    records: int,
+    slots: list[bytes],
+) -> tuple[bytes, bytes] | None:
+    """Packs the fields of a small space: the mutable ones and the immutable ones. Returns None if the space is large,
+    has an owner, or was created again within an open update. Each leaf's slots go to `slots`."""
+    if len(leaves) + len(snapshots) > LEAVES_MAX or meta.policy.before or meta.policy.owner:
+        return None
+    live = _pack_table(leaves, slots)
+    if live is None:
+        return None
+    tables = []
+    for snapshot in snapshots:
+        table = _pack_table(snapshot.leaves, slots)
+        if table is None or len(slots) > LEAVES_MAX:
+            return None
+        tables.append(table)
+    context, kept = meta.context, meta.policy
+    rootless = [each.meta if each.meta.root is None else replace(each.meta, root=None) for each in snapshots]
+    name, policy = meta.name.encode(), say_policy(kept)
+    lasting = _Lasting(
+        meta.created_ms, meta.forked_from, meta.interval_due_ms, meta.snapshot_seq, meta.snapshot_lvc,
+        kept.removed or (), kept.taken or (), kept.gone or None, kept.away or (), tuple(tables), tuple(rootless),
+    )  # fmt: skip
+    present = _PRESENT.pack(
+        meta.page_size.bit_length() - 1, len(leaves), records, first_lvc, meta.pages, context.interval,
+        context.baseline_interval, context.chain, meta.max_pages, meta.uid, meta.epoch, meta.lvc, meta.size,
+        meta.log_seq, kept.seen or 0, context.last_snapshot, context.baseline, context.dirty_pages,
+        context.baseline_dirty_pages, context.transactions,
+    )  # fmt: skip
+    said = [LEAF.pack(number, len(said) // 12) + said for number, said in live]
+    return b"".join((present, *said)), b"".join((LASTING.pack(len(name), len(policy)), name, policy, _encode(lasting)))
+
+
+def _pack_table(leaves: Leaves, slots: list[bytes]) -> Table | None:
+    """Packs a page table, ascending, and adds the slots of each leaf to `slots`. None if a leaf has too many
+    entries."""
+    rows = []
+    for number, leaf in leaves.items() if len(leaves) < 2 else sorted(leaves.items()):
+        few = (leaf.numbers, leaf.facts) if type(leaf) is Small else few_entries(leaf.block)
+        if few is None:
+            return None
+        slots.append(few[0])
+        rows.append((number, few[1]))
+    return tuple(rows)
+
+
+def retain(heap: Heap, slots: bytes) -> None:
+    """Adds one reference to each of these slots."""
+    ref_of = heap.ref_of
+    for slot in memoryview(slots).cast("I"):
+        if slot:
+            ref_of[slot] += 1
+
+
+# ---------------------------------------------------------------- policies: most spaces have the same
+
+
+@lru_cache(maxsize=1_024)
+def kept_policy(
+    policy: PolicyRecord,
+    removed: tuple[RemovedLabel, ...],
+    seen: int,
+    taken: tuple[tuple[int, int], ...],
+    gone: Gone | None,
+    away: Absences,
+    before: Before | None = None,
+    owner: int = 0,
+) -> KeptPolicy:
+    """Returns the policy with the other fields that a checkpoint stores with it."""
+    return _plain(
+        KeptPolicy(
+            **asdict(policy),
+            removed=removed or UNSET,
+            seen=seen or UNSET,
+            taken=taken or UNSET,
+            gone=gone or UNSET,
+            away=away or UNSET,
+            before=before or UNSET,
+            owner=owner or UNSET,
+        )
+    )
+
+
+def _plain(policy: KeptPolicy) -> KeptPolicy:
+    """0 and 0.0 are equal, but not their bytes, and a restored policy holds floats."""
+    floats = {name: getattr(policy, name) for name in policy.__struct_fields__}
+    return replace(policy, **{name: int(n) for name, n in floats.items() if isinstance(n, float) and n.is_integer()})
+
+
+@lru_cache(maxsize=1_024)
+def policy_of(kept: KeptPolicy) -> PolicyRecord:
+    """Returns the policy without the other fields stored with it."""
+    return PolicyRecord(*astuple(kept)[: len(PolicyRecord.__struct_fields__)])
+
+
+@lru_cache(maxsize=1_024)
+def say_policy(kept: KeptPolicy) -> bytes:
+    """Packs the policy's numbers in their order; `labelled` may be missing."""
+    numbers = astuple(_plain(kept))[: len(PolicyRecord.__struct_fields__)]
+    return _encode([number for number in numbers if number is not UNSET])
+
+
+@lru_cache(maxsize=1_024)
+def policy_in(said: bytes) -> PolicyRecord:
+    """Inverse of `say_policy`. Raises msgspec.MsgspecError."""
+    numbers = msgspec.convert(_decode(said), list[float | int | None])
+    return msgspec.convert(dict(zip(PolicyRecord.__struct_fields__, numbers, strict=False)), PolicyRecord)
+
+
+# ---------------------------------------------------------------- digests
+
+
+_digest: Final = domain("lastgood v1 small space")
+
+
+def packed_digest(packed: Packed) -> bytes:
+    """Returns the digest of a packed space: its facts, the bytes of its pages, and which pages are present. Any
+    thread."""
+    digest = packed.digest
+    if digest is None:
+        raw = packed.raw
+        _, _, _, _, live, taken, _, lasting_bytes, _, _, _, leaves, records, *_ = ROW.unpack_from(raw)
+        present_stop = ROW.size + LEAF.size * leaves + 12 * live
+        live_stop = present_stop + 4 * live
+        lasting_start = live_stop + ENTRY.size * records
+        lasting_stop = lasting_start + lasting_bytes
+        facts = raw[HEAD.size : present_stop] + raw[lasting_start:lasting_stop]
+        slots = raw[present_stop:live_stop] + raw[lasting_stop : lasting_stop + 4 * taken]
+        digest = packed.digest = _digest_of(packed.heap, facts, slots)
+    return digest
+
+
+def small_digest(image: SpaceImage) -> bytes | None:
+    """Returns the digest that a space would have if it were packed; None if it is too large."""
+    slots: list[bytes] = []
+    facts = _say(image.meta, image.leaves, image.snapshots, image.window.first_lvc, image.window.count, slots)
+    tables = (image.leaves, *(each.leaves for each in image.snapshots))
+    heap = next((leaf.heap for leaves in tables for leaf in leaves.values()), None)
+    return None if facts is None else _digest_of(heap, b"".join(facts), b"".join(slots))
+
+
+def _digest_of(heap: Heap | None, facts: bytes, slots: bytes) -> bytes:
+    numbers = memoryview(slots).cast("I").tolist()
+    pages = page_digests_in(heap, numbers) if heap is not None else b""
+    return _digest((b"".join((facts, pages, bytes(map(bool, numbers)))),))
+
+
+# ---------------------------------------------------------------- back
+
+
+MakeLeaf: TypeAlias = Callable[[Packed, bytes, bytes], Leaf]  # of these slots, versions and marks
+
+
+class Borrowed(Small):
+    """A packed space for threads that read it: it uses the slot references of the `lender`."""
+
+    __slots__ = ("lender",)
+
+    def __init__(self, lender: Packed, slots: bytes, said: bytes) -> None:
+        super().__init__(lender.heap, slots, said)
+        self.lender = lender
+
+    def __del__(self) -> None:
+        """Does nothing, because the references belong to the lender."""
+
+
+def owned(packed: Packed, slots: bytes, said: bytes) -> Small:
+    """Returns a packed space with references of its own. Thread that applies."""
+    retain(packed.heap, slots)
+    return Small(packed.heap, slots, said)
+
+
+def unpack(packed: Packed, make: MakeLeaf = Borrowed) -> SpaceImage:
+    """Returns the image. Valid as long as the packed space exists. Any thread."""
+    raw, row, slots = packed.raw, packed.row, packed.slots
+    name, policy, said = lasting_of(raw, row)
+    lasting, rest = _lasting(said), _rest_of(raw, row)
+    slot_at = 0
+
+    def leaves_of(table: Table) -> Leaves:
+        nonlocal slot_at
+        leaves: Leaves = {}
+        for number, said in table:
+            after = slot_at + len(said) // 3
+            leaves[number] = make(packed, slots[slot_at:after], said)
+            slot_at = after
+        return leaves
+
+    live = leaves_of(_live_of(raw, row))
+    metas = lasting.snapshots
+    if rest.roots:
+        metas = tuple(replace(meta, root=root) for meta, root in zip(metas, rest.roots, strict=True))
+    snapshots = tuple(map(SnapshotImage, metas, map(leaves_of, lasting.tables)))
+    window = WindowImage(
+        row.first_lvc,
+        row.records,
+        row.first_lvc,
+        columns_of(raw[slots_at(row) + 4 * row.live : lasting_at(row)]),
+        {lvc: leaves_of(table) for lvc, table in rest.retained},
+    )
+    return SpaceImage(_meta_of(row, name, policy, lasting), live, snapshots, window)
+
+
+def _live_of(raw: bytes, row: Row) -> Table:
+    """Returns the page table of the live state."""
+    table, at = [], ROW.size
+    for _ in range(row.leaves):
+        number, few = LEAF.unpack_from(raw, at)
+        table.append((number, raw[at + LEAF.size : at + LEAF.size + 12 * few]))
+        at += LEAF.size + 12 * few
+    return tuple(table)
+
+
+def _rest_of(raw: bytes, row: Row) -> _Rest:
+    return _rest(raw[lasting_at(row) + row.lasting_bytes + 4 * (row.taken + row.retained) :])
+
+
+def _meta_of(row: Row, name: str, policy: PolicyRecord, lasting: _Look) -> SpaceMeta:
+    return SpaceMeta(
+        name=name,
+        uid=row.uid,
+        page_size=1 << row.page_shift,
+        max_pages=row.max_pages,
+        policy=kept_policy(policy, lasting.removed, row.seen, lasting.taken, lasting.gone, lasting.away),
+        created_ms=lasting.created_ms,
+        epoch=row.epoch,
+        lvc=row.lvc,
+        size=row.size,
+        pages=row.pages,
+        log_seq=row.log_seq,
+        forked_from=lasting.forked_from,
+        interval_due_ms=lasting.interval_due_ms,
+        snapshot_seq=lasting.snapshot_seq,
+        snapshot_lvc=lasting.snapshot_lvc,
+        context=Context(
+            row.interval,
+            row.baseline_interval,
+            row.last_snapshot,
+            row.baseline,
+            row.dirty_pages,
+            row.baseline_dirty_pages,
+            row.transactions,
+            row.chain,
+        ),
+    )
+
+
+class SpaceImages(Mapping[int, SpaceImage]):
+    """Images by uid. Packed ones are unpacked at each access, and the result is not kept."""
+
+    def __init__(self, images: dict[int, AnyImage], summary: Summary | None = None) -> None:
+        """`summary`: of the packed ones, if it has been made."""
+        self.images = images
+        self.summary = summary
+
+    def __getitem__(self, uid: int) -> SpaceImage:
+        image = self.images[uid]
+        return unpack(image) if isinstance(image, Packed) else image
+
+    def __contains__(self, uid: object) -> bool:
+        return uid in self.images
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.images)
+
+    def __len__(self) -> int:
+        return len(self.images)
+
+
+def stored_images(spaces: Mapping[int, SpaceImage]) -> Mapping[int, AnyImage]:
+    """Returns the same images, but packed ones as they are."""
+    return spaces.images if isinstance(spaces, SpaceImages) else spaces
+
+
+# ---------------------------------------------------------------- as a row of the checkpoint
+
+
+def store(packed: Packed, digest: bytes) -> bytes:
+    """Returns the row as the checkpoint stores it: with the digests of its pages, which the heap's file does not have,
+    and of the space."""
+    numbers = memoryview(packed.slots).cast("I").tolist()
+    return b"".join((packed.raw, page_digests_in(packed.heap, numbers), digest))
+
+
+class StoredPacked(NamedTuple):
+    """A stored row. `raw` is that of `Packed`; `pages` are digests, one for each of `slots`; `digest` is that of the
+    space."""
+
+    page_size: int
+    raw: bytes
+    slots: bytes
+    pages: bytes
+    digest: bytes
+
+
+def is_packed(value: bytes | memoryview) -> bool:
+    """Tells whether a stored row of a space is a packed one."""
+    return len(value) > 0 and value[0] == PACKED_VERSION
+
+
+class LoadedPacked(NamedTuple):
+    """Many loaded rows: page size, number of entries and `raw` for each row, and the other stored fields joined for
+    all."""
+
+    rows: Rows
+    page_sizes: npt.NDArray[np.int64]
+    entries: npt.NDArray[np.int64]
+    raws: list[bytes]
+    slots: U32
+    pages: U8
+    digests: bytes
+
+
+def load_all(values: Sequence[bytes], path: str, *, sum_bytes: int = 0) -> LoadedPacked:
+    """Inverse of `store` for many rows. Raises Corrupt. Does not check what `unpack` will check.
+
+    `sum_bytes`: of a checksum at the end of each value.
+    """
+    rows = Rows(values, path, sum_bytes)
+    pages = rows.ends - DIGEST_BYTES - DIGEST_BYTES * rows.slots
+    if (pages < rows.others_at + 4 * rows.others).any() or not np.isin(rows.fixed["page_shift"], range(12, 17)).all():
+        raise Corrupt(path, 0, "packed spaces", "one that is too short")
+    return LoadedPacked(
+        rows,
+        np.int64(1) << rows.fixed["page_shift"].astype(np.int64),
+        rows.slots,
+        [value[:size] for value, size in zip(values, (pages - rows.starts).tolist(), strict=True)],
+        rows.parts(rows.slots_in[0].ravel(), rows.slots_in[1].ravel(), 4).view(np.uint32).ravel(),
+        rows.parts(pages, rows.slots, DIGEST_BYTES),
+        rows.cut(rows.ends - DIGEST_BYTES, DIGEST_BYTES).tobytes(),
+    )
+
+
+class Rows:
+    """Many rows, one after the other, processed with one NumPy step for all: there may be millions."""
+
+    def __init__(self, raws: Sequence[bytes], path: str = "", sum_bytes: int = 0) -> None:
+        """`sum_bytes`: of the checksum after each row. Raises Corrupt."""
+        sizes = np.fromiter(map(len, raws), np.int64, len(raws))
+        if (sizes < ROW.size + sum_bytes).any():
+            raise Corrupt(path, 0, "packed spaces", "one without a head")
+        self.ends = np.cumsum(sizes) - sum_bytes
+        self.starts = self.ends + sum_bytes - sizes
+        self.all = np.frombuffer(b"".join(raws), np.uint8)
+        self.fixed = self.cut(self.starts, ROW.size).view(_ROWS).ravel()
+        live, self.others = self.of("live"), self.of("taken") + self.of("retained")
+        self.slots = live + self.others  # how many
+        slots_at = self.starts + ROW.size + LEAF.size * self.of("leaves") + 12 * live
+        self.records_at = slots_at + 4 * live
+        self.lasting_at = self.records_at + ENTRY.size * self.of("records")
+        self.others_at = self.lasting_at + self.of("lasting_bytes")
+        self.slots_in = np.stack((slots_at, self.others_at), 1), np.stack((live, self.others), 1)  # where, and how many
+
+    def of(self, field: str) -> npt.NDArray[np.int64]:
+        """Returns one field of all rows, as integers."""
+        return self.fixed[field].astype(np.int64)
+
+    def cut(self, starts: npt.NDArray[np.int64], size: int) -> npt.NDArray[np.uint8]:
+        """Returns `size` bytes from each of `starts` on."""
+        if size == 1 or not len(starts):
+            return self.all[starts].reshape(-1, size)
+        return np.lib.stride_tricks.sliding_window_view(self.all, size)[starts]
+
+    def places(self, starts: npt.NDArray[np.int64], counts: npt.NDArray[np.int64], size: int) -> npt.NDArray[np.int64]:
+        """Returns the places of parts of `size` bytes each: from each of `starts` on, as many as `counts` says."""
+        before = np.cumsum(counts) - counts
+        return np.repeat(starts - size * before, counts) + size * np.arange(int(counts.sum()))
+
+    def parts(self, starts: npt.NDArray[np.int64], counts: npt.NDArray[np.int64], size: int) -> npt.NDArray[np.uint8]:
+        """The bytes of these parts."""
+        return self.cut(self.places(starts, counts, size), size)
+
+    def blobs(self) -> npt.NDArray[np.uint64]:
+        """Returns the blob number of each undo record."""
+        records = self.places(self.records_at, self.of("records"), ENTRY.size)
+        return self.cut(records + _BLOB_AT, 8).view("<u8").ravel()
+
+    def names(self) -> list[str]:
+        sizes = self.all[self.lasting_at].astype(np.int64)
+        found = self.parts(self.lasting_at + LASTING.size, sizes + 1, 1).ravel()
+        found[np.cumsum(sizes + 1) - 1] = 0
+        return found.tobytes().decode().split("\0")[:-1]
+
+
+def load(value: bytes, path: str) -> StoredPacked:
+    """Inverse of `store` for one row."""
+    loaded = load_all([value], path)
+    slots, pages = loaded.slots.tobytes(), loaded.pages.tobytes()
+    return StoredPacked(int(loaded.page_sizes[0]), loaded.raws[0], slots, pages, loaded.digests)
+
+
+class Summary:
+    """Totals of many packed spaces that a start needs. Their rows are added many at a time; `names` are in the order of
+    `uids`."""
+
+    def __init__(self) -> None:
+        self.uids: list[int] = []
+        self.names: list[str] = []
+        self.specials: list[int] = []  # uids, as the next
+        self.retaining: list[int] = []
+        self.snapshots = 0
+        self.page_bytes = 0
+        self._weights: list[npt.NDArray[np.void]] = []
+        self._blobs: list[npt.NDArray[np.uint64]] = []
+
+    def add(self, uids: list[int], rows: Rows) -> None:
+        """Adds the rows of further spaces."""
+        fixed = rows.fixed
+        self.uids += uids
+        self.names += rows.names()
+        self.specials += fixed["uid"][fixed["is_special"] != 0].tolist()
+        self.retaining += fixed["uid"][fixed["retains"] != 0].tolist()
+        self.snapshots += int(rows.of("snapshots").sum())
+        self.page_bytes += int((rows.slots << rows.of("page_shift")).sum())
+        self._weights.append(fixed[list(WEIGHTS.names or ())].astype(WEIGHTS))
+        self._blobs.append(rows.blobs())
+
+    @property
+    def weights(self) -> npt.NDArray[np.void]:
+        """Weights of their undo windows, one `WEIGHTS` for each."""
+        return np.concatenate([np.empty(0, WEIGHTS), *self._weights])
+
+    @property
+    def blobs(self) -> npt.NDArray[np.uint64]:
+        """Blob numbers of all undo records."""
+        return np.concatenate([np.empty(0, np.uint64), *self._blobs])
+
+
+def summarize(images: Mapping[int, AnyImage]) -> Summary:
+    """Makes the summary of all packed images."""
+    found = Summary()
+    packed = ((uid, image.raw) for uid, image in images.items() if isinstance(image, Packed))
+    while some := list(islice(packed, ROWS_TOGETHER)):
+        found.add([uid for uid, _ in some], Rows([raw for _, raw in some]))
+    return found
+
+
+def check_packed(stored: StoredPacked, where: str) -> list[tuple[SnapshotMeta, list[tuple[int, bytes]]]]:
+    """Returns the snapshots of a stored space, with number and digest of each leaf. Raises Corrupt if the row is not
+    consistent."""
+    raw, absent = stored.raw, absent_digests(stored.page_size)
+    at = 0
+
+    def leaves_of(table: Table) -> list[tuple[int, bytes]]:
+        nonlocal at
+        leaves = []
+        for number, said in table:
+            after = at + len(said) // 12 * DIGEST_BYTES
+            leaves.append((number, leaf_digest(stored.pages[at:after] + absent[after - at :])))
+            at = after
+        return leaves
+
+    try:
+        row = Row._make(ROW.unpack_from(raw))
+        lasting = _lasting(lasting_of(raw, row)[2])
+        rest = _rest_of(raw, row)
+        leaves_of(_live_of(raw, row))
+        found = [leaves_of(table) for table in lasting.tables]
+        for _, table in rest.retained:
+            leaves_of(table)
+    except (msgspec.MsgspecError, UnicodeDecodeError, layout_error) as error:
+        raise Corrupt(where, 0, "a packed space", str(error)) from error
+    many = len(lasting.snapshots)
+    expected, there = (len(stored.pages), row.snapshots, many), (at, many, len(found))
+    if there != expected or len(rest.roots) not in (0, many):
+        raise Corrupt(where, 0, f"{expected} bytes of digests, snapshots, tables", there)
+    roots = rest.roots or (None,) * many
+    metas = [replace(meta, root=root) for meta, root in zip(lasting.snapshots, roots, strict=True)]
+    return list(zip(metas, found, strict=True))

@@ -1,0 +1,338 @@
+"""All spaces of a node: recently used ones as objects, every other as its packed image (node/state/packed.py).
+
+Looking a space up gives the object in both cases. Decisions of apply never depend on which it was.
+"""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from array import array
+from bisect import bisect_left, bisect_right, insort
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from typing import Final
+
+from lastgood_server.node.state.packed import RECORDS_MAX, AnyImage, Packed, Summary
+from lastgood_server.node.state.partly_unpacked import repack
+from lastgood_server.node.state.space import SpaceState
+from lastgood_server.node.undo.window import Weight
+from lastgood_server.wal.checks import invariant
+
+# How many spaces stay objects. Rolling back an update of 10,000 takes three times as long if each must be unpacked
+# first. But each space adds up to sixteen objects to the pauses of the garbage collector.
+OBJECTS_MAX: Final = 12_288
+TRIED_AT_ONCE: Final = 2  # spaces that may be packed for each that is used again
+UNPACKED_MAX: Final = 128  # before the collector has to look at them
+PIECE_NAMES: Final = 1_024
+GONE_FEW: Final = 64
+
+
+class Spaces:
+    """Storage of all spaces, accessed by `ByName` and `ByUid`. `images` are those of the last freeze or newer. The
+    image of a space without an object is always its present state."""
+
+    def __init__(self) -> None:
+        self.uids: dict[str, int] = {}
+        self.objects: OrderedDict[int, SpaceState] = OrderedDict()  # the longest unused first
+        self.images: dict[int, AnyImage] = {}
+        self.replaced: list[AnyImage] = []  # since the last freeze; the durable checkpoint may need their pages
+        self._newer = set[int]()  # uids of images that no freeze has seen: these can be freed when they are replaced
+        self.objects_max = OBJECTS_MAX
+        self.packed_snapshots = 0  # of living spaces, as far as no object has them
+        self.names = Names()
+        self.order = array("Q")  # uids, ascending; some may have gone
+        self._gone = 0  # so many of these
+        self._unpacked = 0  # since the collector looked
+        self.unpack_partly: Callable[[Packed], SpaceState] = _nothing_is_packed
+        self.open: Callable[[SpaceState], object] = lambda space: None  # unpacks what `unpack_partly` has left packed
+        self._written = set[int]()  # uids of spaces that went back into their rows after a write, lately
+        self.pack: Callable[[SpaceState], Packed | None] = lambda space: None  # None: it has to stay an object
+        self.let_go: Callable[[int], object] = lambda uid: None  # hears of each object that went
+
+    def add(self, space: SpaceState) -> None:
+        """Adds a new space, unless it is there already."""
+        if not self.order or space.uid > self.order[-1]:
+            self.order.append(space.uid)
+        self.objects[space.uid] = space
+        self._pack_some()
+
+    def remove(self, space: SpaceState) -> None:
+        """Removes a space for good. The checkpoint may still need its pages."""
+        del self.objects[space.uid]
+        self.replace(space.uid, None)
+        self._gone += 1
+        if self._gone > GONE_FEW + len(self.order) // 2:
+            self.order = array("Q", [uid for uid in self.order if uid in self.objects or uid in self.images])
+            self._gone = 0
+
+    def __len__(self) -> int:
+        return len(self.order) - self._gone
+
+    def name(self, name: str, uid: int) -> None:
+        """Gives the name to that space."""
+        self.uids[name] = uid
+        self.names.add(name)
+
+    def unname(self, name: str) -> None:
+        """Frees the name."""
+        del self.uids[name]
+        self.names.remove(name)
+
+    def rename_all(self, uids: dict[str, int]) -> None:
+        """Gives these names to these spaces, and frees all other names."""
+        self.uids.clear()
+        self.uids.update(uids)
+        self.names = Names(uids)
+
+    def replace(self, uid: int, image: AnyImage | None) -> None:
+        """Replaces the image of a space, or removes it."""
+        before = self.images.get(uid)
+        if before is image:
+            return
+        if uid not in self._newer:
+            self._newer.add(uid)
+            if before is not None:
+                self.replaced.append(before)
+        if image is not None:
+            self.images[uid] = image
+        else:
+            del self.images[uid]
+
+    def freeze(self, made: dict[int, AnyImage]) -> None:
+        """Takes the images of all spaces that changed since the last freeze."""
+        self.replaced += filter(None, map(self.images.get, made))
+        self.images.update(made)
+        self._newer.clear()
+
+    def take_replaced(self) -> list[AnyImage]:
+        """Returns the images that were replaced since the last call."""
+        replaced, self.replaced = self.replaced, []
+        return replaced
+
+    def weigh(self, uid: int) -> Weight | None:
+        """Returns the weight of a packed space's undo window."""
+        image = self.images.get(uid)
+        if not isinstance(image, Packed):
+            return None
+        row = image.row
+        return Weight(row.records, row.counted, row.retained_bytes, row.retains != 0)
+
+    def restore(self, images: dict[int, AnyImage], found: Summary, filed: set[int]) -> None:
+        """Loads the spaces of a whole state. The caller files those that are not packed, and each of `filed`."""
+        self.images = images
+        self.order = array("Q", sorted(images))
+        named = zip(found.names, found.uids, strict=True)
+        # The name of a deleted space may belong to another space by now.
+        self.uids.update(((name, uid) for name, uid in named if uid not in filed) if filed else named)
+        self.packed_snapshots = found.snapshots
+        self.names = Names(self.uids)
+
+    def uid_of(self, name: str) -> int | None:
+        """Returns the uid of the space that `ByName` finds by that name."""
+        return name.uid if type(name) is Deleted else self.uids.get(name)
+
+    def packed(self, uid: int | None) -> Packed | None:
+        """Returns the present state of a space that has no object."""
+        image = None if uid is None or uid in self.objects else self.images.get(uid)
+        return image if isinstance(image, Packed) else None
+
+    def page_size(self, uid: int) -> int:
+        """Returns the page size of a space, which stays packed; 0 if there is no such space."""
+        space = self.objects.get(uid) or self.packed(uid)
+        return 0 if space is None else space.heap.page_size
+
+    def use(self, uid: int) -> SpaceState | None:
+        """Makes the object of a packed space and returns it; None if there is no such space. The object may lack parts
+        that small writes don't need."""
+        image = self.images.get(uid)
+        if not isinstance(image, Packed):
+            return None
+        space = self.objects[uid] = self.unpack_partly(image)
+        self._pack_some()
+        self._collect()
+        return space
+
+    def _collect(self) -> None:
+        """Runs the garbage collector on young objects. By itself it only runs when the number of objects grows. Here as
+        many are freed as made, and it would find a hundred thousand young ones at once."""
+        self._unpacked += 1
+        if self._unpacked == UNPACKED_MAX:
+            self._unpacked = 0
+            if gc.isenabled():
+                gc.collect(1)
+
+    def opened(self, space: SpaceState | None) -> SpaceState | None:
+        """Adds the missing parts to a space's object."""
+        if space is not None and space.left is not None:
+            self.open(space)
+            if space.gone is None:
+                self.packed_snapshots -= len(space.snapshots)
+        return space
+
+    def find(self, name: str) -> SpaceState | None:
+        """Returns the space of that name for a small write. The object may lack other parts."""
+        uid = self.uids.get(name)
+        return None if uid is None else self.objects.get(uid) or self.use(uid)
+
+    def put_back(self, space: SpaceState) -> None:
+        """Packs a partly unpacked space again after a small write, unless that was done a short time ago."""
+        uid, written = space.uid, self._written
+        if uid in written or space.left is None or len(space.window) > RECORDS_MAX:
+            return
+        written.add(uid)
+        if len(written) > self.objects_max:
+            written.clear()
+        self.replace(uid, repack(space, space.left, for_good=True))
+        del self.objects[uid]
+        self.let_go(uid)
+
+    def _pack_some(self) -> None:
+        """Packs the longest unused spaces, so that there are not too many objects. Spaces in use stay objects."""
+        for _ in range(TRIED_AT_ONCE):
+            if len(self.objects) <= self.objects_max or not self.pack_oldest():
+                return
+
+    def pack_oldest(self) -> bool:
+        """Tries to pack the longest unused space. Returns whether there was one."""
+        if not self.objects:
+            return False
+        uid, space = self.objects.popitem(last=False)
+        image = self.pack(space)
+        if image is not None:
+            self.replace(uid, image)
+            counted = image.row.snapshots if space.left is None and space.gone is None else 0
+            there = weakref.ref(space)
+            del space
+            still = there()
+            if still is None:
+                self.packed_snapshots += counted
+                self.let_go(uid)
+                return True
+            space = still  # still referenced: its user would continue with a stale object
+        self.objects[uid] = space
+        return True
+
+
+def _nothing_is_packed(packed: Packed) -> SpaceState:
+    invariant(False, "who packs spaces unpacks them", name=packed.name)
+    raise AssertionError
+
+
+class ByUid(Mapping[int, SpaceState]):
+    """Spaces by uid."""
+
+    def __init__(self, spaces: Spaces) -> None:
+        self._spaces = spaces
+        self._object = spaces.objects.get
+
+    def get(self, uid: int, default: None = None) -> SpaceState | None:  # type: ignore[override]
+        return self._spaces.opened(self._object(uid) or self._spaces.use(uid))
+
+    def __getitem__(self, uid: int) -> SpaceState:
+        space = self.get(uid)
+        if space is None:
+            raise KeyError(uid)
+        return space
+
+    def __contains__(self, uid: object) -> bool:
+        return uid in self._spaces.objects or uid in self._spaces.images
+
+    def __iter__(self) -> Iterator[int]:
+        return filter(self.__contains__, self._spaces.order[:])
+
+    def __reversed__(self) -> Iterator[int]:
+        return filter(self.__contains__, reversed(self._spaces.order))
+
+    def __len__(self) -> int:
+        return len(self._spaces)
+
+
+class Deleted(str):
+    """Name by which this node's own readers find a deleted space that can be restored. Requests can't contain one,
+    because their names are plain text, and its text is no valid name."""
+
+    __slots__ = ("uid",)
+
+    def __new__(cls, name: str, uid: int) -> Deleted:
+        made = super().__new__(cls, f"{name} (deleted)")
+        made.uid = uid
+        return made
+
+    uid: int
+
+
+class ByName(Mapping[str, SpaceState]):
+    """Spaces by name."""
+
+    def __init__(self, spaces: Spaces) -> None:
+        self._spaces = spaces
+        self._uid = spaces.uids.get
+        self._object = spaces.objects.get
+
+    def get(self, name: str, default: None = None) -> SpaceState | None:  # type: ignore[override]
+        uid = self._uid(name)
+        if uid is None:
+            if type(name) is not Deleted:
+                return None
+            uid = name.uid
+        return self._spaces.opened(self._object(uid) or self._spaces.use(uid))
+
+    def __getitem__(self, name: str) -> SpaceState:
+        space = self.get(name)
+        if space is None:
+            raise KeyError(name)
+        return space
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._spaces.uids
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(list(self._spaces.uids))
+
+    def __len__(self) -> int:
+        return len(self._spaces.uids)
+
+
+class Names:
+    """Sorted names, in pieces, so that adding or removing one moves some hundreds of others and not a million."""
+
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        ordered = sorted(names)
+        self._pieces = [ordered[at : at + PIECE_NAMES] for at in range(0, len(ordered), PIECE_NAMES)]
+        self._firsts = [piece[0] for piece in self._pieces]
+
+    def add(self, name: str) -> None:
+        if not self._pieces:
+            self._pieces, self._firsts = [[name]], [name]
+            return
+        at = max(0, bisect_right(self._firsts, name) - 1)
+        piece = self._pieces[at]
+        insort(piece, name)
+        self._firsts[at] = piece[0]
+        if len(piece) > 2 * PIECE_NAMES:
+            self._pieces[at : at + 1] = [piece[:PIECE_NAMES], piece[PIECE_NAMES:]]
+            self._firsts.insert(at + 1, piece[PIECE_NAMES])
+
+    def remove(self, name: str) -> None:
+        at = bisect_right(self._firsts, name) - 1
+        piece = self._pieces[at]
+        del piece[bisect_left(piece, name)]
+        if piece:
+            self._firsts[at] = piece[0]
+        else:
+            del self._pieces[at], self._firsts[at]
+
+    def below(self, name: str) -> int:
+        """Returns how many names sort before that one, whether it exists or not."""
+        at = bisect_right(self._firsts, name) - 1
+        return 0 if at < 0 else sum(map(len, self._pieces[:at])) + bisect_left(self._pieces[at], name)
+
+    def since(self, start: str) -> Iterator[str]:
+        """Yields names from `start` on. Must not be continued after a name was added or removed."""
+        if not self._pieces:
+            return iter(())
+        at = max(0, bisect_right(self._firsts, start) - 1)
+        piece = self._pieces[at]
+        return chain(piece[bisect_left(piece, start) :], chain.from_iterable(self._pieces[at + 1 :]))

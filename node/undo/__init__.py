@@ -1,0 +1,1 @@
+"""Before-images: their bytes, and how many of them each space keeps."""

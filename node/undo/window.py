@@ -1,0 +1,840 @@
+"""Undo windows: the newest undo records of each space, which say how far back it can go change by change.
+
+A window has one record for each LVC, oldest first, without a gap. It knows the place of each record; the bytes are in
+the undo log. The records of one log entry are appended together (a blob). When a window, or all together, reach their
+bound, the oldest records are evicted. All nodes must evict the same, so that depends on counted sizes, never on the
+disk.
+"""
+
+from __future__ import annotations
+
+import heapq
+from array import array
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import groupby
+from operator import itemgetter
+from struct import Struct as Layout
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.pages.damage import LocalCorruption
+from lastgood_server.node.pages.page_table import Leaves
+from lastgood_server.node.tables.rows import Rows
+from lastgood_server.node.undo.record import HEAD, Pieces, UndoRecord, decode_record
+from lastgood_server.wal.checks import Corrupt, invariant
+from lastgood_server.wal.frame import HEAD_BYTES, SEGMENT_HEADER_BYTES
+from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog
+
+FEW_RECORDS: Final = 8  # dropped one by one
+
+
+class Entry(NamedTuple):
+    """Facts about one undo record."""
+
+    key: int  # Raft index << 12 | position of the operation: the global order
+    blob: int  # number of the blob that has the record
+    offset: int  # in the blob
+    length: int
+    counted: int  # bytes that count against the bounds
+    seq: int  # first log_seq
+    pages: int  # that undoing may have to copy
+
+
+ENTRY: Final = Layout("<QQIIQQI")
+ENTRIES: Final = np.dtype(list(zip(Entry._fields, ("<u8", "<u8", "<u4", "<u4", "<u8", "<u8", "<u4"), strict=True)))
+invariant(ENTRY.size == ENTRIES.itemsize == 44, "docs/format.md, table packed space", size=ENTRY.size)
+_pack_entry, _unpack_entry, _ENTRY_BYTES = ENTRY.pack, ENTRY.unpack_from, ENTRY.size
+
+
+class Blob(msgspec.Struct, gc=False, eq=False):
+    """Undo records of one log entry, as pieces of the undo log.
+
+    There may be more than a million blobs, if each entry has one small write. So the first piece, usually the only one,
+    is not a tuple, and the garbage collector does not track blobs: it would stop a leader for half a second.
+    """
+
+    live: int  # records that are still in a window
+    position: int  # of the first piece
+    nbytes: int
+    others: Pieces = ()
+
+    @classmethod
+    def of(cls, pieces: Pieces, live: int) -> Blob:
+        position, nbytes = pieces[0]
+        return cls(live, position, nbytes, pieces[1:])
+
+    @property
+    def pieces(self) -> Pieces:
+        return ((self.position, self.nbytes), *self.others)
+
+
+_NOTHING: Final[OrderedDict[int, Leaves]] = OrderedDict()  # shared by all windows that retain nothing
+
+
+class UndoWindow:
+    """Undo records of one space: an `Entry` for each, as bytes, oldest first. Entries before `head` are evicted, and
+    are cut off from time to time."""
+
+    __slots__ = ("bytes", "entries", "first_lvc", "head", "retained", "retained_bytes", "uid")
+
+    def __init__(self, uid: int, first_lvc: int, entries: bytes = b"", counted: int = 0) -> None:
+        """`counted`: bytes that the entries count together."""
+        self.uid = uid
+        self.first_lvc = first_lvc  # LVC of the oldest record
+        self.head = 0
+        self.bytes = counted  # of the records
+        self.entries = bytearray(entries)
+        self.retained = _NOTHING  # LVC of a record -> leaves that it keeps from being freed; ascending
+        self.retained_bytes = 0  # part of `bytes` that counts retained pages
+
+    def __len__(self) -> int:
+        return len(self.entries) // _ENTRY_BYTES - self.head
+
+    def entry(self, place: int) -> Entry:
+        """Returns the entry of a record; 0 is the oldest."""
+        return Entry._make(ENTRY.unpack_from(self.entries, (self.head + place) * ENTRY.size))
+
+    def stored_entries(self, start: int = 0, stop: int | None = None) -> bytes:
+        """Returns the entries of these records as they are stored."""
+        end = None if stop is None else (self.head + stop) * ENTRY.size
+        return bytes(self.entries[(self.head + start) * ENTRY.size : end])
+
+    def retain(self, lvc: int, leaves: Leaves) -> None:
+        """Keeps these leaves with the newest record, that of `lvc`: the whole state before a rollback, or leaves that a
+        new size has cut off."""
+        if self.retained is _NOTHING:
+            self.retained = OrderedDict()
+        self.retained[lvc] = leaves
+
+    @property
+    def from_lvc(self) -> int:
+        """The oldest LVC that the space can go back to."""
+        return self.first_lvc - 1
+
+    @property
+    def newest_lvc(self) -> int:
+        return self.first_lvc + len(self) - 1
+
+    @property
+    def newest_key(self) -> int:
+        """`Entry.key` of the newest record, 0 if there is none."""
+        return self.entry(len(self) - 1).key if len(self) else 0
+
+    def retained_by(self, lvc: int) -> int:
+        """Returns how many bytes the record of `lvc` counts for the pages that it retains."""
+        entry = self.entry(lvc - self.first_lvc)
+        return entry.counted - entry.length
+
+    def trim_much(self) -> None:
+        """Cuts evicted entries off if they are many."""
+        if self.head >= TRIM_RECORDS and self.head * 8 * _ENTRY_BYTES > len(self.entries):
+            del self.entries[: self.head * _ENTRY_BYTES]
+            self.head = 0
+
+    def excess(self, bytes_max: int, records_max: int) -> int:
+        """Returns how many of the oldest records must be evicted to keep the bounds; the newest stays."""
+        most = len(self) - 1
+        must = max(0, min(most, len(self) - records_max))
+        over = self.bytes - bytes_max
+        if over <= 0:
+            return must
+        # Each record counts at least its head, so there is no need to sum all of a long window.
+        sums = np.cumsum(entries_in(self.stored_entries(0, min(most, over // HEAD.size + 1)))["counted"])
+        return max(must, min(most, int(np.searchsorted(sums, np.uint64(over))) + 1))
+
+    def before(self, key: int) -> int:
+        """Returns how many of the records have a lower `Entry.key`."""
+        entries, places = self.entries, range(self.head * _ENTRY_BYTES, len(self.entries), _ENTRY_BYTES)
+        return bisect_left(places, key, key=lambda at: _unpack_entry(entries, at)[0])
+
+    def lvc_of_seq(self, seq: int) -> int:
+        """Returns the LVC of the record with that log_seq, or of the oldest one if `seq` is older."""
+        return self.first_lvc + max(0, bisect_right(range(len(self)), seq, key=lambda at: self.entry(at).seq) - 1)
+
+    def pages_since(self, lvc: int) -> int:
+        """Returns an upper bound of the pages that going back to `lvc` copies."""
+        return int(entries_in(self.stored_entries(max(0, lvc + 1 - self.first_lvc)))["pages"].sum(dtype=np.int64))
+
+
+def entries_in(raw: bytes) -> npt.NDArray[Any]:
+    """Returns entries of undo records as an array with a column for each field."""
+    return np.frombuffer(raw, ENTRIES)
+
+
+def columns_of(raw: bytes) -> tuple[bytes, ...]:
+    """Splits entries into columns. Checkpoints and transfers store large windows like that."""
+    found = entries_in(raw)
+    return tuple(found[name].tobytes() for name in Entry._fields)
+
+
+def entries_of(columns: Sequence[bytes]) -> bytes:
+    """Inverse of `columns_of`."""
+    found = np.empty(len(columns[0]) // 8, ENTRIES)
+    for name, column in zip(Entry._fields, columns, strict=True):
+        found[name] = np.frombuffer(column, ENTRIES[name])
+    return found.tobytes()
+
+
+BLOB_BYTES: Final = 16 << 10  # size of a blob of small records: all of it stays on the disk until its last record goes
+CHUNK_BYTES: Final = 4 << 20  # longest piece of a blob that the undo log is given at once
+JOINED_BYTES: Final = 4 << 20  # of records that are read together
+TRIM_RECORDS: Final = 64  # evicted entries that may stay in a window, or one for 7 others
+EVICTED_MAX: Final = 8_192  # records of other spaces that one transaction evicts at once
+SLICE_RECORDS: Final = 1_024  # dropped between two looks at the clock
+RANKED_MIN: Final = 64  # spaces whose ranks are looked up together when the common bound is near
+RANKED_AHEAD: Final = 4  # the same for pages that records retain, with each such record
+SKIPPED_MAX: Final = 64  # spaces without older records than those of this operation; if more, the next one evicts
+
+
+class RecordLog(Protocol):
+    """The methods of wal.undo.UndoLog that are used here."""
+
+    readers: int
+
+    def append(self, record: bytes) -> int: ...
+    def read(self, position: int) -> bytes: ...
+    def release(self, position: int, nbytes: int) -> None: ...
+
+
+class Weight(NamedTuple):
+    """Size of a window, for choosing the space whose records are dropped next."""
+
+    records: int
+    bytes: int
+    retained_bytes: int
+    retains: bool  # whether records of it retain pages
+
+
+WEIGHTS: Final = np.dtype([("records", "<u4"), ("counted", "<i8"), ("retained_bytes", "<i8"), ("retains", "u1")])
+
+
+class UndoBook:
+    """All windows of a node over one undo log, with the bound on their sum.
+
+    `windows` has those of unpacked spaces. For a packed space (node/state/packed.py), `weigh` returns the weight of its
+    window, and `use` unpacks it.
+    """
+
+    def __init__(self, log: RecordLog, limits: StateLimits) -> None:
+        self.log = log
+        self.limits = limits
+        self.windows: dict[int, UndoWindow] = {}
+        self.weigh: Callable[[int], Weight | None] = lambda uid: None
+        self.use: Callable[[int], object] = lambda uid: None
+        self.blobs: dict[int, Blob] = {}
+        self.bytes = 0  # counted, of all windows, without `retained_bytes`
+        self.retained_bytes = 0  # counted, of pages that records retain by reference
+        self.added = 0  # records since this node has this state: one for each change
+        self._fair = False  # see `share_fairly`
+        self._queue = EvictionQueue()
+        self._retained_queue = EvictionQueue()
+        self._blob_no = 1  # of the entry that is being applied
+        self._parts: list[bytes] = []
+        self._part_bytes = 0
+        self._part_live = 0
+        self.author = 0  # author of the next records, 0 = none
+        self._cached_blob = 0
+        self._cache = memoryview(b"")
+        self._cut_uids: set[int] = set()  # uids whose window the common bound has cut since the last freeze
+        self.table = Rows[int, Pieces](self._pieces, lambda: self.blobs, lambda: self._blob_no - 1)
+
+    # ------------------------------------------------------------ writing
+
+    def open(self, uid: int, lvc: int) -> UndoWindow:
+        """A window without records for a space that stands at `lvc`."""
+        window = self.windows[uid] = UndoWindow(uid, lvc + 1)
+        return window
+
+    def append(
+        self,
+        window: UndoWindow,
+        *,
+        key: int,
+        record: bytes,
+        counted: int,
+        seq: int,
+        pages: int,
+        bytes_max: int,
+        rest: Sequence[bytes] = (),
+    ) -> None:
+        """Adds the record of the next LVC and drops what the bounds no longer allow; the newest record stays.
+
+        Evicts at most EVICTED_MAX records of other spaces; after a transaction that may need more, call
+        `evict_in_slices`. `rest`: further parts of the record; to join them here would take long.
+        """
+        length = len(record) + sum(map(len, rest))
+        self.add(window, key, record, counted, seq, pages, length)
+        self._parts.extend(rest)
+        if window.retained and window.newest_lvc in window.retained:
+            self.bytes -= counted - length
+            self.retained_bytes += counted - length
+            window.retained_bytes += counted - length
+            self._retained_queue.outdated.add(window.uid)
+            if 2 * self.retained_bytes > self.limits.undo_bytes_total:  # or the first eviction would rank all at once
+                self._retained_queue.update(self._retained_rank, RANKED_AHEAD)
+        self.keep_bounds(window, key, bytes_max)
+
+    def add(
+        self, window: UndoWindow, key: int, record: bytes, counted: int, seq: int, pages: int, length: int = 0
+    ) -> None:
+        """Adds a record without evicting any. `length`: if more parts of it follow.
+
+        Call `keep_bounds` afterwards. One call is enough for several records, as long as neither sum of the book is
+        above the common bound: it evicts the same as a call after each record.
+        """
+        length = length or len(record)
+        if self._part_bytes and BLOB_BYTES < self._part_bytes + length <= CHUNK_BYTES:  # longer ones go in slices
+            self.flush()
+        self._parts.append(record)
+        window.entries += _pack_entry(key, self._blob_no, self._part_bytes, length, counted, seq, pages)
+        self._part_bytes += length
+        self._part_live += 1
+        self.added += 1
+        window.bytes += counted
+        self.bytes += counted
+
+    def keep_bounds(self, window: UndoWindow, key: int, bytes_max: int) -> None:
+        """Evicts records that the bounds no longer allow, after a record of `key` was added."""
+        self._queue.outdated.add(window.uid)
+        records_max = self.limits.undo_records_max
+        if window.bytes > bytes_max or len(window) > records_max:
+            # Usually each new record evicts one old record.
+            for _ in range(FEW_RECORDS if len(window) < records_max + FEW_RECORDS else 0):
+                if len(window) == 1 or (window.bytes <= bytes_max and len(window) <= records_max):
+                    break
+                self._drop_oldest(window)
+            else:
+                self._evict(window, window.excess(bytes_max, records_max))
+        if len(self._queue.outdated) >= RANKED_MIN and self._is_nearly_full():
+            self._queue.update(self._rank, RANKED_MIN)
+        if self.bytes > self.limits.undo_bytes_total:
+            self._evict_any(key, EVICTED_MAX)
+        if self.retained_bytes > self.limits.undo_bytes_total:
+            self._evict_retaining(key, EVICTED_MAX)
+
+    def _is_nearly_full(self) -> bool:
+        """True if the common bound will soon evict records."""
+        return 8 * self.bytes > 7 * self.limits.undo_bytes_total
+
+    def _drop_oldest(self, window: UndoWindow) -> None:
+        """Drops one record, like `_evict`."""
+        if window.first_lvc in window.retained:
+            self._evict(window, 1)
+            return
+        _, number, _, _, counted, _, _ = _unpack_entry(window.entries, window.head * _ENTRY_BYTES)
+        window.bytes -= counted
+        self.bytes -= counted
+        window.head += 1
+        window.first_lvc += 1
+        blob = self.blobs.get(number)
+        if blob is not None and blob.live > 1:
+            blob.live -= 1
+        else:
+            self._release(number, 1)
+        if window.head >= TRIM_RECORDS:
+            window.trim_much()
+
+    def _evict(self, window: UndoWindow, records: int) -> None:
+        """Drops the oldest `records` of a window."""
+        dropped = list(ENTRY.iter_unpack(window.stored_entries(0, records)))
+        counted = sum(map(itemgetter(4), dropped))
+        while window.retained and (lvc := next(iter(window.retained))) < window.first_lvc + records:
+            retained_bytes = window.retained_by(lvc)
+            self.bytes += retained_bytes
+            self.retained_bytes -= retained_bytes
+            window.retained_bytes -= retained_bytes
+            del window.retained[lvc]
+        window.bytes -= counted
+        self.bytes -= counted
+        window.head += records
+        window.first_lvc += records
+        self._release_all(dropped)
+        window.trim_much()
+
+    def share_fairly(self) -> None:
+        """From now on the common bound evicts records of the space that uses most. Before, it evicted the oldest record
+        of all spaces."""
+        self._fair = True
+        self._order()
+
+    def _rank(self, uid: int) -> int | None:
+        """Rank of a space in the eviction queue; None if it has no records."""
+        window = self.windows.get(uid)
+        if window is None:
+            weight = self.weigh(uid)  # packed spaces exist only from level FAIR on
+            return None if weight is None or not weight.records else weight.retained_bytes - weight.bytes
+        if not len(window):
+            return None
+        return window.retained_bytes - window.bytes if self._fair else window.entry(0).key
+
+    def _retained_rank(self, uid: int) -> int | None:
+        """The same in the queue of spaces whose records retain pages."""
+        window = self.windows.get(uid)
+        if window is None:
+            weight = self.weigh(uid)
+            return None if weight is None or not weight.retains else -weight.retained_bytes
+        if not window.retained:
+            return None
+        return -window.retained_bytes if self._fair else _first_retained(window)[0]
+
+    def _window(self, uid: int) -> UndoWindow:
+        if uid not in self.windows:
+            self.use(uid)
+        return self.windows[uid]
+
+    def _order(self) -> None:
+        self._queue.restart(self.windows)
+        self._retained_queue.restart(self.windows)
+
+    def _evict_retaining(self, newest_key: int, records_max: int) -> None:
+        """Drops undo records that retain pages, and those before them in their windows, until the retained pages fit
+        into `undo_bytes_total`. Drops at most `records_max`, and none of `newest_key`."""
+        skipped: list[int] = []
+        while self.retained_bytes > self.limits.undo_bytes_total and records_max > 0 and len(skipped) < SKIPPED_MAX:
+            uid = self._retained_queue.first(self._retained_rank)
+            if uid is None:
+                break
+            window = self._window(uid)
+            key, lvc = _first_retained(window)
+            if key == newest_key:
+                skipped.append(self._retained_queue.skip_first())
+                continue
+            records = min(lvc + 1 - window.first_lvc, records_max)
+            records_max -= records
+            self._evict(window, records)
+            self._cut_uids.add(uid)
+        self._retained_queue.outdated.update(skipped)
+
+    def evict_in_slices(self, newest_key: int) -> Iterator[None]:
+        """Evicts old records of all spaces until the common bound holds, after a large transaction. In slices."""
+        while self._evict_any(newest_key, SLICE_RECORDS):
+            yield
+
+    def _evict_any(self, newest_key: int, records_max: int) -> bool:
+        """Evicts up to `records_max` old records until the common bound is kept, but none of `newest_key`. Returns True
+        if more must be evicted."""
+        skipped: list[int] = []
+        more = False
+        while self.bytes > self.limits.undo_bytes_total and len(skipped) < SKIPPED_MAX:
+            uid = self._queue.first(self._rank)
+            if uid is None:
+                break
+            window = self._window(uid)
+            if window.entry(0).key == newest_key:
+                skipped.append(self._queue.skip_first())
+                continue
+            if not records_max:
+                more = True
+                break
+            records_max -= 1
+            self._drop_oldest(window)
+            self._cut_uids.add(uid)
+        self._queue.outdated.update(skipped)
+        return more
+
+    def drop(self, uid: int) -> Iterator[None]:
+        """Forgets a space's window, in slices."""
+        window = self.windows.pop(uid)
+        self.bytes -= window.bytes - window.retained_bytes
+        self.retained_bytes -= window.retained_bytes
+        self._queue.outdated.discard(uid)
+        self._retained_queue.outdated.discard(uid)
+        for start in range(0, len(window), SLICE_RECORDS):
+            self._release_all(ENTRY.iter_unpack(window.stored_entries(start, min(start + SLICE_RECORDS, len(window)))))
+            yield
+
+    def _release_all(self, entries: Iterable[tuple[Any, ...]]) -> None:
+        """Releases these records in the undo log, those of one blob together."""
+        for number, gone in groupby(map(itemgetter(1), entries)):
+            self._release(number, len(list(gone)))
+
+    def _release(self, blob_no: int, many: int) -> None:
+        if blob_no == self._blob_no:
+            self._part_live -= many
+            return
+        blob = self.blobs[blob_no]
+        blob.live -= many
+        if blob.live == 0:
+            del self.blobs[blob_no]
+            self.table.changed.add(blob_no)
+            for position, nbytes in blob.pieces:
+                self.log.release(position, nbytes)
+
+    def move_blob(self, number: int) -> None:
+        """Copies a blob to the end of the undo log, so that its old segment can be dropped. `blobs` stays in the order
+        of positions. Raises wal.checks.Corrupt, with nothing changed.
+        """
+        blob = self.blobs[number]
+        records = [self.log.read(position) for position, _ in blob.pieces]
+        left, moved = blob.pieces, [(self.log.append(record), len(record)) for record in records]
+        (blob.position, blob.nbytes), *others = moved
+        blob.others = tuple(others)
+        for position, nbytes in left:
+            self.log.release(position, nbytes)
+        del self.blobs[number]
+        self.blobs[number] = blob
+        self.table.changed.add(number)
+
+    def flush(self) -> None:
+        """Appends the records of the present entry to the undo log, in one piece unless they are very long."""
+        for _ in self.flush_in_slices():
+            pass
+
+    def flush_in_slices(self) -> Iterator[None]:
+        """Like `flush`, but yields after each of several appends. Nothing may use this object in between."""
+        if not self._parts:
+            return
+        if self._part_live:
+            pieces: list[tuple[int, int]] = []
+            for chunk in _chunks(self._parts, self._part_bytes):
+                if pieces:
+                    yield
+                pieces.append((self.log.append(chunk), len(chunk)))
+            self.blobs[self._blob_no] = Blob.of(tuple(pieces), self._part_live)
+            self.table.changed.add(self._blob_no)
+        self._parts = []
+        self._part_bytes = 0
+        self._part_live = 0
+        self._blob_no += 1
+
+    # ------------------------------------------------------------ reading
+
+    def joined(self, window: UndoWindow, newest: int, oldest: int) -> tuple[memoryview, npt.NDArray[np.int64]]:
+        """Reads records from the LVC `newest` down to before `oldest`, at least one and about JOINED_BYTES. Returns
+        their bytes, joined, and where each begins. All must be in the window. Raises wal.checks.Corrupt.
+        """
+        start, stop = newest - window.first_lvc, oldest - window.first_lvc
+        whole = stop >= -1 and start < len(window)
+        invariant(whole, "the records are in the window", newest=newest, oldest=oldest, uid=window.uid)
+        found: list[bytes | memoryview] = []
+        starts: list[int] = []
+        nbytes = 0
+        for at in range(start, stop, -1):
+            entry = window.entry(at)
+            if found and nbytes + entry.length > JOINED_BYTES:
+                break
+            found.append(self._record(entry))
+            starts.append(nbytes)
+            nbytes += entry.length
+        raw = found[0] if len(found) == 1 else b"".join(found)
+        return memoryview(raw), np.array(starts, np.int64)
+
+    def raw(self, window: UndoWindow, lvc: int) -> memoryview:
+        """Bytes of the record of `lvc`, which must be in the window. Raises wal.checks.Corrupt."""
+        at = lvc - window.first_lvc
+        invariant(0 <= at < len(window), "the record is in the window", lvc=lvc, uid=window.uid)
+        return memoryview(self._record(window.entry(at)))
+
+    def _record(self, entry: Entry) -> bytes | memoryview:
+        if entry.blob != self._cached_blob:
+            self._load(entry.blob)
+        record = self._cache[entry.offset : entry.offset + entry.length]
+        # A copy: a view would keep the whole blob in memory.
+        return bytes(record) if len(record) < len(self._cache) else record
+
+    def read_ahead(self, window: UndoWindow, lvc: int) -> Iterator[None]:
+        """Reads the blob with the record of `lvc`, so that `joined` finds it in memory. In slices: it may have 64 MiB.
+
+        Raises wal.checks.Corrupt.
+        """
+        blob_no = window.entry(lvc - window.first_lvc).blob
+        if blob_no not in (self._blob_no, self._cached_blob):
+            yield from self._read_blob(blob_no)
+
+    def _load(self, blob_no: int) -> None:
+        if blob_no == self._blob_no:
+            self.flush()
+        for _ in self._read_blob(blob_no):
+            pass
+
+    def _read_blob(self, blob_no: int) -> Iterator[None]:
+        pieces = self.blobs[blob_no].pieces
+        if len(pieces) == 1:
+            whole = memoryview(self._piece(*pieces[0]))
+        else:
+            whole, stop = memoryview(bytearray(sum(nbytes for _, nbytes in pieces))), 0
+            for number in range(len(pieces)):
+                piece = self._piece(*self.blobs[blob_no].pieces[number])  # where it is now: it may have been moved
+                start, stop = stop, stop + len(piece)
+                whole[start:stop] = piece
+                yield
+        self._cache, self._cached_blob = whole, blob_no
+
+    def _piece(self, position: int, nbytes: int) -> bytes:
+        # If an old copy of a segment was restored, its records are whole, but not the expected ones.
+        piece = self.log.read(position)
+        if len(piece) != nbytes:
+            raise LocalCorruption(f"the undo record at {position:#x} has {len(piece)} bytes, {nbytes} were written")
+        return piece
+
+    def read(self, window: UndoWindow, lvc: int) -> UndoRecord:
+        """The record of `lvc`, decoded."""
+        record = decode_record(self.raw(window, lvc))
+        found = record.head.uid, record.head.lvc
+        invariant(found == (window.uid, lvc), "an undo record is that of its LVC", lvc=lvc)
+        return record
+
+    # ------------------------------------------------------------ freezing and recovery
+
+    @property
+    def next_blob(self) -> int:
+        return self._blob_no
+
+    def _pieces(self, number: int) -> Pieces | None:
+        blob = self.blobs.get(number)
+        return None if blob is None else blob.pieces
+
+    def is_cut(self, uid: int) -> bool:
+        """True if the next `take_cut` returns that space."""
+        return uid in self._cut_uids
+
+    def take_cut(self) -> set[int]:
+        """Returns the spaces from which the common bound has evicted records since the last call."""
+        cut, self._cut_uids = self._cut_uids, set()
+        return cut
+
+    def restore(
+        self,
+        windows: dict[int, UndoWindow],
+        blobs: dict[int, Blob],
+        blob_no: int,
+        *,
+        fair: bool,
+        packed: npt.NDArray[np.uint64],
+        weights: npt.NDArray[np.void],
+    ) -> None:
+        """Loads the windows of a checkpoint. `packed`: uids of packed spaces, which have no window here, with their
+        `WEIGHTS`."""
+        self.windows = windows
+        self.blobs = blobs
+        self._blob_no = blob_no
+        counted, retained_bytes = weights["counted"], weights["retained_bytes"]
+        self.retained_bytes = int(retained_bytes.sum()) + sum(window.retained_bytes for window in windows.values())
+        self.bytes = int(counted.sum()) + sum(window.bytes for window in windows.values()) - self.retained_bytes
+        self._fair = fair
+        paying = weights["records"] != 0
+        self._queue.restore(packed[paying], (retained_bytes - counted)[paying])
+        self._queue.outdated.update(windows)
+        self._retained_queue.outdated.update(windows, packed[weights["retains"] != 0].tolist())
+        if self._is_nearly_full():
+            self._queue.update(self._rank, len(self._queue.outdated))
+        self._cached_blob = 0
+
+
+class NoBook(UndoBook):
+    """Discards undo records, for changes of copies that are only read."""
+
+    def append(self, window: UndoWindow, **rest: Any) -> None:
+        """Discards the record."""
+
+
+def _first_retained(window: UndoWindow) -> tuple[int, int]:
+    """Returns key and LVC of the oldest record that retains pages. There must be one."""
+    lvc = next(iter(window.retained))
+    return window.entry(lvc - window.first_lvc).key, lvc
+
+
+def _chunks(parts: list[bytes], total: int) -> Iterator[bytes]:
+    """Joins all parts and yields them in pieces of CHUNK_BYTES."""
+    if total <= CHUNK_BYTES:
+        yield b"".join(parts)
+        return
+    chunk: list[bytes | memoryview] = []
+    size = 0
+    for part in parts:
+        rest = memoryview(part)
+        while size + len(rest) >= CHUNK_BYTES:
+            chunk.append(rest[: CHUNK_BYTES - size])
+            rest = rest[CHUNK_BYTES - size :]
+            yield b"".join(chunk)
+            chunk, size = [], 0
+        chunk.append(rest)
+        size += len(rest)
+    if size:
+        yield b"".join(chunk)
+
+
+THIN_RATIO: Final = 0.25  # a segment with a smaller share of live records is compacted
+COPY_BYTES_MAX: Final = 1 << 20  # copied for one checkpoint, on the loop
+# If the segments take more than this many times `undo_bytes_total`, they are also compacted between checkpoints, with
+# the bounds below.
+FULL_RATIO: Final = 2
+FULL_THIN_RATIO: Final = 0.5
+FULL_COPY_BYTES_MAX: Final = 256 << 10  # at a time
+
+
+class UndoCompactor:
+    """Frees disk space of the undo log: copies live records out of segments that have few, so that these can be
+    dropped."""
+
+    def __init__(self, undo: UndoLog, positions: Mapping[int, int], next_blob: int) -> None:
+        """`positions`: of all blobs that a restored state has; the next one gets the number `next_blob`."""
+        self._undo = undo
+        self._next_blob = next_blob
+        self._segments: dict[int, deque[int]] = {}  # segment -> blobs that begin there; some have no live records now
+        for position, number in sorted(zip(positions.values(), positions, strict=True)):
+            self._add_blob(number, position)
+
+    def _add_blob(self, number: int, position: int) -> None:
+        segment = position >> OFFSET_BITS
+        numbers = self._segments.get(segment)
+        if numbers is None:
+            numbers = self._segments[segment] = deque()
+        numbers.append(number)
+
+    def forget(self, segments: Iterable[int]) -> None:
+        """Forgets segments that were dropped."""
+        for segment in segments:
+            self._segments.pop(segment, None)
+
+    def compact_if_large(self, book: UndoBook) -> None:
+        """Copies a few records if the segments take too much disk space. To do it only at checkpoints is too slow if
+        records of quiet spaces lie among many of busy ones."""
+        if self._undo.bytes_in_live_segments > FULL_RATIO * book.limits.undo_bytes_total:
+            self.compact(book, FULL_THIN_RATIO, FULL_COPY_BYTES_MAX)
+
+    def compact(self, book: UndoBook, thin_ratio: float = THIN_RATIO, left: int = COPY_BYTES_MAX) -> None:
+        """Copies live records out of segments with few, at most `left` bytes and as far as there is room."""
+        for number in range(self._next_blob, book.next_blob):
+            if number in book.blobs:
+                self._add_blob(number, book.blobs[number].position)
+        self._next_blob = book.next_blob
+        for segment in sorted(self._undo.thin_segments(thin_ratio)):
+            left = self._copy(segment, book, left)
+            if left < 0:
+                return
+
+    def _copy(self, segment: int, book: UndoBook, left: int) -> int:
+        """Copies records out of one segment. Returns how many bytes may still be copied; a negative number ends the
+        round."""
+        undo, numbers = self._undo, self._segments.get(segment, deque())
+        staying = []
+        while numbers and left >= 0:
+            number = numbers.popleft()
+            blob = book.blobs.get(number)
+            if blob is None:
+                continue
+            staying.append(number)
+            nbytes = sum(HEAD_BYTES + size for _, size in blob.pieces)
+            if nbytes > undo.config.segment_bytes - SEGMENT_HEADER_BYTES:
+                continue
+            if not undo.make_room(nbytes):
+                left = -1
+                break
+            left -= nbytes
+            with suppress(Corrupt):  # the blob stays in place; the scrub or a reader reports the damage
+                book.move_blob(number)
+                self._add_blob(staying.pop(), blob.position)
+        numbers.extendleft(reversed(staying))
+        return left
+
+
+# ------------------------------------------------------------------
+# Chooses the space whose undo records are dropped when all spaces together reach a bound.
+
+FEW: Final = 64  # outdated entries that are kept, besides as many as there are current ones
+MOVED_AT_ONCE: Final = 4
+
+Rank = Callable[[int], int | None]  # uid -> rank; None if the space has no records to evict
+QueueEntry = tuple[int, int, int]  # rank or a lower one, uid, number of the entry
+
+
+class EvictionQueue:
+    """Uids by rank, lowest rank first, then lowest uid. The order depends only on the ranks, so a node that has just
+    restored its state evicts the same as all others.
+
+    A rank may rise at any time. If it may have fallen, or the uid is new, the caller adds the uid to `outdated`, which
+    is cheap. `first` looks these ranks up, or `update` earlier. No call takes long, even with a million uids.
+    """
+
+    def __init__(self) -> None:
+        self.outdated: set[int] = set()
+        self._current: dict[int, int] = {}  # uid -> number of its current entry; all others are outdated
+        self._heap: list[QueueEntry] = []
+        self._older: list[QueueEntry] = []  # a heap too, whose current entries move to the other one, some at a time
+        self._number = 0
+        self._drop_restored()
+
+    def restore(self, uids: npt.NDArray[np.uint64], ranks: npt.NDArray[np.int64]) -> None:
+        """Loads all ranks of a restored state."""
+        order = np.lexsort((uids, ranks))
+        self._restored_uids = array("Q", uids[order].tobytes())
+        self._restored_ranks = array("q", ranks[order].tobytes())
+
+    def update(self, rank: Rank, many: int) -> None:
+        """Looks up the ranks of up to `many` outdated uids."""
+        for _ in range(min(many, len(self.outdated))):
+            uid = self.outdated.pop()
+            self._enqueue(uid, rank(uid))
+
+    def first(self, rank: Rank) -> int | None:
+        """Returns the uid whose records are evicted next, None if there are no records."""
+        self.update(rank, len(self.outdated))
+        while (lowest := self._lowest()) is not None:
+            queued_rank, uid, _ = lowest
+            now = rank(uid)
+            if now == queued_rank:
+                return uid
+            self._enqueue(uid, now)
+        return None
+
+    def skip_first(self) -> int:
+        """Removes and returns the first uid, because its records can't be evicted now. The caller adds it to `outdated`
+        later."""
+        lowest = self._lowest()
+        uid = lowest[1] if lowest is not None else 0
+        self._enqueue(uid, None)
+        return uid
+
+    def restart(self, uids: Iterable[int]) -> None:
+        """Begins again, because all ranks have changed. `uids`: those that may have records."""
+        self._current, self._heap, self._older = {}, [], []
+        self._drop_restored()
+        self.outdated.update(uids)
+
+    def _drop_restored(self) -> None:
+        """Forgets the ranks of a restored state."""
+        # Uids of a restored state, in order. Filing a million of them would take longer than the rest of a start.
+        self._restored_uids, self._restored_ranks = array("Q"), array("q")
+        self._restored_at = 0  # places before this one are done
+        self._refiled: set[int] = set()  # uids whose place among the restored ones is outdated
+
+    def _lowest(self) -> QueueEntry | None:
+        """Returns the lowest current entry."""
+        current = self._current
+        for heap in (self._heap, self._older):
+            while heap and current.get(heap[0][1]) != heap[0][2]:
+                heapq.heappop(heap)
+        lowest = [heap[0] for heap in (self._heap, self._older) if heap]
+        at, uids = self._restored_at, self._restored_uids
+        while at < len(uids) and uids[at] in self._refiled:
+            at += 1
+        self._restored_at = at
+        if at < len(uids):
+            lowest.append((self._restored_ranks[at], uids[at], 0))
+        elif at:
+            self._drop_restored()
+        return min(lowest, default=None)
+
+    def _enqueue(self, uid: int, rank: int | None) -> None:
+        if self._restored_uids:
+            self._refiled.add(uid)
+        if rank is None:
+            self._current.pop(uid, None)
+            return
+        self._number += 1
+        self._current[uid] = self._number
+        heapq.heappush(self._heap, (rank, uid, self._number))
+        for _ in range(min(MOVED_AT_ONCE, len(self._older))):
+            entry = self._older.pop()  # without its last element a heap is still a heap
+            if self._current.get(entry[1]) == entry[2]:
+                heapq.heappush(self._heap, entry)
+        if not self._older and len(self._heap) > 2 * len(self._current) + FEW:
+            self._older, self._heap = self._heap, []

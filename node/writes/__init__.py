@@ -1,0 +1,1 @@
+"""Changes of spaces and keys, as apply makes them."""

@@ -1,0 +1,1 @@
+"""The way to the nodes: addresses, retries, HTTP and the WebSocket stream."""

@@ -1,0 +1,1 @@
+"""Threads, background tasks and forks of the program that uses the client."""

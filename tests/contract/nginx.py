@@ -1,0 +1,8 @@
+"""The nginx of this machine, and settings that keep its files in one folder."""
+
+from __future__ import annotations
+
+import shutil
+
+NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
+TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")  # what NGINX would make elsewhere

@@ -1,0 +1,84 @@
+"""Clusters for tests: one that files share, one for a file, one for a test. Clients, and a space to try things on."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import ExitStack
+
+import pytest
+
+from lastgood_server.tools.local import LocalCluster
+from tests.system import forks
+from tests.system.contract_client import Client
+from tests.system.users import User
+
+SETTINGS = {
+    "events_kept": 64,
+    "undo_records_max": 12,
+    "request_timeout_ms": 1500,
+    "journal_bytes_max": 4 * 1024 * 1024,
+}
+NAMES = (f"room-{number}" for number in itertools.count(1))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def nodes_start_as_forks():
+    before, LocalCluster.start_process = LocalCluster.start_process, staticmethod(forks.start)
+    yield
+    LocalCluster.start_process = before
+    forks.end()
+
+
+@pytest.fixture(scope="session")
+def contract_cluster(tmp_path_factory):
+    with LocalCluster.create(tmp_path_factory.mktemp("contract"), settings=SETTINGS).up() as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def running(request, tmp_path_factory):
+    """Three nodes for the tests of one file. The file may name NODES and NODE_SETTINGS."""
+    nodes, settings = getattr(request.module, "NODES", 3), getattr(request.module, "NODE_SETTINGS", None)
+    with LocalCluster.create(tmp_path_factory.mktemp("running"), nodes=nodes, settings=settings).up() as made:
+        yield made
+
+
+@pytest.fixture
+def whole(running):
+    """The cluster of the file, with all nodes back that an earlier test has paused or killed."""
+    for node_id in running.ids:
+        running.resume(node_id)
+    running.start()
+    running.wait_ready()
+    return running
+
+
+@pytest.fixture
+def started(tmp_path):
+    """`started(**options)` returns a ready cluster that ends with the test. Options: see `LocalCluster.create`."""
+    with ExitStack() as clusters:
+        folders = (tmp_path / f"cluster-{number}" for number in itertools.count(1))
+        yield lambda **options: clusters.enter_context(LocalCluster.create(next(folders), **options).up())
+
+
+@pytest.fixture
+def user(contract_cluster, tmp_path):
+    return User(contract_cluster, tmp_path)
+
+
+@pytest.fixture(scope="session")
+def api(contract_cluster):
+    return Client({node.id: node.http for node in contract_cluster.nodes})
+
+
+@pytest.fixture
+def room(api):
+    """A space with three writes, snapshot 1 `@v1`, one more write, snapshot 2 `@v2`. LVC 4, size 9000."""
+    name = next(NAMES)
+    api.good("PUT", f"/v1/spaces/{name}", {"policy": {"dirty_ratio": 1}})
+    for at in (0, 4096, 8990):
+        api.good("PUT", f"/v1/spaces/{name}/data?offset={at}", b"0123456789")
+    api.good("POST", f"/v1/spaces/{name}/snapshots", {"label": "v1"})
+    api.good("PUT", f"/v1/spaces/{name}/data?offset=4096", b"changed")
+    api.good("POST", f"/v1/spaces/{name}/snapshots", {"label": "v2"})
+    return name

@@ -1,0 +1,32 @@
+"""Steps of "A majority is lost" in docs/recovery.md, by the commands and the edits of files that it names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+from lastgood_server.tools.local import LocalCluster
+from tests.system.users import User
+
+
+def edit(cluster: LocalCluster, node_id: str, change: Callable[[str], str]) -> None:
+    """Changes the settings of a node."""
+    file = cluster.folder / node_id / "node.toml"
+    file.write_text(change(file.read_text()))
+
+
+def set_cluster(cluster: LocalCluster, node_id: str, cluster_id: str, *others: str) -> None:
+    """Step 3: the new `cluster_id`, and in `peers` only the node itself and `others`."""
+
+    def change(text: str) -> str:
+        head, *peers = text.split("[[peers]]")
+        kept = [peer for peer in peers if any(f'id = "{one}"' in peer for one in (node_id, *others))]
+        return "[[peers]]".join([re.sub("cluster_id = .*", f'cluster_id = "{cluster_id}"', head), *kept])
+
+    edit(cluster, node_id, change)
+
+
+def recover(cluster: LocalCluster, node_id: str, cluster_id: str) -> None:
+    """Makes a stopped node the only member of a new cluster."""
+    User(cluster, cluster.folder).run("recover", cluster.node(node_id).data, "--as", cluster_id, "--yes")
+    set_cluster(cluster, node_id, cluster_id)

@@ -1,0 +1,79 @@
+"""Real nodes whose clocks differ: "10s ago" is ten seconds ago, whoever asks, by every door."""
+
+from __future__ import annotations
+
+import sys
+import time
+import urllib.parse
+import urllib.request
+from datetime import timedelta
+
+import pytest
+
+import lastgood
+import lastgood.sqlite
+from tests.system.users import User, get_json
+
+pytestmark = pytest.mark.cluster
+NODE = """
+import sys
+from dataclasses import replace
+from lastgood_server.cluster import runtime, system
+from lastgood_server.cluster.node_main import main
+ahead_ms = 40_000 if "n1" in sys.argv[-1] else 0
+runtime.real_system = lambda: replace(system.real_system(), wall_ms=lambda: system.wall_ms() + ahead_ms)
+sys.exit(main())
+"""
+STEP_S = 4.0  # a busy machine takes a second for a question
+# The leader that is ahead must stay until it is killed, also if it stands still for a second.
+PATIENT = {"election_ms_min": 1500, "election_ms_max": 1900, "leader_fallback_ms": 3000}
+
+
+def test_a_length_of_time_by_every_door(started, tmp_path):
+    cluster = started(command=(sys.executable, "-c", NODE), settings=PATIENT)
+    user = User(cluster, tmp_path)
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        store.move_leader("n1")
+        room, shop = store.space("room-1", create=True), store.space("shop", create=True)
+        made_s = []
+        for gold in (1, 17, -1):
+            room.save({"gold": gold})
+            store.kv.put("config/gold", str(gold))
+            with lastgood.sqlite.connect(store, "shop") as db:
+                db.execute("create table if not exists t(gold)")
+                with db:
+                    db.execute("delete from t")
+                    db.execute("insert into t values(?)", (gold,))
+            made_s.append(time.monotonic())
+            time.sleep(STEP_S)
+
+        def ago(gold: int = 17) -> timedelta:
+            """Till it was that for half of its time."""
+            return timedelta(seconds=time.monotonic() - made_s[(1, 17, -1).index(gold)] - STEP_S / 2)
+
+        def text() -> str:
+            return f"{round(ago().total_seconds())}s ago"
+
+        for node in cluster.nodes:
+            with lastgood.sync.connect(node.http) as one:
+                assert one.space("room-1").load(at=ago()) == {"gold": 17}, node.id
+                assert one.space("room-1").rollback_dry_run(text()).pages_changed == 1
+            query = urllib.parse.urlencode({"at": text(), "path": "/gold"})
+            assert get_json(f"{node.http}/v1/spaces/room-1/state?{query}") == 17, node.id
+            where = ("--endpoints", node.http)
+            assert "17" in user.run("state", "show", f"room-1@{text()}", "gold", *where), node.id
+            assert "17" in user.run("sql", f"shop@{text()}", "select gold from t", *where), node.id
+        assert get_json(f"{cluster.nodes[1].http}/v1/keys/rollback", {"prefix": "config/", "at": text()})["keys"] == 1
+        assert store.kv.get("config/gold").value == b"17"
+        assert store.rollback("room-", to=ago()).changed == 1 and room.load() == {"gold": 17}
+        shop.rollback(ago(1))
+        with lastgood.sqlite.connect(store, "shop") as db:
+            assert db.execute("select gold from t").fetchall() == [(1,)]
+
+        # The next leader's clock is right, so its log shows the last 40 s once more.
+        cluster.kill("n1")
+        room = store.space("room-1")
+        room.save({"gold": 18})
+        with pytest.raises(lastgood.OutsideWindow, match="the leader's clock was set back since"):
+            room.rollback(ago())
+        assert room.load() == {"gold": 18}

@@ -1,0 +1,573 @@
+"""The web console in a real browser, on a node that wants tokens: who may go back does so by clicks."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from datetime import UTC, datetime
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+import lastgood
+import lastgood.sqlite
+from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.cli.status import _warnings
+from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.probe import NO_TRUST
+from tests.system import browser
+
+pytestmark = pytest.mark.cluster
+TOKENS = {"read": "may-look", "write": "may-go-back"}
+MARKUP = "<img src=x onerror=hurt=1>"
+REFUSED = tuple(f"Failed to load resource: the server responded with a status of {status}" for status in (401, 409))
+
+
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("console")
+    lines = [f"{role} {hashlib.sha256(token.encode()).hexdigest()} {role}-only\n" for role, token in TOKENS.items()]
+    (folder / "tokens").write_text("".join(lines))
+    with LocalCluster.create(
+        folder / "cluster", nodes=1, settings={"token_file": str(folder / "tokens")}
+    ).up() as cluster:
+        yield cluster.endpoints[0]
+
+
+@pytest.fixture
+async def page(tmp_path):
+    path = browser.find()
+    if path is None:
+        pytest.skip("there is no browser here (Debian: apt-get install chromium)")
+    (tmp_path / "profile").mkdir()
+    async with browser.browser(path, tmp_path / "profile") as opened:
+        yield opened
+
+
+def shown(text):
+    """Whether the page shows it to a reader."""
+    return f"document.querySelector('main')?.innerText.includes({json.dumps(text)})"
+
+
+async def press_button(page, text):
+    buttons = "[...document.querySelectorAll('main button:enabled')]"
+    await page.until(f"{buttons}.some(one => one.innerText === {json.dumps(text)} && (one.click(), true))")
+
+
+async def lose_answer(page):
+    """The next rollback of many spaces happens, but its answer is lost. Then the node has no leader for a request."""
+    await page.value("""{
+        const ask = fetch;
+        let tries = 0;
+        fetch = async (url, how) => {
+            const turn = `${url}`.endsWith("v1/rollbacks") && !how.body.includes("dry_run") && ++tries;
+            if (turn === 2) return new Response('{"code": "no_leader", "detail": "nobody leads"}', { status: 503 });
+            const answer = await ask(url, how);
+            if (turn === 1) throw new TypeError("lost");
+            return answer;
+        };
+    }""")
+
+
+async def sign_in(page, endpoint, role, at=""):
+    await page.open(f"{endpoint}/ui{at}")
+    await page.type("input[name=token]", TOKENS[role])
+    await page.click("form button")
+
+
+async def test_a_rollback_by_clicks_where_all_that_users_wrote_stays_text(page, endpoint):
+    good, bad = {MARKUP: f"good {MARKUP}"}, {MARKUP: "bad <script>hurt = 1</script>"}
+    with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
+        room = store.space("room-17", create=True)
+        room.save(good)
+        kept = room.snapshot(MARKUP)
+        room.save(bad)
+        await sign_in(page, endpoint, "write", "/#/spaces")
+        await page.click("a[href='#/spaces/room-17']")
+        await page.click(f".history a[href$='at={kept.id}']")
+        await page.until(shown(f"@{MARKUP}"))
+        await page.until(shown(f"good {MARKUP}"))  # the state then
+        await page.until(shown("bad <script>hurt = 1</script>"))  # now, in the difference
+        await page.click("#go-back")
+        await page.until("document.querySelector('#dry-run')?.innerText.includes('1 later change')")
+        assert room.load() == bad  # a dry run
+        await page.type("input[name=reason]", f"because {MARKUP}")
+        room.save({"later": 1})  # which the dialog did not tell of
+        await page.click("#go")
+        await page.until("document.querySelector('#dry-run')?.innerText.includes('2 later changes')")
+        assert room.load() == {"later": 1}
+        await page.click("#go")
+        await page.until("document.querySelector('#done')?.innerText.startsWith('Back at @<img')")
+        assert room.load() == good
+        await page.until(shown(f"because {MARKUP}"))  # from the event, with the name of the token
+        assert await page.value(shown("by write-only"))
+    assert await page.value("[document.images.length, document.scripts.length, typeof hurt]") == [0, 1, "undefined"]
+    assert await page.value("[localStorage.length, sessionStorage.length, location.search]") == [0, 1, ""]
+    assert [one for one in page.problems if not one.get("text", "").startswith(REFUSED)] == []
+
+
+async def test_the_space_that_was_changed_last_is_found_by_a_click(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        for number in range(60):
+            await store.space(f"loft-{number:02}", create=True)
+        await (await store.space("loft-59")).save("new")
+        await sign_in(page, endpoint, "read", "/#/spaces")
+        await page.type("input[type=search]", "oft-")
+        await page.until(shown("60 spaces, these are 1 to 50"))
+        await page.click("tbody a[href$='loft-00']")
+        await page.until("document.querySelector('h1').innerText === 'loft-00'")
+        await page.value("history.back()")
+        await press_button(page, "Next")
+        await page.until(shown("these are 51 to 60"))
+        await press_button(page, "Last change")
+        await page.until("document.querySelector('tbody tr a')?.innerText === 'loft-59'")
+
+
+async def test_a_space_goes_back_to_before_its_undo_window_by_clicks(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        room = await store.space("cellar", create=True, policy=lastgood.Policy(undo_bytes=0))
+        for bottles in range(4):
+            await room.save({"bottles": bottles})
+            await asyncio.sleep(1.1)  # one state of a second is kept
+        await sign_in(page, endpoint, "write", "/#/spaces/cellar")
+        await page.click(".history li:last-child a")
+        await page.until(shown("Go back here"))
+        await page.click("#go-back")
+        await page.until("document.querySelector('#dry-run')?.innerText.includes('1 field would change: /bottles')")
+        await page.click("#go")
+        await page.until("!!document.querySelector('#done')")
+        assert await room.load() == {"bottles": 0}
+
+
+async def test_open_updates_are_ended_by_clicks(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        room = await store.space("room-19", create=True)
+        await room.save("first")
+        await sign_in(page, endpoint, "write", "/#/cluster")
+        for label, state, clicks, outcome in (
+            (f"v1 {MARKUP}", "second", ["Confirm"], "confirmed"),
+            ("v2", "third", ["Abort …", "Go back now"], "aborted"),
+        ):
+            update = await store.updates.open([room.name], label=label, deadline_s=600)
+            await room.save(state)
+            await page.until(shown(label))
+            await page.until(shown("goes back in 9 min"))
+            for text in clicks:
+                await press_button(page, text)
+            await page.until("!document.querySelector('.update-row')")
+            assert (await store.updates.get(update)).state == outcome
+        assert await room.load() == "second"
+        old = await store.updates.open([room.name], label="slow", deadline_s=600)
+        other = await store.space("room-20", create=True)
+        for _ in range(100):  # a page of newer ones
+            await store.updates.confirm(await store.updates.open([other.name], label="quick", deadline_s=600))
+        await page.open(f"{endpoint}/ui/?anew#/cluster")
+        await page.until(f"location.search === '?anew' && {shown('slow')}")
+        await store.updates.confirm(old)
+
+
+async def moved(routes, service, wanted):
+    """Waits until the route's rules are these."""
+    async with asyncio.timeout(browser.WAIT_S):
+        while (await routes.get(service)).rules != wanted:
+            await asyncio.sleep(0.05)
+
+
+async def test_users_move_promoted_and_back_by_clicks(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        await sign_in(page, endpoint, "write", "/#/routes")
+        await page.until(shown("lastgood route start shop v1"))
+        first = (await store.routes.start("shop", "v1")).rules
+        begun = (await store.routes.start("shop", "v2", percent=10)).rules
+        (canary,) = begun.weights
+        for text in ("50 %", "Apply"):
+            await press_button(page, text)
+        await moved(store.routes, "shop", replace(begun, weights=(replace(canary, percent=50),)))
+        await store.routes.weight("shop", 20)
+        await page.until(shown("20 %"))
+        testers = {"name": "beta", "match": {"attr": "group", "in": ["beta"]}, "target": "v2"}
+        await store.kv.put("route/shop/v1/rules", json.dumps({"default": "v1", "cohorts": [testers]}))
+        for text in ("Promote v2 …", "Promote now"):
+            await press_button(page, text)
+        await moved(store.routes, "shop", replace(begun, default="v2", weights=()))
+        for text in ("Go back to v1 …", "Go back now"):
+            await press_button(page, text)
+        await moved(store.routes, "shop", first)
+
+        match = {"attr": "group", "in": [MARKUP]}
+        shares = [{"name": "a", "percent": 60, "target": "v2"}, {"name": "b", "percent": 10, "target": "v3"}]
+        rules = {"default": "v1", "cohorts": [{"name": "c", "match": match, "target": "v2"}], "weights": shares}
+        await store.kv.put("route/shop/v1/rules", json.dumps(rules).encode())
+        await page.until(shown(f"group in {MARKUP}"))
+        await page.click("section[aria-label=shop] [aria-label='Share of v3'] button:nth-child(3)")
+        await press_button(page, "Apply")
+        await page.until(shown("weights[1].percent: 50, so the weights are 110 % together, at most 100"))
+    assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
+
+
+async def test_a_release_moves_its_route_alone_and_is_taken_back_by_clicks(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        await store.space("hall-1", create=True)
+        first = await store.routes.start("hall", "v1")
+        await sign_in(page, endpoint, "write", "/#/routes")
+        release = asyncio.create_task(store.release("hall", "v2", prefix="hall-", weights=[100], every_s=600))
+        await page.until("document.querySelector('section[aria-label=hall] a')?.innerText === 'hall-1'")
+        await page.until("document.querySelector('section[aria-label=hall] td progress').value === 100")
+        assert not await page.value("document.querySelector('section[aria-label=hall] [aria-label^=Share] button')")
+        for text in ("Pause", "Go on", "Pause", "Take it back …", "Go back now"):
+            await press_button(page, text)
+        with pytest.raises(lastgood.UpdateRolledBack):
+            await release
+        assert (await store.routes.get("hall")).rules == first.rules
+
+
+async def test_who_has_not_seen_the_console_finds_what_went_wrong_and_takes_it_back(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        for number in range(3):
+            await (await store.space(f"barn-{number}", create=True)).save({"cows": number})
+        await store.routes.start("barn", "v0")
+        await store.release("barn", "v1", prefix="barn-", weights=[100], every_s=0)
+        before = await store.routes.get("barn")
+        await store.release("barn", "v2", prefix="barn-", weights=[100], every_s=0)
+        bad = await (await store.route("barn")).space("barn-1", "v2")
+        await bad.save({"cows": -1})
+        await store.space("barn-later", create=True)
+        await sign_in(page, endpoint, "write")
+        await page.until(shown("barn: everybody meets v2"))
+        await page.until(shown("by write-only"))
+        await page.until("!document.querySelector('.update-row')")  # the release, as it was a moment ago
+        await page.click(".happened button")
+        await page.until(
+            "document.querySelector('dialog').innerText.includes('1 change since then would be undone, in 1 space.')"
+        )
+        await page.type("dialog[open] input[name=reason]", f"no cows {MARKUP}")
+        await lose_answer(page)
+        await page.click("dialog button.danger")
+        await moved(store.routes, "barn", before.rules)
+        await press_button(page, "Ask again")
+        await page.until(shown("nobody leads It may have happened."))
+        await press_button(page, "Ask again")
+        await page.until(shown(f"no cows {MARKUP}"))
+        assert [await (await store.space(f"barn-{number}")).load() for number in range(3)] == [
+            {"cows": number} for number in range(3)
+        ]
+        with pytest.raises(lastgood.StaleEpoch):
+            await bad.save({"cows": -2})
+        assert await (await store.route("barn")).space("barn-later", "v1") is not None
+        await page.until("!document.querySelector('dialog')")
+        assert (await store.routes.take_back("barn")).version == "v0"
+    assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
+
+
+async def test_whoever_took_back_too_much_undoes_it(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        pens = [await store.space(f"pen-{number}", create=True) for number in range(2)]
+        update = await store.updates.open(prefix="pen-", label="fences", deadline_s=60)
+        for pen in pens:
+            await pen.save({"pigs": 7})
+        await store.updates.confirm(update)
+        await store.rollback(update=update.id, keep_new=True)
+        await sign_in(page, endpoint, "write")
+        await page.until(shown("update fences was confirmed, and taken back later"))
+        await page.click(".happened button")  # of the newest, the rollback
+        await page.until(
+            "document.querySelector('dialog').innerText.includes('Nobody has written there since. 2 spaces would')"
+        )
+        await page.click("dialog button.danger")
+        await page.until("!document.querySelector('dialog')")
+        assert [await (await store.space(pen.name)).load() for pen in pens] == [{"pigs": 7}] * 2
+
+
+async def draw(page, selector, start, stop):
+    """Over an element from one share of its width to another."""
+    x, y, width = await page.until(
+        f"(() => {{ const box = document.querySelector({selector!r})?.getBoundingClientRect();"
+        " return box?.width && [box.x, box.y + 30, box.width]; })()"
+    )
+    for kind, share, buttons in (("mousePressed", start, 1), ("mouseMoved", stop, 1), ("mouseReleased", stop, 0)):
+        at = {"x": x + share * width, "y": y, "button": "left", "buttons": buttons, "clickCount": 1}
+        await page.call("Input.dispatchMouseEvent", type=kind, **at)
+
+
+async def test_only_what_is_bad_is_taken_back_by_clicks(page, endpoint):
+    async with (
+        lastgood.connect(endpoint, token=TOKENS["write"], program="game-server 2.3.0") as old,
+        lastgood.connect(endpoint, token=TOKENS["write"], program="game-server 2.3.1") as new,
+    ):
+        pits = [await old.space(f"pit-{number}", create=True) for number in range(12)]
+        for pit in pits:
+            await pit.save({"gold": 17, "chat": []})
+        for pit in pits[:3]:
+            await (await new.space(pit.name)).save({"gold": -1, "chat": [MARKUP]})
+        await page.open(f"{endpoint}/")
+        await page.type("input[name=token]", TOKENS["write"])
+        await page.click("form button")
+        await draw(page, ".band svg", 0.5, 1)
+        await page.until(shown("game-server 2.3.1"))
+        await page.type("input[name=prefix]", "pit-")
+        await press_button(page, "Show changes")
+        await page.until(shown("15 changes in 12 of 12 spaces"))
+        names = "[...document.querySelectorAll('.changed tbody th a')].map(one => one.innerText)"
+        assert await page.value(names) == [pit.name for pit in pits]
+        await press_button(page, "Take back …")
+        await page.type("dialog[open] input[name=where]", "gold < 0")
+        await page.type("input[name=only]", "gold")
+        await press_button(page, "Show what would change")
+        await page.until(
+            "document.querySelector('#dry-run')?.innerText.includes('3 of 12 spaces match; each has a good value')"
+        )
+        assert await page.value("document.querySelector('.mended .fields').innerText") == "gold: -1 → 17"
+        written = await page.value("document.querySelector('#dry-run .warning').innerText")
+        assert written.startswith("Still written to by game-server 2.3.1, pid ")
+        assert (await pits[0].load())["gold"] == -1  # a dry run
+        await page.type("input[name=reason]", f"no debts {MARKUP}")
+        await page.click("#go")
+        await page.until(
+            "document.querySelector('#taken-back')?.innerText === 'gold taken back in 3 spaces, nothing else changed.'"
+        )
+        wanted = [{"gold": 17, "chat": [MARKUP]}] * 3 + [{"gold": 17, "chat": []}] * 9
+        assert [await (await old.space(pit.name)).load() for pit in pits] == wanted
+        await press_button(page, "Close")
+        await page.until(shown(f"no debts {MARKUP}"))
+        assert await page.value(shown("by write-only (web console, 127.0.0.1)"))
+
+        for pit in pits[4:6]:
+            await (await new.space(pit.name)).save({"gold": -2, "chat": []})
+        await page.value("location.hash = '#/spaces?text=it-'")  # in their names, and not how they begin
+        await page.until(shown("12 spaces"))
+        await press_button(page, "Take back …")
+        await page.type("dialog[open] input[name=where]", "gold < 0")
+        await press_button(page, "Show what would change")
+        await page.click("#go")
+        await page.until(
+            "document.querySelector('#taken-back')?.innerText === '2 spaces went back, no other was touched.'"
+        )
+        assert [await (await old.space(pit.name)).load() for pit in pits] == wanted
+    assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
+
+
+async def test_the_button_goes_back_to_the_moment_that_was_shown(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        ally = await store.space("ally-1", create=True)
+        await ally.save("good")
+        await asyncio.sleep(1.1)
+        since = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        await asyncio.sleep(0.01)
+        await store.space("ally-2", create=True)
+        await (await store.space("ally-3", create=True)).save("bad")
+        await sign_in(page, endpoint, "write", f"/#/happened?since={since}")
+        await page.type("input[name=prefix]", "all")
+        await press_button(page, "Show changes")
+        await page.until(shown("1 change in 1 of 3 spaces"))
+        for text in ("Take back …", "Show what would change"):
+            await press_button(page, text)
+        assert await page.until("document.querySelector('#dry-run time').dateTime") == since
+
+        await page.value("document.querySelector('input[name=to]').value = ''")
+        await page.type("input[name=to]", "0s ago")
+        await page.until("!document.querySelector('#dry-run')")
+        await page.value(  # nothing has changed since now, and then the button could not be pressed
+            "{ const ask = fetch; fetch = async (url, how) => { const answer = await ask(url, how);"
+            " return how.body?.includes('dry_run') ? Response.json({ ...await answer.json(), made: 1 }) : answer } }"
+        )
+        await press_button(page, "Show what would change")
+        await page.until("!!document.querySelector('#dry-run')")
+        await asyncio.sleep(0.01)
+        await store.space("ally-4", create=True)
+        await page.click("#go")
+        told = await page.until("document.querySelector('#taken-back').innerText")
+        assert told == "0 spaces went back. Deleted, as made since: 1. Restored: 0."
+
+
+async def test_the_space_that_a_line_tells_of_is_brought_back(page, endpoint):
+    for program in ("first", "second"):
+        async with lastgood.connect(endpoint, token=TOKENS["write"], program=program) as store:
+            shed = await store.space("shed", create=True)
+            await shed.save(program)
+            await shed.delete()
+    await sign_in(page, endpoint, "write")
+    await page.until(
+        "[...document.querySelectorAll('.happened')].find(one => one.innerText.includes('(first,'))"
+        ".querySelector('button').click() ?? true"
+    )
+    await page.until(shown("shed was restored"))
+    await page.until(shown("They are back."))
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        assert await (await store.space("shed")).load() == "first"
+
+
+async def test_no_step_of_a_fleet_is_ended_or_undone_in_one_cluster(page, tmp_path):
+    with LocalCluster.create(tmp_path / "a", nodes=1).up() as a, LocalCluster.create(tmp_path / "b", nodes=1).up() as b:
+        words = ["fleet", "create", f"a={a.endpoints[0]}", f"b={b.endpoints[0]}"]
+        assert (await asyncio.to_thread(CliRunner().invoke, cli, words)).exit_code == 0
+        async with lastgood.connect(a.endpoints) as store:
+            rooms = [await store.space(f"room-{number}", create=True) for number in range(8)]
+            update = await store.updates.open(prefix="room-", label="v2", deadline_s=600)
+            for room in rooms:
+                await room.save("new")
+            for cluster in (a, b):
+                await page.open(f"{cluster.endpoints[0]}/ui/")
+                await page.until(f"location.origin === '{cluster.endpoints[0]}' && {shown('one cluster of a fleet')}")
+                await page.until(shown(f"lastgood update confirm {update.id}"))
+                assert not await page.value(shown("Confirm"))
+            await store.updates.confirm(update)
+            await press_button(page, "Take it back …")
+            await page.until(shown(f"lastgood rollback --update {update.id} --keep-new"))
+            await press_button(page, "Cancel")
+            done = await store.rollback(update=update.id, keep_new=True)
+            await page.until(shown("taken back later"))
+            await press_button(page, "Take it back …")
+            await page.until(shown(f"lastgood rollback {done.undo}"))
+            assert await page.value("document.querySelector('dialog button.danger').disabled")
+
+
+async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
+    full = lastgood.DiskStatus("/data", 3 << 30, 90 << 30, 5 << 30, full=True)
+    soon = replace(full, full=False, full_in_s=3 * 3600)
+    cluster = lastgood.ClusterStatus(
+        "game",
+        "n1",
+        1,
+        7,
+        7,
+        [
+            lastgood.NodeStatus("n1", role="leader", reachable=True, state="ready", disk=full, clock_ahead_s=40),
+            lastgood.NodeStatus("n2", role="follower", reachable=True, state="ready", disk=soon, clock_ahead_s=-7.0),
+            lastgood.NodeStatus("n3", role="follower", reachable=True, state="ready", clock_ahead_s=4.9),
+        ],
+        refused_full=3,
+        refused_busy=4,
+        archive_s=7200,
+        archive_space="busy",
+        tokens_differ=["n3"],
+        others=[lastgood.OtherCluster("game-2", successor=True, nodes=["m1", "m2"])],
+    )
+    await sign_in(page, endpoint, "read")
+    await page.until("!!document.querySelector('.now')")
+    status = msgspec.json.encode(cluster).decode()
+    said = await page.value(f"import('/ui/cluster.js').then(({{ warnings }}) => warnings({status}))")
+    assert said == list(_warnings(cluster, NO_TRUST))
+    assert len(said) == 9
+    answer = f"new Response({json.dumps(status)})"
+    await page.value(
+        "{ const ask = fetch; fetch = (url, how) => `${url}`.endsWith('v1/cluster')"
+        f" ? Promise.resolve({answer}) : ask(url, how) }}"
+    )
+    await page.until(shown("Now: 3 nodes, 9 warnings"))
+    assert await page.value(shown("n3: its token file is not that of the others"))
+
+
+async def test_a_key_goes_back_to_what_it_was(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        for value in (MARKUP, "green"):
+            await store.kv.put("colour", value)
+        await store.kv.put("colour-of-doors", "red")
+        await sign_in(page, endpoint, "write", "/#/keys")
+        await page.click("a[href$='at=colour']")
+        await page.until(shown(MARKUP))
+        for text in ("Go back to this …", "Write it"):
+            await press_button(page, text)
+        async with asyncio.timeout(browser.WAIT_S):
+            while (await store.kv.get("colour")).value != MARKUP.encode():
+                await asyncio.sleep(0.05)
+        assert (await store.kv.get("colour-of-doors")).value == b"red"
+    assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
+
+
+async def test_the_dialog_counts_rows_of_a_database(page, endpoint):
+    with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
+        farm = store.space("farm.db", create=True)
+        db = lastgood.sqlite.connect(store, farm)
+        db.execute("create table cows(id integer primary key, name); create table barns(id integer primary key)")
+        db.execute("insert into cows(name) values ('emma'), ('lisa'), ('rosa')")
+        kept = farm.snapshot("good")
+        db.execute("update cows set name = 'x' where id < 3; delete from cows where id = 3")
+        db.close()
+        await sign_in(page, endpoint, "write", f"/#/spaces/farm.db?at={kept.id}")
+        await page.click("#go-back")
+        await page.until("document.querySelector('#dry-run')?.innerText.includes('3 rows would change in cows.')")
+
+
+async def test_the_address_names_any_moment(page, endpoint):
+    with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
+        room = store.space("lately", create=True)
+        room.save({"gold": 17})
+        room.snapshot("good")
+        await asyncio.sleep(1.1)
+        then = datetime.now().astimezone()
+        await asyncio.sleep(1.1)
+        room.save({"gold": -1, "ids": [2**53 + 1]})
+    await sign_in(page, endpoint, "read", f"/#/spaces/lately?at={then:%H:%M:%S}")
+    for moment in (f"{then:%H:%M:%S}", "@good", then.isoformat(timespec="seconds")):
+        await page.value(f"location.hash = '#/spaces/lately?at={moment}'")
+        await page.until("document.querySelector('header.moment h2')?.innerText === 'version 1'")
+        await page.value("location.hash = '#/spaces'")
+    await page.value("location.hash = '#/spaces/lately?at=@good'")
+    await page.until(shown(f"[{2**53 + 1}]"))
+    await page.value("location.hash = '#/spaces/lately?at=@unknown'")
+    await page.until(shown("The moment that you picked is not kept"))
+    assert await page.value("import('/ui/format.js').then(({ timeText }) => timeText('10:75', Date.now()))") == "10:75"
+
+    await page.value("location.hash = '#/spaces'")
+    with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
+        store.space("lately").delete()
+        store.space("lately", create=True).save("version 1 of a namesake")
+    await page.value(f"location.hash = '#/spaces/lately?at={then.isoformat(timespec='seconds')}'")
+    await page.until(shown("Another space had this name then."))
+
+
+async def test_a_token_that_only_reads_sees_rows_and_is_offered_no_way_back(page, endpoint):
+    with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
+        shop = store.space("shop.db", create=True)
+        db = lastgood.sqlite.connect(store, shop)
+        db.execute("create table items(id integer primary key, name, price); insert into items values (1, 'lamp', 3)")
+        db.execute("insert into items values (?, ?, 4)", [2**53 + 1, MARKUP])
+        db.execute(
+            "create table orders(id integer primary key);"
+            "with recursive n(id) as (select 1 union all select id + 1 from n where id < 1500)"
+            "insert into orders select id from n"
+        )
+        kept = shop.snapshot("good")
+        store.routes.start("desk", "v1")
+        store.routes.start("desk", "v2", percent=10)
+        db.execute("update items set price = 6 where id = 1; delete from items where id > 1")
+        db.execute("delete from orders where id <= 150; create table returns(id integer primary key)")
+        db.close()
+    await page.open(f"{endpoint}/ui/#/spaces/shop.db?at={kept.id}")
+    await page.type("input[name=token]", "guessed")
+    await page.click("form button")
+    await page.until("document.querySelector('[role=alert]')?.innerText === 'the token is not known here'")
+    await page.value("document.querySelector('input[name=token]').value = ''")
+    await page.type("input[name=token]", TOKENS["read"])
+    await page.click("form button")
+    await page.until("document.querySelectorAll('.rows tbody tr').length === 2")
+    rows = await page.value("[...document.querySelectorAll('.rows tbody tr')].map(one => one.innerText.split('\\t'))")
+    assert rows == [["changed", "1", "lamp", "3 → 6"], ["gone", str(2**53 + 1), MARKUP, "4"]]
+    await press_button(page, "orders")
+    await page.until(shown("1,500 rows then, 1,350 now. Of the first 500: 150 rows changed since then."))
+    await press_button(page, "returns")
+    await page.until(shown("The same as now."))
+    refused = await page.until("document.querySelector('#go-back:disabled')?.title")
+    assert refused == "Needs a token with the role write; read-only has read."
+    await page.click("a[href='#/routes']")
+    assert await page.until("document.querySelector('[aria-label^=Share] button:disabled')?.title") == refused
+
+
+async def test_without_a_majority_it_shows_what_this_node_knows(page, running):
+    async with lastgood.connect(running.endpoints) as store:
+        await (await store.space("cave", create=True)).save({"bats": 17})
+    await page.open(f"{running.endpoints[0]}/ui/#/spaces")
+    await page.until(shown("cave"))
+    for node in running.ids[1:]:
+        running.kill(node)
+    await page.until(shown("No majority of the nodes answers."))
+    await page.click("a[href='#/spaces/cave']")
+    await page.until(shown("bats 17"))
+    await page.click("a[href='#/happened']")
+    await page.until(shown(f"node {running.ids[1]} can't be reached"))
+    for node in running.ids[1:]:
+        running.restart(node)
+    await page.until("document.querySelector('.now').innerText.match(/(well|Now): 3 nodes/)?.length")

@@ -1,0 +1,338 @@
+"""What rows of the contract mean together, on three real node processes."""
+
+import concurrent.futures
+import http.client
+import json
+from datetime import UTC, datetime
+from urllib.parse import urlsplit
+
+import msgspec
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.system.contract_client import b64, snapshots
+from tests.waiting import until
+
+pytestmark = pytest.mark.cluster
+
+
+def test_bytes_come_back_from_every_node(api, contract_cluster, room):
+    raw = bytes(range(256)) * 40
+    api.good("PUT", f"/v1/spaces/{room}/data?offset=100", raw)
+    for node in contract_cluster.ids:
+        reply = api.ask("GET", f"/v1/spaces/{room}/data?offset=100&length={len(raw)}", node=node)
+        assert reply.body == raw
+        part = api.ask("GET", f"/v1/spaces/{room}/data", node=node, Range="bytes=100-199")
+        assert (part.status, part.body, part.headers["content-range"]) == (206, raw[:100], "bytes 100-199/10340")
+    assert api.ask("GET", f"/v1/spaces/{room}/snapshots/@v1/data", Range="bytes=-10").body == b"0123456789"
+
+
+def test_never_written_bytes_are_zero_and_an_empty_space_is_empty(api, room):
+    api.good("PUT", f"/v1/spaces/{room}-e")
+    reply = api.ask("GET", f"/v1/spaces/{room}-e/data", Range="bytes=0-")
+    assert (reply.status, reply.body) == (200, b"")
+    api.good("POST", f"/v1/spaces/{room}-e/tx", {"size": 10_000})
+    assert api.good("GET", f"/v1/spaces/{room}-e/data") == bytes(10_000)
+
+
+def test_entity_tags(api, room):
+    live = api.ask("GET", f"/v1/spaces/{room}/data").headers["etag"]
+    uid, epoch, lvc = live.strip('"').split("-")
+    assert lvc == "4"
+    assert api.ask("GET", f"/v1/spaces/{room}/data", If_None_Match=live).status == 304
+    written = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"a", If_Match=live)
+    assert (written.status, written.body["lvc"]) == (200, 5)
+    assert api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"a", If_Match=live).code == "precondition_failed"
+    snapshot = api.good("GET", f"/v1/spaces/{room}/snapshots/1")
+    reply = api.ask("GET", f"/v1/spaces/{room}/snapshots/1/data")
+    assert reply.headers["etag"] == f'"{snapshot["root"]}"'
+    assert api.ask("GET", f"/v1/spaces/{room}/snapshots/1/data", If_None_Match=reply.headers["etag"]).status == 304
+    assert api.good("GET", f"/v1/spaces/{room}")["uid"] == int(uid)
+    assert api.good("GET", f"/v1/spaces/{room}")["epoch"] == int(epoch)
+
+
+def test_a_replay_answers_what_was_decided_then(api, contract_cluster, room):
+    key = {"Idempotency_Key": f"{room}-replay"}
+    first = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"a", **key)
+    api.good("PUT", f"/v1/spaces/{room}/data?offset=0", b"b")
+    for node in contract_cluster.ids:
+        again = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"a", node=node, **key)
+        assert (again.status, again.body) == (200, first.body)
+        assert again.headers["idempotency-replayed"] == "true"
+    assert "idempotency-replayed" not in first.headers
+    assert api.good("GET", f"/v1/spaces/{room}/data?length=1") == b"b"
+
+
+def test_a_refusal_is_replayed_too_and_local_figures_are_null(api, room):
+    key = {"Idempotency_Key": f"{room}-refused"}
+    target = f"/v1/spaces/{room}/tx"
+    first = api.ask("POST", target, {"size": 1, "if": {"lvc": 99}}, **key)
+    again = api.ask("POST", target, {"size": 1, "if": {"lvc": 99}}, **key)
+    assert (first.code, again.code) == ("conflict", "conflict")
+    assert again.headers["idempotency-replayed"] == "true"
+    key = {"Idempotency_Key": f"{room}-rollback"}
+    first = api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": 1}, **key)
+    again = api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": 1}, **key)
+    assert first.body["took_ms"] > 0
+    local = {"took_ms": None, "writers": again.body["writers"]}  # who wrote lately is told by each answer anew
+    assert again.body == {**first.body, **local}
+
+
+def test_a_rollback_goes_to_any_moment_that_can_be_named(api, room):
+    """Also when no answer came, and it is repeated under its key."""
+    api.good("PUT", f"/v1/spaces/{room}/state", {"gold": 17})
+    api.good("POST", f"/v1/spaces/{room}/snapshots", {"label": "fine"})
+    update = api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v9", "deadline_s": 60})["id"]
+    api.good("POST", f"/v1/updates/{update}/confirm")
+    then, lvc = datetime.now(UTC).isoformat(), api.good("GET", f"/v1/spaces/{room}")["lvc"]
+    one, many = f"/v1/spaces/{room}/rollback", "/v1/rollbacks"
+    named = [(one, f"lvc:{lvc}"), *((path, to) for to in (then, "@fine", "update:v9") for path in (one, many))]
+    for path, to in named:
+        asked = {"to": to, **({"prefix": room} if path == many else {})}
+        bad = api.good("PUT", f"/v1/spaces/{room}/state", {"gold": -1})["lvc"]
+        assert api.good("POST", path, {**asked, "dry_run": True})["dry_run"]
+        for _ in range(2):
+            api.good("POST", path, asked, Idempotency_Key=f"{room}-{bad}")
+        assert api.good("GET", f"/v1/spaces/{room}/state") == {"gold": 17}
+        assert api.good("GET", f"/v1/spaces/{room}")["lvc"] == bad + 1
+        refused = api.ask("POST", path, {**asked, "to": "10m ago"})
+        assert refused.code == "not_found", "it was made later"
+        refused = api.ask("POST", path, {**asked, "to": "10 moons ago"})
+        assert "2026-12-21T14:05:00Z" in refused.body["detail"], refused
+
+
+def test_rollback_brings_the_bytes_back_and_can_itself_be_rolled_back(api, room):
+    before = api.good("GET", f"/v1/spaces/{room}")
+    dry = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": "@v1", "dry_run": True})
+    assert dry == {"dry_run": True, "pages_changed": 1, "ranges": [[1, 1]]}
+    done = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": "@v1"})
+    assert (done["from_lvc"], done["to_lvc"], done["lvc"], done["snapshot"], done["pages_reverted"]) == (4, 3, 5, 1, 1)
+    assert done["verified"] is True
+    assert done["epoch"] > before["epoch"]
+    assert api.good("GET", f"/v1/spaces/{room}/data?offset=4096&length=10") == b"0123456789"
+    stale = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0&epoch={before['epoch']}", b"x")
+    assert stale.code == "stale_epoch"
+    again = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": done["left_snapshot"]})
+    assert again["lvc"] == 6
+    assert api.good("GET", f"/v1/spaces/{room}/data?offset=4096&length=10") == b"changed789"
+    past = api.good("POST", f"/v1/spaces/{room}/rollback", {"lvc": 2})
+    assert (past["to_lvc"], past["snapshot"]) == (2, None)
+    assert len(api.good("GET", f"/v1/spaces/{room}/data")) == 4106
+    kinds = [record["kind"] for record in api.good("GET", f"/v1/spaces/{room}/wal")]
+    assert kinds.count("rollback") == 3
+
+
+def test_wal_is_oldest_first_and_dense(api, room):
+    records = api.good("GET", f"/v1/spaces/{room}/wal")
+    assert [record["log_seq"] for record in records] == [1, 2, 3, 4]
+    assert records[3]["before"] == b64(b"0123456")
+    page = api.ask("GET", f"/v1/spaces/{room}/wal?limit=3")
+    assert [record["log_seq"] for record in page.body] == [1, 2, 3]
+    assert page.headers["link"].endswith('rel="next"')
+    assert api.good("GET", _next(page))[0]["log_seq"] == 4
+
+
+def _next(reply):
+    return reply.headers["link"].partition(">")[0].lstrip("<")
+
+
+def test_pages_of_lists(api, room):
+    for letter in "abcde":
+        api.good("PUT", f"/v1/spaces/{room}.{letter}")
+    seen, target = [], f"/v1/spaces?limit=2&prefix={room}."
+    while target:
+        reply = api.ask("GET", target)
+        seen += [space["name"] for space in reply.body]
+        target = _next(reply) if "link" in reply.headers else None
+    assert seen == [f"{room}.{letter}" for letter in "abcde"]
+    newest = api.ask("GET", f"/v1/spaces/{room}/snapshots?limit=1")
+    assert [snapshot["id"] for snapshot in newest.body] == [2]
+    assert [snapshot["id"] for snapshot in api.good("GET", _next(newest))] == [1]
+
+
+def test_pins_are_a_set_of_holders(api, room):
+    target = f"/v1/spaces/{room}/snapshots/1"
+    assert api.good("POST", f"{target}/pin")["pins"] == ["default"]
+    assert api.good("POST", f"{target}/pin")["pins"] == ["default"]
+    assert api.good("POST", f"{target}/pin", {"holder": "a"})["pins"] == ["a", "default"]
+    assert api.good("POST", f"{target}/unpin")["pins"] == ["a"]
+    assert api.good("POST", f"{target}/unpin", {"holder": "a"})["pins"] == []
+    assert api.ask("DELETE", target).status == 204
+    assert api.ask("GET", target).code == "not_found"
+
+
+def test_a_condition_that_a_change_does_not_know_is_refused(api, room):
+    before = api.good("GET", f"/v1/spaces/{room}/data")
+    write = {"offset": 0, "data": b64(b"over")}
+    refused = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"over", If_None_Match="*")
+    assert (refused.code, "If-None-Match" in refused.body["detail"]) == ("bad_request", True)
+    assert api.ask("POST", f"/v1/spaces/{room}/tx", {"writes": [write]}, If_None_Match="*").code == "bad_request"
+    assert api.ask("DELETE", f"/v1/spaces/{room}", If_Match='"1-1-1"').code == "bad_request"
+    assert api.good("GET", f"/v1/spaces/{room}/data") == before
+
+
+def test_events_by_long_poll(api, contract_cluster, room):
+    api.good("POST", f"/v1/spaces/{room}/rollback", {"to": 1})
+    (event,) = api.good("GET", f"/v1/events?index=0&wait=5s&space={room}&types=rollback.confirmed")
+    assert (event["type"], event["space"], event["to_lvc"]) == ("rollback.confirmed", room, 3)
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(
+            api.ask, "GET", f"/v1/events?index={event['seq']}&wait=10s&space={room}&types=snapshot.created", node="n1"
+        )
+        taken = api.good("POST", f"/v1/spaces/{room}/snapshots", {"label": "late"})
+        found = waiting.result(15).body
+    assert [entry["id"] for entry in found][-1:] == [taken["id"]]
+    everywhere = [
+        api.good("GET", f"/v1/events?index={event['seq']}&wait=5s&space={room}", node=node)
+        for node in contract_cluster.ids
+    ]
+    assert everywhere[0] == everywhere[1] == everywhere[2]
+    everything = api.good("GET", f"/v1/events?index=0&space={room}")
+    page = api.ask("GET", f"/v1/events?index=0&space={room}&limit=1")
+    assert page.body == everything[:1]
+    rest = api.ask("GET", _next(page).replace("limit=1", "limit=1000"))
+    assert (rest.body, "link" in rest.headers) == (everything[1:], False)
+
+
+def test_events_as_a_stream_go_on_where_they_stopped(api, contract_cluster, room):
+    def read(count, node, last=None):
+        where = urlsplit(api.endpoints[node])
+        connection = http.client.HTTPConnection(where.hostname, where.port, timeout=20)
+        headers = {"Accept": "text/event-stream"} | ({"Last-Event-ID": last} if last else {})
+        connection.request("GET", f"/v1/events?space={room}&types=snapshot.created", headers=headers)
+        answer = connection.getresponse()
+        assert answer.headers.get_content_type() == "text/event-stream"
+        found = []
+        while len(found) < count:
+            line = answer.readline().decode()
+            if line.startswith("id: "):
+                found.append((line[4:-1], json.loads(answer.readline().decode().removeprefix("data: "))))
+        connection.close()
+        return found
+
+    first = read(2, "n1", last=str(api.good("GET", f"/v1/events?index=0&wait=5s&space={room}")[0]["seq"] - 1))
+    assert [event["id"] for _, event in first] == [1, 2]
+    with concurrent.futures.ThreadPoolExecutor(3) as pool:
+        readers = [pool.submit(read, 2, node, first[-1][0]) for node in contract_cluster.ids]
+        snapshots(api, room, 2)
+        everywhere = [reader.result(20) for reader in readers]
+    assert [event["id"] for _, event in everywhere[0]] == [3, 4]
+    assert everywhere[0] == everywhere[1] == everywhere[2]
+    assert all(int(number) == event["seq"] for number, event in everywhere[0])
+
+
+def test_a_long_answer_is_of_one_version(api, room):
+    """Reads of 3 MiB while every byte changes again and again: none may show two writes."""
+    size = 3 * 1024 * 1024
+
+    def write(value):
+        body = msgspec.msgpack.encode({"writes": [{"offset": 0, "data": bytes([value]) * size}]})
+        api.good("POST", f"/v1/spaces/{room}/tx", body, node="n1", Content_Type="application/msgpack")
+        api.catch_up(room)  # the journal holds one such write: a node that misses two installs, and refuses reads
+
+    def write_while_it_is_read():
+        for value in range(2, 7):
+            write(value)
+            until(lambda value=value: value in seen, "no read shows the write")
+
+    seen = set()
+    write(1)
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write_while_it_is_read)
+        while not writing.done():
+            reply = api.ask("GET", f"/v1/spaces/{room}/data")
+            assert (reply.status, len(reply.body)) == (200, size)
+            assert len(set(reply.body)) == 1
+            assert int(reply.headers["x-lastgood-lvc"]) == 4 + reply.body[0]
+            seen.add(reply.body[0])
+        writing.result()
+
+
+def test_metrics_of_a_node_that_works(api, contract_cluster, room):
+    """Every family has a source: what is fed by work has moved on the leader."""
+    leader = until(contract_cluster.leader)
+    api.good("POST", f"/v1/spaces/{room}/rollback", {"to": 1}, node=leader)
+    text = api.raw("GET", "/metrics", node=leader).body.decode()
+    found = {sample.name: sample.value for family in text_string_to_metric_families(text) for sample in family.samples}
+    for name in (
+        "lastgood_applied_index",
+        "lastgood_commit_index",
+        "lastgood_raft_term",
+        "lastgood_raft_is_leader",
+        "lastgood_raft_peers_reachable",
+        "lastgood_raft_voters",
+        "lastgood_raft_voters_reachable",
+        "lastgood_memory_limit_bytes",
+        "lastgood_memory_private_bytes",
+        "lastgood_journal_bytes",
+        "lastgood_journal_syncs_total",
+        "lastgood_journal_fsync_seconds_count",
+        "lastgood_commit_latency_seconds_count",
+        "lastgood_batch_operations_count",
+        "lastgood_rollback_latency_seconds_count",
+        "lastgood_spaces",
+        "lastgood_snapshots",
+        "lastgood_undo_bytes",
+        "lastgood_heap_bytes",
+        "lastgood_disk_free_bytes",
+        "sync_memory_bytes_used",
+        "sync_rollback_success_rate",
+        "process_resident_memory_bytes",
+    ):
+        assert found[name] > 0, name
+    assert 'sync_memory_bytes_used{role="leader"}' in text
+    assert 'lastgood_requests_total{op="postRollback",status="200"}' in text
+
+
+def test_an_update_that_is_not_confirmed_goes_back_by_itself(api, contract_cluster, room):
+    before = api.good("GET", f"/v1/spaces/{room}")
+    opened = api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": 0.3})
+    assert (opened["state"], opened["rollback"], opened["ended"]) == ("open", None, None)
+    assert opened["deadline"] > opened["opened"]
+    bad = api.ask("PUT", f"/v1/spaces/{room}/data?offset=4096&epoch={before['epoch']}", b"bad")
+    assert bad.status == 200 or bad.code == "stale_epoch", bad  # the deadline may have passed already
+    (event,) = api.good("GET", f"/v1/events?index=0&wait=15s&space={room}&types=update.expired")
+    assert (event["id"], event["label"], event["snapshot"]) == (opened["id"], "v3", opened["snapshot"])
+    for node in contract_cluster.ids:
+        ended = api.good("GET", f"/v1/spaces/{room}/updates/{opened['id']}", node=node)
+        assert (ended["state"], ended["rollback"]["snapshot"]) == ("expired", opened["snapshot"])
+        assert api.good("GET", f"/v1/spaces/{room}/data?offset=4096&length=10", node=node) == b"changed789"
+    after = api.good("GET", f"/v1/spaces/{room}")
+    assert (after["state"], after["epoch"]) == ("active", before["epoch"] + 1) == ("active", ended["rollback"]["epoch"])
+    assert api.ask("POST", f"/v1/updates/{opened['id']}/confirm").body["state"] == "expired"
+    stale = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0&epoch={before['epoch']}", b"late")
+    assert stale.code == "stale_epoch"
+    (back,) = api.good("GET", f"/v1/events?index=0&wait=15s&space={room}&types=rollback.confirmed")
+    assert (back["update"], back["left_snapshot"]) == (opened["id"], ended["rollback"]["left_snapshot"])
+
+
+def test_an_update_over_many_spaces_ends_as_one(api, contract_cluster, room):
+    api.good("PUT", f"/v1/spaces/{room}-2")
+    opened = api.good("POST", "/v1/updates", {"prefix": room, "label": "v3", "deadline_s": 60})
+    assert (opened["space"], opened["snapshot"]) == (None, None)
+    assert [part["space"] for part in opened["spaces"]] == [room, f"{room}-2"]
+    for part in opened["spaces"]:
+        assert api.good("GET", f"/v1/spaces/{part['space']}")["state"] == "updating"
+        api.good("PUT", f"/v1/spaces/{part['space']}/data?offset=0", b"bad")
+        assert api.good("GET", f"/v1/spaces/{part['space']}/snapshots/{part['snapshot']}")["reason"] == "update"
+    (seen,) = api.good("GET", f"/v1/spaces/{room}-2/updates")
+    assert (seen["id"], seen["space"], seen["snapshot"]) == (opened["id"], f"{room}-2", opened["spaces"][1]["snapshot"])
+    aborted = api.good("POST", f"/v1/spaces/{room}-2/updates/{opened['id']}/abort", {"reason": "red"})
+    assert (aborted["state"], aborted["reason"], aborted["rollback"]["to_lvc"]) == ("aborted", "red", 0)
+    assert [part["rollback"] is not None for part in aborted["spaces"]] == [True, True]
+    assert api.good("GET", f"/v1/spaces/{room}-2/data") == b""
+    assert api.good("GET", f"/v1/spaces/{room}/data?length=3") != b"bad"
+    assert api.good("POST", f"/v1/updates/{opened['id']}/abort")["state"] == "aborted"
+
+
+def test_the_same_key_opens_one_update_whoever_is_asked(api, contract_cluster, room):
+    key = {"Idempotency_Key": f"{room}-update"}
+    asked = {"label": "v3", "deadline_s": 60}
+    first = api.ask("POST", f"/v1/spaces/{room}/updates", asked, **key)
+    for node in contract_cluster.ids:
+        again = api.ask("POST", f"/v1/spaces/{room}/updates", asked, node=node, **key)
+        assert (again.status, again.body) == (201, first.body)
+        assert again.headers["idempotency-replayed"] == "true"
+    confirmed = api.good("POST", f"/v1/spaces/{room}/updates/{first.body['id']}/confirm")
+    assert confirmed == api.good("POST", f"/v1/updates/{first.body['id']}/confirm")
+    assert [update["id"] for update in api.good("GET", f"/v1/spaces/{room}/updates")] == [first.body["id"]]

@@ -1,0 +1,179 @@
+"""`lastgood watch --exec` as a small machine runs it, behind a link that breaks, garbles and comes back."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from click.testing import CliRunner
+
+from lastgood_server.tools.cli.main import cli
+from tests.system.contract_client import Client
+from tests.unit.cluster.transfer.conftest import Proxy
+
+pytestmark = pytest.mark.cluster
+
+# Keeps what it gets, and says so; fails as long as there is a file `red`.
+LOADER = """
+import os, shutil, stat, sys
+mark, path = sys.argv[1:]
+if os.path.exists("red"):
+    sys.exit(3)
+print(json.dumps([mark, stat.filemode(os.stat(path).st_mode), open(path, "rb").read().hex()]), flush=True)
+"""
+
+
+class Edge:
+    """The watcher, and what its command has had."""
+
+    def __init__(self, folder: Path, endpoints: list[str], space: str, *options: str) -> None:
+        self.folder = folder
+        (folder / "load.py").write_text("import json\n" + LOADER)
+        command = shlex.join([sys.executable, str(folder / "load.py"), "$HOME;*"])
+        words = ["watch", "--exec", command, "--every", "1s", *options, space]
+        with (folder / "errors").open("wb") as errors:
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", "lastgood_server.tools.cli.main", *words],
+                env={**os.environ, "LASTGOOD_ENDPOINTS": ",".join(endpoints), "TMPDIR": str(folder)},
+                cwd=folder,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                text=True,
+            )
+
+    def line(self) -> str:
+        assert self.process.stdout is not None
+        return self.process.stdout.readline()
+
+    def next(self) -> bytes:
+        """The next state that the command had."""
+        mark, mode, content = json.loads(self.line())
+        assert (mark, mode) == ("$HOME;*", "-rw-------")
+        assert ": done" in self.line()
+        return bytes.fromhex(content)
+
+    def end(self) -> None:
+        self.process.send_signal(signal.SIGTERM)
+        self.process.communicate(timeout=30)
+
+
+Start = Callable[..., Edge]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    edges: list[Edge] = []
+
+    def begin(endpoints: list[str], space: str, *options: str) -> Edge:
+        edges.append(Edge(tmp_path, endpoints, space, *options))
+        return edges[-1]
+
+    yield begin
+    for edge in edges:
+        edge.end()
+    assert [edge.process.returncode for edge in edges] == [0] * len(edges)
+    assert list(tmp_path.glob("lastgood-*")) == []
+
+
+def write(api: Client, space: str, content: bytes) -> None:
+    api.good("PUT", f"/v1/spaces/{space}/data?offset=0", content)
+
+
+def test_each_state_once_and_nothing_of_an_open_update(api: Client, start: Start) -> None:
+    place = "/v1/spaces/edge-states"
+    edge = start(list(api.endpoints.values()), "edge-states")  # it waits for the space
+    api.good("PUT", place, {})
+    api.good("PUT", f"{place}/state", {"gold": 1})
+    assert json.loads(edge.next()) == {"gold": 1}
+    update = api.good("POST", f"{place}/updates", {"label": "v2", "deadline_s": 600})
+    api.good("PUT", f"{place}/state", {"gold": -1})
+    late = start(list(api.endpoints.values()), "edge-states")
+    assert json.loads(late.next()) == {"gold": 1}  # who comes during the update gets what was there before
+    api.good("POST", f"{place}/updates/{update['id']}/abort", {})
+    update = api.good("POST", f"{place}/updates", {"label": "v3", "deadline_s": 600})
+    api.good("PUT", f"{place}/state", {"gold": 3})
+    api.good("POST", f"{place}/updates/{update['id']}/confirm", {})
+    assert json.loads(edge.next()) == {"gold": 3}  # neither -1 nor, after the abort, 1 once more
+    assert json.loads(late.next()) == {"gold": 3}
+
+
+@pytest.mark.parametrize("end", ["confirm", "abort", "deadline"])
+def test_a_state_is_tried_before_it_is_confirmed(api: Client, start: Start, end: str) -> None:
+    place = f"/v1/spaces/edge-tried-{end}"
+    api.good("PUT", place, {})
+    api.good("PUT", f"{place}/state", {"fw": 1})
+    edge = start(list(api.endpoints.values()), place.rpartition("/")[2], "--unconfirmed")
+    assert json.loads(edge.next()) == {"fw": 1}
+    update = api.good("POST", f"{place}/updates", {"label": "fw-2", "deadline_s": 4 if end == "deadline" else 600})
+    api.good("PUT", f"{place}/state", {"fw": 2})
+    assert json.loads(edge.next()) == {"fw": 2}
+    if end != "deadline":
+        api.good("POST", f"{place}/updates/{update['id']}/{end}", {})
+    if end == "confirm":
+        api.good("PUT", f"{place}/state", {"fw": 3})
+    assert json.loads(edge.next()) == {"fw": 3 if end == "confirm" else 1}
+
+
+def test_a_command_that_fails_gets_the_state_again(api: Client, start: Start, tmp_path: Path) -> None:
+    api.good("PUT", "/v1/spaces/edge-red", {})
+    write(api, "edge-red", b"first")
+    (tmp_path / "red").touch()
+    edge = start(list(api.endpoints.values()), "edge-red")
+    assert "exit status 3" in edge.line()
+    (tmp_path / "red").unlink()
+    assert edge.next() == b"first"
+    (tmp_path / "red").touch()
+    write(api, "edge-red", b"worse")
+    assert "exit status 3" in edge.line()
+    write(api, "edge-red", b"first")
+    (tmp_path / "red").unlink()
+    while "exit status 3" in (line := edge.line()):
+        pass
+    assert bytes.fromhex(json.loads(line)[2]) == b"first"  # once more: the command may have done half of the other
+
+
+def test_a_bad_link(api: Client, start: Start, tmp_path: Path) -> None:
+    """Bytes change on the way, answers break off, then nothing comes through, and the newest state is what counts."""
+    content = os.urandom(2_500_000)
+    api.good("PUT", "/v1/spaces/edge-link", {})
+    api.good("PUT", "/v1/spaces/edge-link/data?offset=0", content[:1_000_000])
+    api.good("PUT", "/v1/spaces/edge-link/data?offset=1000000", content[1_000_000:2_000_000])
+    api.good("PUT", "/v1/spaces/edge-link/data?offset=2000000", content[2_000_000:])
+    node = urlsplit(next(iter(api.endpoints.values())))
+
+    def complaints() -> int:
+        return (tmp_path / "errors").read_text().count("no link")
+
+    # The second piece comes with a wrong byte, then its answer breaks off, then it comes whole.
+    link = Proxy((node.hostname, node.port), [("flip", 1_500_000), 500_000])
+    try:
+        edge = start(["http://{}:{}".format(*link.address), "127.0.0.1:1"], "edge-link", "--timeout", "1")
+        assert edge.next() == content
+        assert len(link.passed) == 3 and link.passed[2] < 1_600_000  # the first piece came once
+        before = complaints()
+        link.open.clear()
+        write(api, "edge-link", b"missed")
+        write(api, "edge-link", b"newest")
+        while complaints() < before + 1:
+            assert edge.process.poll() is None
+        link.reset()
+        assert edge.next() == b"newest" + content[6:]
+    finally:
+        link.stop()
+    assert complaints() == before + 1  # not at each try
+
+
+@pytest.mark.parametrize(
+    "words", [["--exec", "true"], ["--exec", "true", "--after", "1", "x"], ["--exec", "no-such-program", "x"],
+              ["--exec", "'", "x"], ["--every", "1s", "x"], ["--unconfirmed", "x"], ["--space", "x", "x"]]
+)  # fmt: skip
+def test_wrong_usage(words: list[str]) -> None:
+    assert CliRunner().invoke(cli, ["watch", "--endpoints", "127.0.0.1:1", *words]).exit_code == 2

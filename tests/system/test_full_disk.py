@@ -1,0 +1,229 @@
+"""Full disks, on one node, two, or all (invariant 10): writes go on or are refused with 507, nodes live on, what frees
+room works, and all is well again when there is room."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+import lastgood
+from lastgood.errors import StorageFull, UnknownOutcome
+from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.probe import ask
+from tests.system.contract_client import Client
+from tests.system.filling import MIB, take_all
+from tests.waiting import eventually
+
+SETTINGS = {
+    "journal_bytes_max": 4 * MIB,
+    "checkpoint_bytes": MIB,
+    "ballast_bytes": 4 * MIB,
+    "undo_bytes_total": 16 * MIB,
+}
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+def small_disks(tmp_path: Path) -> Iterator[LocalCluster]:
+    if os.geteuid() != 0:
+        pytest.skip("full disks are not tested: mounting a small tmpfs needs root")
+    cluster = LocalCluster.create(tmp_path, settings=SETTINGS)
+    mounted = []
+    try:
+        for node in cluster.nodes:
+            os.makedirs(node.data, exist_ok=True)
+            done = subprocess.run(
+                ["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", node.data], capture_output=True, check=False
+            )
+            if done.returncode != 0:
+                pytest.skip(f"full disks are not tested: {done.stderr.decode().strip()}")
+            mounted.append(node.data)
+        cluster.start()
+        cluster.wait_ready(timeout_s=60)
+        yield cluster
+    finally:
+        cluster.stop()
+        for folder in mounted:
+            subprocess.run(["umount", folder], check=False)
+
+
+async def fill(room: lastgood.Space, blocks: int) -> int:
+    """Writes until refused; how many went in. The leader may have room for one more than the others: that one is given
+    up, and its outcome told as unknown."""
+    for number in range(blocks):
+        try:
+            await room.write(number * MIB, os.urandom(MIB))
+        except (StorageFull, UnknownOutcome):
+            return number
+    return blocks
+
+
+async def test_writes_are_refused_and_a_delete_makes_room(small_disks: LocalCluster) -> None:
+    async with lastgood.connect(small_disks.endpoints) as store:
+        room = await store.space("big", create=True)
+        written = await fill(room, 96)
+        assert 8 < written < 96, "the disk of 96 MiB was neither used nor filled"
+        assert small_disks.running() == small_disks.ids
+        assert len(await room.read(0, written * MIB)) == written * MIB
+        info = await room.info()
+        assert (info.lvc, info.size) == (written, written * MIB), "what was refused left an effect"
+        api = Client({node.id: node.http for node in small_disks.nodes})
+        beyond = (f"/v1/spaces/big/data?offset={number * MIB}" for number in count(written))
+        await eventually(lambda: api.ask("PUT", next(beyond), os.urandom(MIB)).code == "storage_full", "no 507 by HTTP")
+        assert (await store.space("big", create=True)).uid == room.uid, "a service can't start where nothing is missing"
+        await room.delete()
+        async with asyncio.timeout(60):
+            while True:
+                try:
+                    other = await store.space("other", create=True)
+                    await other.write(0, os.urandom(MIB))
+                    break
+                except (StorageFull, UnknownOutcome):  # another node may have to lead first
+                    await asyncio.sleep(0.2)
+    assert small_disks.running() == small_disks.ids
+
+
+@pytest.mark.parametrize("end", ["confirm", "abort"])
+async def test_what_is_deleted_during_an_update_makes_room_when_it_is_confirmed(
+    small_disks: LocalCluster, end: str
+) -> None:
+    async with lastgood.connect(small_disks.endpoints) as store:
+        room, other = await store.space("room", create=True), await store.space("other", create=True)
+        good = os.urandom(20 * MIB)
+        await asyncio.gather(*(room.write(at, good[at : at + MIB]) for at in range(0, len(good), MIB)))
+        update = await store.updates.open(["room"], label="v2", deadline_s=600)
+        await room.delete()
+        await fill(other, 96)
+        with pytest.raises(StorageFull, match="open updates keep 20971520 bytes of deleted spaces"):
+            async with asyncio.timeout(60):
+                while True:  # another node may have to lead first
+                    with suppress(UnknownOutcome):
+                        await other.write(0, os.urandom(MIB))
+        if end == "abort":
+            await store.updates.abort(update)
+            assert await room.read() == good
+        else:
+            await store.updates.confirm(update)
+            async with asyncio.timeout(60):
+                while True:
+                    try:
+                        await other.write(0, os.urandom(MIB))
+                        break
+                    except (StorageFull, UnknownOutcome):
+                        await asyncio.sleep(0.2)
+    assert small_disks.running() == small_disks.ids
+
+
+async def test_rooms_go_back_to_a_time_while_all_disks_are_full(small_disks: LocalCluster) -> None:
+    async with lastgood.connect(small_disks.endpoints) as store:
+        rooms = [await store.space(f"room-{number}", create=True) for number in range(20)]
+        for room in rooms:
+            await room.save({"gold": 17})
+        await asyncio.sleep(1.1)  # a moment has a second
+        good = datetime.now(UTC)
+        await asyncio.sleep(0.1)
+        for room in rooms:
+            await room.save({"gold": -1})
+        for node in small_disks.nodes:
+            await asyncio.to_thread(take_all, node.data)
+        async with asyncio.timeout(60):
+            with pytest.raises(StorageFull):
+                while True:
+                    with suppress(UnknownOutcome):
+                        await rooms[0].write(MIB, os.urandom(MIB))
+        await store.rollback(prefix="room-", to=good)
+        assert [await room.load() for room in rooms] == [{"gold": 17}] * 20
+    assert small_disks.running() == small_disks.ids
+
+
+@pytest.mark.parametrize(
+    "full", ["leader", "follower", "followers", "leader and follower", "all", "one, and one is lost"]
+)
+async def test_each_combination_of_full_disks_under_load(small_disks: LocalCluster, full: str) -> None:
+    cluster = small_disks
+    acknowledged: list[tuple[int, int]] = []
+    refused: list[str] = []
+    unknown, stop = 0, False
+    async with lastgood.connect(cluster.endpoints) as store:
+        room = await store.space("counter", create=True)
+        old = await store.space("old", create=True)
+        await old.write(0, os.urandom(MIB))
+
+        async def write() -> None:
+            nonlocal unknown
+            for number in count(1):
+                try:
+                    acknowledged.append((number, (await room.write(0, number.to_bytes(8, "big"))).lvc))
+                except StorageFull as error:
+                    refused.append(str(error))
+                    await asyncio.sleep(0.1)
+                except UnknownOutcome:  # it was on its way when the disks became full
+                    unknown += 1
+                if stop:
+                    return
+
+        load = asyncio.create_task(write())
+        leader = (await store.cluster()).leader
+        followers = [node for node in cluster.nodes if node.id != leader]
+        victims = [node for node in cluster.nodes if node.id == leader] if full in ("leader", "all") else []
+        one = followers[:1]
+        victims += {"follower": one, "one, and one is lost": one, "followers": followers, "all": followers}.get(
+            full, []
+        )
+        if full == "leader and follower":
+            victims = [cluster.node(leader or ""), followers[0]]
+        for node in victims:
+            await asyncio.to_thread(take_all, node.data)
+
+        def disk_checks() -> dict[str, tuple[int, str]]:
+            answers = {node.id: ask(node.http, "/readyz") for node in cluster.nodes}
+            return {
+                name: (answer[0], "".join(check["detail"] for check in answer[1] if check["name"] == "disk"))
+                for name, answer in answers.items()
+                if answer is not None
+            }
+
+        def told() -> dict[str, tuple[int, str]] | None:
+            """Out of service while another node has room, else all stay."""
+            found = disk_checks()
+            out = {name for name, (status, _) in found.items() if status == 503}
+            known = all(node.id in found and found[node.id][1] for node in victims)
+            return found if known and out == ({node.id for node in victims} if full != "all" else set()) else None
+
+        checks = await eventually(told, f"{disk_checks()}")
+        for node in victims:
+            detail = checks[node.id][1]  # a checkpoint may have given some bytes back
+            assert f"{node.data} has " in detail and "bytes free, and writes need" in detail
+        lost = [followers[1].id] if full == "one, and one is lost" else []
+        for node_id in lost:
+            await asyncio.to_thread(cluster.kill, node_id)
+        done = len(acknowledged)
+        if len(victims) == 1 and not lost:
+            await eventually(lambda: len(acknowledged) > done + 20, "writes do not go on")
+            assert (await store.cluster()).leader != victims[0].id
+        else:
+            await eventually(lambda: len(refused) > 3, "nothing says that the disks are full")
+            assert any(f"in {node.data}" in refused[-1] for node in victims), refused[-1]
+            if not lost:  # else the full node is behind: nothing can be committed before it has room
+                await old.delete()
+        assert cluster.running() == [node_id for node_id in cluster.ids if node_id not in lost]
+        for node in victims:
+            os.unlink(f"{node.data}/foreign")
+        done = len(acknowledged)
+        await eventually(lambda: len(acknowledged) > done + 20, "writes do not begin again")
+        await asyncio.to_thread(cluster.start, lost)
+        await eventually(lambda: set(disk_checks().values()) == {(200, "")}, f"{disk_checks()}")
+        stop = True
+        await load
+        lvcs = [lvc for _, lvc in acknowledged]
+        assert lvcs == sorted(set(lvcs)) and lvcs[-1] <= len(lvcs) + unknown, "a write was lost or repeated"
+        assert await room.read(0, 8) == acknowledged[-1][0].to_bytes(8, "big")
+    assert cluster.running() == cluster.ids

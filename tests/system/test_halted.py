@@ -1,0 +1,117 @@
+"""A real node whose disk fails halts, and stays halted until somebody has looked."""
+
+from __future__ import annotations
+
+import re
+import sys
+from contextlib import suppress
+from functools import partial
+from http.client import HTTPException
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+import lastgood
+from lastgood_server.tools.local import LocalClusterError
+from lastgood_server.tools.probe import wait_until
+
+pytestmark = pytest.mark.cluster
+NODE = """
+import errno, os, sys
+from lastgood_server.wal import kernel_sync
+kernel_sync.kernel_sync = lambda: None  # or syncs would go past the function below
+from lastgood_server.cluster.node_main import main
+sync = os.fdatasync
+def fdatasync(fd):
+    if os.path.exists(sys.argv[1]):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+    sync(fd)
+os.fdatasync = fdatasync
+sys.exit(main(sys.argv[2:]))
+"""
+
+FAULTY = """
+import sys
+from lastgood_server.cluster.node_main import main
+from lastgood_server.node.writes.catalogue import Catalogue
+delete = Catalogue.delete_space
+def delete_space(self, op, position):
+    for step in delete(self, op, position):
+        if step is not None and op.space == "poison":
+            raise KeyError(op.space)
+        yield step
+Catalogue.delete_space = delete_space
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+@pytest.mark.full
+def test_a_request_that_halts_every_node_can_be_left_out(started) -> None:
+    """At each start they would halt again, half way through it."""
+    cluster = started(command=(sys.executable, "-c", FAULTY))
+    reasons = [Path(node.data, "halted") for node in cluster.nodes]
+
+    def halted(least: int) -> bool:
+        return sum(path.exists() and bool(path.read_text()) for path in reasons) >= least
+
+    def start_again(name_of) -> None:
+        for node, path in zip(cluster.nodes, reasons, strict=True):
+            if path.exists() and (reason := path.read_text()):
+                cluster.kill(node.id)  # it may not have ended yet
+                (entry,) = re.findall(r"entry (\d+) can't be applied: KeyError: 'poison'", reason)
+                assert not path.with_name(name_of(entry)).exists(), "it has halted at an entry that it was to skip"
+                path.rename(path.with_name(name_of(entry)))
+        cluster.start()
+
+    def has_applied_all(url: str) -> bool:
+        with suppress(OSError, HTTPException), urlopen(f"{url}/v1/spaces/room/data", timeout=2):
+            return True
+        return False
+
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        for name in ("poison", "room"):
+            store.space(name, create=True).write(0, b"before")
+    with lastgood.sync.connect(cluster.endpoints, timing=lastgood.Timing(timeout_s=5)) as store:
+        poison = store.space("poison")
+        with pytest.raises(lastgood.LastgoodError):
+            poison.delete()
+    assert wait_until(partial(halted, 2), timeout_s=30)
+    start_again(lambda entry: "looked at")
+    assert wait_until(partial(halted, 2), timeout_s=30)
+    # A node may learn of an entry only when the others are back, and each retry of the client is an entry of its own.
+    while halted(1):
+        start_again(lambda entry: f"skip-{entry}")
+        assert wait_until(lambda: halted(1) or all(map(has_applied_all, cluster.endpoints)), timeout_s=60)
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        for name in ("poison", "room"):
+            room = store.space(name)
+            assert room.read(0, 6) == b"before"
+            room.write(0, b"after!")
+
+
+@pytest.mark.full
+def test_a_halted_node_says_why_at_every_start_until_it_is_allowed(started, tmp_path: Path) -> None:
+    broken = tmp_path / "broken"
+    cluster = started(nodes=1, command=(sys.executable, "-c", NODE, str(broken)))
+    why = "status 70: .*the journal cannot be made durable"
+    hasty = lastgood.Timing(timeout_s=5)  # the outcome of the last write stays open
+    with lastgood.sync.connect(cluster.endpoints, timing=hasty) as store:
+        room = store.space("room", create=True)
+        room.write(0, b"before")
+        broken.touch()
+        with pytest.raises(lastgood.LastgoodError):
+            room.write(0, b"after!")
+    with pytest.raises(LocalClusterError, match=why):
+        cluster.wait_ready()
+    broken.unlink()
+    mark = Path(cluster.node("n1").data, "halted")
+    for _ in range(2):  # as a supervisor does
+        cluster.start()
+        with pytest.raises(LocalClusterError, match=f"{why}.* delete {mark}"):
+            cluster.wait_ready()
+    mark.unlink()
+    cluster.start()
+    cluster.wait_ready()
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        assert store.space("room").read(0, 6) in (b"before", b"after!")

@@ -1,0 +1,95 @@
+"""Labelled snapshots, policies and updates by their names, at every door of a real cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import lastgood
+from tests.system.contract_client import Client
+from tests.system.users import User
+
+pytestmark = pytest.mark.cluster
+
+
+def test_imports_push_no_label_out(user: User, room: str, tmp_path: Path) -> None:
+    space, state = f"{room}-world", tmp_path / "state"
+    state.write_bytes(b"good state")
+    user.run("space", "create", space, "--ring", 2)
+    user.run("import", space, state)
+    user.run("snapshot", "create", space, "--label", "good")
+    for hour in range(4):
+        state.write_text(f"hour {hour}")
+        last = user.json("import", space, state)
+    for _ in range(3):
+        user.run("snapshot", "create", space)
+    user.run("rollback", space, last["snapshot"])
+    user.run("rollback", space, "@good")
+    assert user.run("read", space) == "good state"
+
+
+def test_a_label_goes_with_a_word_to_everybody(user: User, api: Client, room: str) -> None:
+    changed = user.json("space", "set", room, "--labelled", 1, "--ttl-s", 9e6)
+    assert (changed["policy"]["labelled"], changed["policy"]["ttl_s"], changed["policy"]["ring"]) == (1, 9e6, 16)
+    user.run("snapshot", "create", room, "--label", "one")
+    told = user.invoke("snapshot", "create", room, "--label", "two")
+    assert "(@one)" in told.stderr and "--pin" in told.stderr
+    assert "(@two)" in api.good("POST", f"/v1/spaces/{room}/snapshots", {"label": "three"})["notice"]
+    assert "notice" not in api.good("POST", f"/v1/spaces/{room}/snapshots", {})
+    missed = user.run("rollback", room, "@one", code=1)
+    assert "not_found" in missed and "was removed at 20" in missed and "--pin" in missed
+    events = api.good("GET", f"/v1/events?index=0&types=snapshot.expired&space={room}")
+    assert ["--pin" in event["detail"] for event in events if event["cause"] == "labelled"] == [True] * len(events)
+    assert user.json("space", "set", room, "--no-ttl")["policy"]["ttl_s"] is None
+    user.run("space", "set", room, code=2)
+    assert api.ask("PATCH", f"/v1/spaces/{room}", {"policy": {"labelled": 0}}).code == "bad_request"
+
+
+def test_back_to_before_an_update_that_was_confirmed(user: User, api: Client, room: str) -> None:
+    before = user.invoke("read", room).stdout_bytes
+    opened = user.json("update", "open", room, "--label", "v9", "--deadline-s", 60)
+    api.good("PUT", f"/v1/spaces/{room}/data?offset=0", b"a plugin's bytes")
+    user.run("update", "confirm", room)
+    listed = user.run("update", "list", room).splitlines()
+    assert listed[0].split()[:5] == ["ID", "LABEL", "STATE", "SPACES", "SNAPSHOT"]
+    assert listed[1].split()[:5] == [str(opened["id"]), "v9", "confirmed", room, str(opened["snapshot"])]
+    assert api.ask("GET", f"/v1/spaces/{room}/snapshots/@v9").code == "not_found"
+    assert "1 pages would change" in user.run("rollback", room, "--update", "v9", "--dry-run")
+    user.run("rollback", room, "--update", "v9")
+    assert user.invoke("read", room).stdout_bytes == before
+    for name in ("v9", opened["id"]):
+        done = api.good("POST", f"/v1/spaces/{room}/rollback", {"update": name})
+        assert done["snapshot"] == opened["snapshot"]
+    with lastgood.sync.connect(user.endpoints) as store:
+        assert store.space(room).rollback(update="v9").snapshot == opened["snapshot"]
+        with pytest.raises(lastgood.NotFound, match="there is no update 'v8'"):
+            store.space(room).rollback(update="v8")
+        with pytest.raises(ValueError, match="one of"):
+            store.space(room).rollback(1, update="v9")
+    user.run("rollback", room, "@good", "--update", "v9", code=2)
+    assert api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": 1, "update": "v9"}).code == "bad_request"
+
+
+def test_an_import_is_a_part_of_an_update(user: User, room: str, tmp_path: Path) -> None:
+    """It makes the space that it names, and `update abort` takes a later one back."""
+    space = f"{room}-made"
+    for state in ("good", "bad"):
+        (tmp_path / state).write_text(state)
+    user.run("import", "--create", space, tmp_path / "good")
+    user.run("update", "open", space, "--label", "v2", "--deadline-s", 60)
+    user.run("import", space, tmp_path / "bad")
+    assert user.run("read", space) == "bad"
+    user.run("update", "abort", space)
+    assert user.run("read", space) == "good"
+    user.run("import", f"{space}-not", tmp_path / "missing", code=2)
+    assert f"{space}-not" not in user.run("space", "list")
+
+
+def test_a_rollback_without_a_prefix_tells_of_other_updates_of_its_label(user: User, room: str) -> None:
+    for count, space in enumerate([f"{room}-1", f"{room}-2"]):
+        user.run("space", "create", space)
+        for _ in range(2):
+            user.run("update", "open", space, "--label", room, "--deadline-s", 600)
+            user.run("update", "confirm", space)
+        assert user.invoke("rollback", "--update", room).stderr.count("--prefix") == count

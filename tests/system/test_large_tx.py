@@ -1,0 +1,39 @@
+"""A transaction of many commands, given to a node that does not lead: passed on in parts, decided once."""
+
+from __future__ import annotations
+
+import os
+
+import msgspec
+import pytest
+
+from tests.system.contract_client import Client, stream_all
+
+pytestmark = pytest.mark.cluster
+MIB = 1 << 20
+
+
+def test_a_large_transaction_through_a_follower_is_one_transaction(api: Client, room: str) -> None:
+    leader = api.ask("GET", "/v1/cluster").body["leader"]
+    follower = next(node for node in api.endpoints if node != leader)
+    first, second = os.urandom(3 * MIB + 5), os.urandom(2 * MIB)
+    body = msgspec.msgpack.encode({"writes": [{"offset": 7, "data": first}, {"offset": MIB, "data": second}]})
+    headers = {"Content-Type": "application/msgpack", "Idempotency-Key": "large-1"}
+    target = f"/v1/spaces/{room}/tx"
+    done = api.raw("POST", target, body, headers, node=follower)
+    assert (done.status, done.body["lvc"]) == (200, 5), done
+    again = api.raw("POST", target, body, headers, node=leader)
+    assert (again.status, again.body, again.headers.get("idempotency-replayed")) == (200, done.body, "true")
+    other = msgspec.msgpack.encode({"writes": [{"offset": 7, "data": second}]})
+    assert api.raw("POST", target, other, headers, node=follower).code == "idempotency_conflict"
+    expected = bytearray(9000) + bytes(5 * MIB)
+    expected[7 : 7 + len(first)] = first
+    expected[MIB : MIB + len(second)] = second
+    read = api.raw("GET", f"/v1/spaces/{room}/data?offset=7&length={len(first)}", node=follower)
+    assert read.body == bytes(expected[7 : 7 + len(first)])
+
+
+def test_what_nodes_say_to_each_other_is_not_there_for_clients(api: Client, room: str) -> None:
+    asked = {"stage": "x", "part": 0, "writes": [{"offset": 0, "data": b"x"}]}
+    answers = stream_all(next(iter(api.endpoints.values())), [(1, "stagePart", asked), (2, "commitStaged", {})])
+    assert [answers[number][0] for number in (1, 2)] == [404, 404]

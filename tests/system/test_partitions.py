@@ -1,0 +1,202 @@
+"""Real processes, real sockets, proxies between them: what each node may say while it is cut off or paused."""
+
+import asyncio
+import itertools
+import time
+from functools import partial
+
+import pytest
+import pytest_asyncio
+
+from lastgood_server.chaos.clients.http_client import JudgeClient
+from lastgood_server.chaos.network.proxied import Fabric
+from lastgood_server.tools.probe import cluster_view, leader_of
+
+pytestmark = pytest.mark.cluster
+SPACE = "/v1/spaces/room"
+numbers = itertools.count(1)
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory):
+    with Fabric() as fabric, fabric.cluster(tmp_path_factory.mktemp("cluster")).up() as cluster:
+        yield cluster, fabric
+
+
+async def settled(ask):
+    """The first answer that does not say to ask again, as a node's may that has only just found its leader."""
+    async with asyncio.timeout(60):
+        while (reply := await ask()).retryable:
+            await asyncio.sleep(0.02)
+    return reply
+
+
+@pytest_asyncio.fixture
+async def net(world):
+    """A whole cluster before and after each test, and a door to it."""
+    cluster, fabric = world
+    async with JudgeClient({node.id: node.http for node in cluster.nodes}, timeout_s=3) as door:
+        assert (await settled(lambda: door.put("n1", SPACE, {}))).outcome == "ok"
+        try:
+            yield Net(cluster, fabric, door)
+        finally:
+            fabric.clear()
+            for node_id in cluster.ids:
+                cluster.resume(node_id)
+            cluster.start()
+            cluster.wait_ready()
+
+
+class Net:
+    def __init__(self, cluster, fabric, door):
+        self.cluster, self.fabric, self.door = cluster, fabric, door
+
+    def leader(self, besides=(), within_s=60):
+        urls = [node.http for node in self.cluster.nodes if node.id not in besides]
+        deadline = time.monotonic() + within_s
+        while time.monotonic() < deadline:
+            found = leader_of(urls, timeout_s=0.5)
+            if found is not None and found not in besides:
+                return found
+        raise TimeoutError(f"no leader besides {besides}")
+
+    def others(self, *ids):
+        return [node_id for node_id in self.cluster.ids if node_id not in ids]
+
+    def term(self, node_id):
+        return cluster_view(self.cluster.node(node_id).http)["term"]
+
+    async def write(self, node, timeout_s=3, **more):
+        """(value, reply) of a write of a number that nobody else writes."""
+        value = next(numbers)
+        body = {"writes": [{"offset": 0, "data": b"%08d" % value}], **more}
+        return value, await self.door.post(node, f"{SPACE}/tx", body, timeout_s=timeout_s)
+
+    async def write_through(self, node, within_s=60):
+        """Writes until one is acknowledged."""
+        deadline = time.monotonic() + within_s
+        while time.monotonic() < deadline:
+            value, reply = await self.write(node)
+            if reply.outcome == "ok":
+                return value
+        raise TimeoutError(f"{node} acknowledged nothing: {reply.status} {reply.code}")
+
+    async def read(self, node, timeout_s=3, **params):
+        first = {"offset": "0", "length": "8", **params}
+        reply = await self.door.get(node, f"{SPACE}/data", params=first, timeout_s=timeout_s)
+        return int(reply.raw.strip(b"\0") or 0) if reply.outcome == "ok" else None
+
+    async def read_through(self, node, within_s=60):
+        deadline = time.monotonic() + within_s
+        while time.monotonic() < deadline:
+            if (value := await self.read(node)) is not None:
+                return value
+        raise TimeoutError(f"{node} answers no read")
+
+
+async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_shows_nothing_stale(net):
+    old = net.leader()
+    before = await net.write_through(old)
+    net.fabric.isolate(old)
+    value, reply = await net.write(old, timeout_s=1.5)
+    assert reply.outcome != "ok"
+    new = net.leader(besides=(old,))
+    newest = await net.write_through(new)
+    assert await net.read(old, timeout_s=1) is None, "a deposed leader served a linearizable read"
+    assert await net.read(old, consistency="stale") in (before, value)
+    net.fabric.heal()
+    assert await net.read_through(old) == newest, "what a lost leader had alone must go"
+
+
+async def test_a_follower_that_is_cut_off_deposes_nobody_when_it_returns(net):
+    for _ in range(3):
+        leader = net.leader()
+        victim = net.others(leader)[0]
+        term = net.term(leader)
+        net.fabric.isolate(victim)
+        await net.write_through(leader)
+        assert await net.read(victim, timeout_s=1) is None
+        await asyncio.sleep(2)  # several election timeouts: the time itself is what is tested
+        newest = await net.write_through(net.leader(besides=(victim,)))
+        net.fabric.heal()
+        assert await net.read_through(victim) == newest
+        if (net.leader(), net.term(leader)) == (leader, term):
+            return
+        # On a machine that is too busy an election can happen for other reasons; not three times.
+    pytest.fail("leadership moved in each of three attempts")
+
+
+@pytest.mark.parametrize("deaf", [True, False], ids=["hears nobody", "is heard by nobody"])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_one_direction_lost(net, deaf, role):
+    leader = net.leader()
+    victim = leader if role == "leader" else net.others(leader)[0]
+    for other in net.others(victim):
+        net.fabric.cut(*((other, victim) if deaf else (victim, other)))
+    newest = await net.write_through(net.others(victim)[0], within_s=60)
+    seen = await net.read(victim, timeout_s=1)
+    assert seen in (None, newest)
+    net.fabric.heal()
+    assert await net.read_through(victim) == newest
+
+
+async def test_a_chain_still_has_a_majority(net):
+    """n1 and n3 do not hear each other, n2 hears both: no two leaders may keep deposing each other for ever."""
+    ends = net.others("n2")
+    net.fabric.partition(ends[:1], ends[1:])
+    await net.write_through("n2", within_s=60)
+    terms = net.term("n2")
+    for _ in range(20):
+        await net.write_through("n2", within_s=60)
+    assert net.term("n2") - terms <= 3
+
+
+async def test_without_a_majority_everything_is_refused_or_unknown(net):
+    leader = net.leader()
+    for node in net.cluster.ids:
+        net.fabric.isolate(node)
+    for node in net.cluster.ids:
+        _, reply = await net.write(node, timeout_s=1.5)
+        assert reply.outcome in ("refused", "unknown")
+        assert await net.read(node, timeout_s=1.5) is None
+        assert await net.read(node, consistency="stale") is not None
+    net.fabric.heal()
+    await net.write_through(leader)
+
+
+async def test_resets_are_survived(net):
+    leader = net.leader()
+    for _ in range(5):
+        for other in net.others(leader):
+            net.fabric.reset(leader, other)
+        await net.write_through(leader)
+    assert net.leader() in net.cluster.ids
+
+
+async def test_a_leader_that_wakes_up_serves_nothing_stale(net):
+    old = net.leader()
+    await net.write_through(old)
+    net.cluster.pause(old)
+    # These wait in its socket, and are the first that it sees when it wakes up.
+    waiting = [asyncio.ensure_future(net.read(old, timeout_s=10)) for _ in range(5)]
+    newest = await net.write_through(net.leader(besides=(old,)))
+    net.cluster.resume(old)
+    assert set(await asyncio.gather(*waiting)) <= {newest, None}
+    assert await net.read_through(old) == newest
+
+
+async def test_a_key_settles_a_write_of_unknown_outcome_exactly_once(net):
+    """The client gives up on a leader that is cut off, and repeats under the same key elsewhere, and after the heal."""
+    old = net.leader()
+    net.fabric.isolate(old)
+    body = {"writes": [{"offset": 64, "data": b"once"}]}
+    post = partial(net.door.post, path=f"{SPACE}/tx", body=body, key="settle-1")
+    await post(old, timeout_s=0.5)
+    new = net.leader(besides=(old,))
+    answers = [await settled(partial(post, new))]
+    net.fabric.heal()
+    await net.read_through(old)
+    answers += [await settled(partial(post, node)) for node in net.cluster.ids]
+    assert [reply.outcome for reply in answers] == ["ok"] * 4, answers
+    assert len({reply.body["lvc"] for reply in answers}) == 1
+    assert answers[-1].headers["Idempotency-Replayed"] == "true"

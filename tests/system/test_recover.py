@@ -1,0 +1,155 @@
+"""Real processes: two of three nodes are lost for good, and the third becomes a cluster of its own."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tarfile
+import time
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from itertools import count
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+import lastgood
+import lastgood.sync
+from lastgood_server.cluster.system import real_system
+from lastgood_server.node.log.levels import LEVEL
+from lastgood_server.node.tables.lineage import JUMP
+from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.cli.recover import look
+from lastgood_server.tools.local import LocalClusterError
+from tests.system.recovering import recover, set_cluster
+from tests.system.users import User, get
+from tests.waiting import until
+
+pytestmark = pytest.mark.cluster
+PATIENCE_S = 60
+STORED = Path(__file__).parents[1] / "compat" / f"level-{LEVEL}" / "data.tar.xz"  # of stopped nodes
+KILLED = """
+import os, signal, sys
+from lastgood_server.cluster.consensus import identity
+from lastgood_server.cluster.system import real_system
+from lastgood_server.tools.cli.recover import refound
+from lastgood_server.wal.journal import RaftJournal
+
+left = int(sys.argv[2])
+def counted(step):
+    def taken(*given, **named):
+        global left
+        left -= 1
+        if left < 0:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return step(*given, **named)
+    return taken
+
+steps = [(identity, "rename_cluster"), *((RaftJournal, name) for name in ("set_term", "append", "sync_now"))]
+for owner, name in steps:
+    setattr(owner, name, counted(getattr(owner, name)))
+refound(real_system(), sys.argv[1], "new")
+"""
+
+
+def connect(*endpoints: str) -> lastgood.sync.Store:
+    return lastgood.sync.connect(endpoints, timeout_s=PATIENCE_S, unreachable_s=PATIENCE_S)
+
+
+@pytest.mark.full
+def test_a_survivor_becomes_a_cluster_of_its_own(started, tmp_path: Path) -> None:
+    cluster = started()
+    user = User(cluster, tmp_path)
+    with connect(*cluster.endpoints) as store:
+        room = store.space("room", create=True)
+        room.write(0, b"good")
+        room.snapshot(label="good")
+        before = room.write(0, b"last")
+        held = store.space("held", create=True)
+        held.save("good")
+        user.run("update", "open", "held", "--label", "v2", "--deadline", "10m")
+        held.save("bad")
+    leader = until(cluster.leader)
+    left, other = (node for node in cluster.nodes if node.id != leader)
+    assert "stop the node first" in user.run("recover", left.data, "--yes", code=1)
+    until(lambda: get(f"{left.http}/v1/spaces/held/state?consistency=stale")[1] == b'"bad"')
+    for node_id in cluster.ids:
+        cluster.kill(node_id)
+
+    user.run("recover", tmp_path, "--yes", code=2)  # no data directory
+    owner = Path(left.data, "identity").read_bytes()
+    survivor = look(real_system(), left.data)
+    asked = user.run("recover", left.data, "--as", "new", code=1)
+    assert f"its log up to term {survivor.last_term}, entry {survivor.last_index}." in asked
+    assert "never received" in asked and Path(left.data, "identity").read_bytes() == owner
+    recover(cluster, left.id, "new")
+    user.run("recover", left.data, "--as", "new", "--yes", code=2)  # its own id: nobody would be refused
+
+    for found in (b"last", b"good"):  # the second time from a checkpoint
+        cluster.start([left.id])
+        with connect(left.http) as store:
+            room = store.space("room")
+            assert room.read() == found
+            after = room.write(0, b"more")
+            assert min(after.lvc, after.epoch, after.log_seq) > JUMP > before.lvc
+            room.rollback("@good")
+            assert room.read() == b"good"
+            assert [one.id for one in store.cluster().nodes] == [left.id]
+        cluster.stop()
+
+    set_cluster(cluster, other.id, "new", left.id)
+    cluster.start([other.id])
+    with pytest.raises(LocalClusterError, match=r"status 1:.*belongs to node"):
+        cluster.wait_ready(node_ids=[other.id])
+    shutil.rmtree(other.data)
+    cluster.start([left.id, other.id])
+    with connect(left.http) as store:
+        store.add_member(other.id, raft=other.raft, bulk=other.bulk, http=other.http)
+        until(lambda: {one.id: one.role for one in store.cluster().nodes}.get(other.id) == "follower")
+    assert user.json("update", "abort", "v2", "--endpoints", left.http)["state"] == "aborted"
+    with connect(other.http) as store:
+        assert store.space("room").read() == b"good" and store.space("held").load() == "good"
+
+
+@pytest.mark.full
+def test_the_archive_goes_on_across_a_recovery(started) -> None:
+    cluster = started(nodes=1)
+    with connect(*cluster.endpoints) as store:
+        room = store.space("room", create=True)
+        for text in (b"then", b"kept"):
+            room.write(0, text)
+            time.sleep(3)
+        quiet = datetime.now(UTC) - timedelta(seconds=1)
+    cluster.stop()
+    recover(cluster, "n1", "new")
+    cluster.start()
+    with connect(*cluster.endpoints) as store:
+        room = store.space("room")
+
+        def read(at: datetime | str) -> bytes | None:
+            with suppress(lastgood.OutsideWindow):  # the archive looks each second
+                return room.read(at=at)
+
+        assert until(lambda: read(quiet)) == b"kept"
+        room.write(0, b"more")
+        assert (until(lambda: read(quiet)), until(lambda: read("lvc:1"))) == (b"kept", b"then")
+
+
+@pytest.mark.full
+def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
+    """The same command again ends it, or says that it has ended."""
+    with tarfile.open(STORED) as archive:
+        archive.extractall(tmp_path, filter="data")
+    codes = []
+    for steps in count():
+        copy = shutil.copytree(tmp_path / "data" / "n1" / "data", tmp_path / f"copy-{steps}")
+        if subprocess.run([sys.executable, "-c", KILLED, copy, str(steps)], timeout=PATIENCE_S).returncode == 0:
+            break
+        again = CliRunner().invoke(cli, ["recover", str(copy), "--as", "new", "--yes"])
+        assert ("start it" if again.exit_code == 0 else "its only member: start it as that") in again.output
+        codes.append(again.exit_code)
+        found = look(real_system(), str(copy))
+        assert (found.cluster_id, found.members) == ("new", ("n1",))
+    assert codes[:6] == [0] * 6, "it was not finished, and the same command was refused"

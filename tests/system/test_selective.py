@@ -1,0 +1,294 @@
+"""Only what is bad is taken back, on real nodes: while others write, with a killed leader, by every door."""
+
+from __future__ import annotations
+
+import json
+import random
+import sqlite3
+import sys
+import threading
+import time
+import urllib.request
+from datetime import UTC, datetime
+
+import pytest
+from click.testing import CliRunner
+
+import lastgood
+from lastgood_server.cluster.service.rollback.changes import COMPARED_BYTES_MAX
+from lastgood_server.node.log.levels import SELECTIVE
+from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.local import LocalCluster
+from tests.waiting import until
+
+pytestmark = pytest.mark.cluster
+ROOMS, BAD = 60, 20
+
+
+class Player(threading.Thread):
+    """Saves turns in rooms of its own, until it is told to stop; `turns` were acknowledged."""
+
+    def __init__(self, endpoints: list[str], names: list[str], seed: int) -> None:
+        super().__init__(daemon=True)
+        self._endpoints, self._names, self._rng = endpoints, names, random.Random(seed)
+        self.turns, self.stop, self.error = dict.fromkeys(names, 0), threading.Event(), None
+
+    def run(self) -> None:
+        try:
+            with lastgood.sync.connect(self._endpoints, timeout_s=60) as store:
+                rooms = {name: store.space(name) for name in self._names}
+                while not self.stop.wait(0.002):
+                    name = self._rng.choice(self._names)
+                    try:
+                        state = rooms[name].load()
+                        rooms[name].save(state | {"turns": state["turns"] + 1})
+                        self.turns[name] += 1
+                    except (lastgood.Conflict, lastgood.StaleEpoch):  # somebody has changed it, or taken it back
+                        rooms[name] = store.space(name)
+        except Exception as error:
+            self.error = error
+
+
+def test_nobody_loses_a_turn_though_the_leader_is_killed(tmp_path) -> None:
+    """All bad values are gone or none, whenever that happens, and whoever asks again gets what was decided."""
+    rng = random.Random(7)
+    cluster = LocalCluster.create(tmp_path / "cluster")
+    cluster.start()
+    cluster.wait_ready()
+    try:
+        with lastgood.sync.connect(cluster.endpoints, timeout_s=60) as store:
+            names = [f"arena-{number:02}" for number in range(ROOMS)]
+            for name in names:
+                store.space(name, create=True).save({"gold": 17, "turns": 0})
+            players = [Player(cluster.endpoints, names[number::3], number) for number in range(3)]
+            for player in players:
+                player.start()
+            for kills in (False, True, True, True):
+                bad = rng.sample(names, BAD)
+                for name in bad:
+                    while True:
+                        try:
+                            room = store.space(name)
+                            room.save(room.load() | {"gold": -1})
+                            break
+                        except (lastgood.Conflict, lastgood.StaleEpoch):
+                            continue
+                killer = threading.Timer(rng.random() * 1.5, cluster.kill, [until(cluster.leader)])
+                if kills:
+                    killer.start()
+                done = store.rollback("arena-", where="gold < 0", only="gold")
+                killer.join() if kills else None
+                assert done.changed == BAD and done.undo
+                assert [name for name in names if store.space(name).load()["gold"] != 17] == []
+                if kills:
+                    cluster.start()
+                    cluster.wait_ready()
+            for player in players:
+                player.stop.set()
+                player.join()
+                assert player.error is None
+                for name, turns in player.turns.items():
+                    assert store.space(name).load()["turns"] >= turns, f"{name} has lost a turn"
+    finally:
+        cluster.stop()
+
+
+def test_by_every_door(lastgood_cluster, lastgood_store, tmp_path) -> None:
+    names = [f"door-{number}" for number in range(6)]
+    rooms = [lastgood_store.space(name, create=True) for name in names]
+    for room in rooms:
+        room.save({"gold": 17, "chat": []})
+    began = datetime.now(UTC)
+    time.sleep(0.01)  # the log counts in whole milliseconds
+    for room in rooms[:3]:
+        room.save({"gold": -1, "chat": []})
+    for room in rooms[1:5]:
+        room.save(room.load() | {"chat": ["hi"]})
+    stay = {"env": {"LASTGOOD_ENDPOINTS": ",".join(lastgood_cluster.endpoints)}, "catch_exceptions": False}
+    ask = lambda *words: CliRunner().invoke(cli, list(words), **stay)  # noqa: E731
+    only = ("--prefix", "door-", "--where", "gold < 0", "--only", "gold")
+
+    found = lastgood_store.changed("door-", since=began)
+    assert (found.count, found.changed, found.seen) == (7, 5, 6) and found.spaces[0].count == 2
+    told = ask("changed", "--prefix", "door-", "--since", "10m ago").output
+    assert "in 6 of 6 spaces" in told
+
+    seen = ask("rollback", *only, "--dry-run").output
+    assert "3 of 6 spaces match; each has a good value" in seen and "door-0   gold: -1 → 17" in seen
+    assert rooms[0].load()["gold"] == -1
+    (tmp_path / "names").write_text("door-0\r\n\r\ndoor-4\r\n", encoding="utf-8-sig")
+    assert "gold taken back in 1 space," in ask("rollback", *only, "--names", str(tmp_path / "names")).output
+    asked = json.dumps({"prefix": "door-", "where": "gold < 0", "only": "gold"}).encode()
+    headers = {"Content-Type": "application/json", "Idempotency-Key": "door"}
+    for endpoint in lastgood_cluster.endpoints:
+        with urllib.request.urlopen(urllib.request.Request(f"{endpoint}/v1/rollbacks", asked, headers)) as answer:
+            done = json.load(answer)
+            assert done["changed"] == 2, "the second time it is the answer of the first"
+            assert [one["space"] for one in done["spaces"]] == names[1:3]
+    states = [lastgood_store.space(name).load() for name in names]
+    assert states == [{"gold": 17, "chat": ["hi"] if 1 <= number < 5 else []} for number in range(6)]
+    with pytest.raises(lastgood.StaleEpoch):
+        rooms[1].save({})
+    assert "gold taken back in 2 spaces" in ask("rollback", done["undo"], "--only", "gold").output
+    assert "6 spaces examined, none matches 'gold > 99'" in ask("rollback", *only[:3], "gold > 99").output
+    assert "2 spaces examined, none differs from @" in ask("rollback", done["undo"], "--only", "gold").output
+    assert [lastgood_store.space(name).load()["gold"] for name in names] == [17, -1, -1, 17, 17, 17]
+    wrong = ask("rollback", "--prefix", "door-", "--where", "gold <")
+    assert wrong.exit_code == 1 and "character 7" in wrong.output
+    assert ask("rollback", "--prefix", "door-", "--where", "gld < 0").exit_code == 1
+
+
+def test_what_the_commands_count_and_compare(lastgood_cluster, lastgood_store) -> None:
+    stay = {"env": {"LASTGOOD_ENDPOINTS": ",".join(lastgood_cluster.endpoints)}, "catch_exceptions": False}
+    room = lastgood_store.space("told-1", create=True)
+    room.save({"ann": {"gold": 5}})
+    room.save({"ann": {"gold": -1}, "cy": {"gold": -1}})
+    asked = ["rollback", "told-1", "--where", "*/gold < 0", "--only", "*/gold", "--dry-run"]
+    assert "1 of 1 spaces match\n" in CliRunner().invoke(cli, asked, **stay).output
+    began = datetime.now(UTC)
+    time.sleep(0.01)  # the log counts in whole milliseconds
+    room.save({"ann": {"gold": -1}, "log": "x" * COMPARED_BYTES_MAX})
+    assert lastgood_store.changed("told-", since=began).spaces[0].changes == [], "too large to compare, and not gone"
+
+
+def test_deleted_spaces_are_shown_with_the_way_back(lastgood_cluster, lastgood_store) -> None:
+    def ask(*words: str) -> str:
+        return CliRunner().invoke(cli, [*words, "--endpoints", lastgood_cluster.endpoints[0]]).output
+
+    def now() -> datetime:
+        time.sleep(0.01)  # the log counts in whole milliseconds
+        found = datetime.now(UTC)
+        time.sleep(0.01)
+        return found
+
+    def changed(since: datetime, until: datetime | None = None) -> list[tuple[str, int, bool, bool]]:
+        found = lastgood_store.changed("shut-", since=since, until=until).spaces
+        return [(one.space, one.count, one.deleted, one.restored) for one in found]
+
+    room = lastgood_store.space("shut-1", create=True)
+    room.save({"gold": 17})
+    began = now()
+    room.save({"gold": -1})
+    now()
+    room.delete()
+    told = ask("changed", "--prefix", "shut-", "--since", began.isoformat())
+    assert "1 of them deleted" in told and "shut-1 (deleted)   1   gold: 17 → -1" in told
+    assert "`lastgood space restore shut-1`" in ask("rollback", "shut-1", "lvc:1")
+    between = now()
+    lastgood_store.restore_space("shut-1")
+    assert changed(began, between) == [("shut-1", 1, True, False)]
+    assert changed(between) == [("shut-1", 0, False, True)], "its old changes are not of that time"
+    assert changed(began) == [("shut-1", 1, False, False)]
+    assert "is at LVC 2, not 1" in ask("rollback", "shut-1", "lvc:1", "--if-lvc", "1", "--dry-run")
+    lastgood_store.space("shut-2", create=True)
+    hint = ask("rollback", "--prefix", "shut-", began.isoformat()).partition("bring them back: lastgood ")[2]
+    assert ask(*hint.splitlines()[0].split()) == "restored shut-2\n"
+
+
+def test_only_what_one_program_has_done(lastgood_cluster, lastgood_store) -> None:
+    names = [f"who-{number}" for number in range(5)]
+    for name in names:
+        lastgood_store.space(name, create=True).save({"gold": 17})
+    began = datetime.now(UTC)
+    time.sleep(0.01)  # the log counts in whole milliseconds
+    for program, some in (("game 2.3.0", names[3:]), ("game 2.3.1", names[:3])):
+        with lastgood.sync.connect(lastgood_cluster.endpoints, program=program) as game:
+            for name in some:
+                game.space(name).save({"gold": -1})
+    found = lastgood_store.changed("who-", since=began)
+    assert [(one.program, one.count, one.spaces) for one in found.authors] == [
+        ("game 2.3.1", 3, 3),
+        ("game 2.3.0", 2, 2),
+    ]
+    assert [(one.before, one.after) for one in found.authors[0].example.changes] == [(17, -1)]
+    asked = ["changed", "--prefix", "who-", "--since", "1m ago", "--endpoints", lastgood_cluster.endpoints[0]]
+    assert "game 2.3.1   3   who-0   gold: 17 → -1" in CliRunner().invoke(cli, asked).output
+    for by, wanted in (("game 2.3.1", 3), ("game 2", 0), ("nobody", 0), ("game", 5)):
+        for how in ({"where": "gold < 0"}, {"to": began}, {"to": began, "only": "gold"}):
+            assert lastgood_store.rollback_dry_run("who-", by=by, **how).changed == wanted, (by, how)
+    with pytest.raises(ValueError, match="name a label, a time"):
+        lastgood_store.rollback("who-", by="game")
+    assert lastgood_store.rollback("who-", by="game 2.3.1", to=began).changed == 3
+    assert [lastgood_store.space(name).load()["gold"] for name in names] == [17, 17, 17, -1, -1]
+
+
+def test_databases(lastgood_store, tmp_path) -> None:
+    """A table goes back, and what was written into others stays."""
+    for number in range(3):
+        file = tmp_path / f"{number}.db"
+        room = lastgood_store.space(f"shop-{number}.db", create=True)
+        with sqlite3.connect(file) as db:
+            db.execute("create table prices(item text primary key, cents int)")
+            db.execute("create table orders(item text)")
+            db.execute("insert into prices values('tea', 250)")
+            db.commit()
+            room.write(0, file.read_bytes())
+            if number:
+                db.execute("update prices set cents = 0")
+                db.commit()
+                room.write(0, file.read_bytes())
+            db.execute("insert into orders values('tea')")
+            db.commit()
+            room.write(0, file.read_bytes())
+    done = lastgood_store.rollback("shop-", where="select * from prices where cents = 0", only="prices")
+    assert [one.space for one in done.spaces] == ["shop-1.db", "shop-2.db"]
+    for number in range(3):
+        (tmp_path / "now.db").write_bytes(lastgood_store.space(f"shop-{number}.db").read())
+        with sqlite3.connect(tmp_path / "now.db") as db:
+            assert db.execute("select cents from prices").fetchall() == [(250,)]
+            assert db.execute("select item from orders").fetchall() == [("tea",)]
+
+
+def test_what_a_rollback_deletes_is_named(lastgood_store) -> None:
+    lastgood_store.space("agg-1", create=True).save({"n": 1})
+    lastgood_store.snapshot_many(prefix="agg-", label="agg")
+    lastgood_store.space("agg-invoices", create=True).save({"paid": 17})
+    assert lastgood_store.rollback_dry_run("agg-", to="@agg").deleted == ["agg-invoices"]
+    assert lastgood_store.rollback("agg-", to="@agg").deleted == ["agg-invoices"]
+    assert "agg-invoices" in lastgood_store.history(limit=1)[0].what
+
+
+def test_while_nodes_are_upgraded_all_is_right_or_refused(tmp_path) -> None:
+    """Beside a twin that keeps the last good state of each room. One node after the other becomes one of today's."""
+    rng = random.Random(11)
+    today = LocalCluster.create(tmp_path / "cluster")
+    build = (sys.executable, "-P", "-m", "lastgood_server.chaos.builds", "--level", str(SELECTIVE - 1))
+    before = LocalCluster(today.folder, command=build)
+    before.start()
+    before.wait_ready()
+    try:
+        with lastgood.sync.connect(today.endpoints, timeout_s=60) as store:
+            now = {f"room-{number}": {"gold": 17, "turns": 0} for number in range(12)}
+            good = dict(now)
+            for name, state in now.items():
+                store.space(name, create=True).save(state)
+            for node_id in (None, *today.ids):
+                if node_id is not None:
+                    before.stop([node_id])
+                    today.start([node_id])
+                    today.wait_ready(node_ids=[node_id])
+                is_last = node_id == today.ids[-1]
+                until(
+                    lambda last=is_last: not last or store.cluster().cluster_version >= SELECTIVE,
+                    "the level was not raised",
+                )
+                for only in ("gold", None):
+                    for name in rng.sample(sorted(now), 6):
+                        now[name] = now[name] | {"turns": now[name]["turns"] + 1, "gold": rng.choice([-1, 18])}
+                        good[name] = good[name] if now[name]["gold"] < 0 else now[name]
+                        store.space(name).save(now[name])
+                    wanted = {name: good[name] for name, state in now.items() if state["gold"] < 0}
+                    if only:
+                        wanted = {name: now[name] | {"gold": state["gold"]} for name, state in wanted.items()}
+                    how = {} if only is None else {"only": only}
+                    try:
+                        done = store.rollback("room-", where="gold < 0", **how)
+                        assert is_last and done.changed == len(wanted)
+                        now |= wanted
+                        good |= wanted
+                    except lastgood.Conflict as refused:
+                        assert not is_last and f"needs feature level {SELECTIVE}" in str(refused)
+                    assert {name: store.space(name).load() for name in now} == now
+    finally:
+        before.stop()
+        today.stop()

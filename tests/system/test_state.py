@@ -1,0 +1,236 @@
+"""States as users meet them: over HTTP, in the shell, beside programs that save and load objects."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import lastgood.sqlite
+import lastgood.sync
+from tests.system.contract_client import Client
+from tests.system.users import User
+
+pytestmark = pytest.mark.cluster
+GOOD = {"players": {"ann": {"gold": 20}}}
+BAD = {"players": {"ann": {"gold": -5}, "bob": {}}}
+
+
+@pytest.fixture
+def space(api: Client, request: pytest.FixtureRequest) -> str:
+    name = request.node.name.split("[")[0][:100]
+    api.good("PUT", f"/v1/spaces/{name}", {})
+    return name
+
+
+def test_over_http(api: Client, space: str) -> None:
+    place = f"/v1/spaces/{space}/state"
+    nothing = api.ask("GET", place)
+    assert nothing.status == 404
+    written = api.good("PUT", place, GOOD, If_Match=nothing.headers["etag"])
+    assert api.ask("PUT", place, BAD, If_Match=nothing.headers["etag"]).status == 412  # who comes second
+    assert "send the ETag" in api.ask("PUT", place, BAD, If_None_Match="*").body["detail"]
+    assert "the body is empty" in api.ask("PUT", place, b"").body["detail"]
+    shown = api.ask("GET", f"{place}?path=/players/ann/gold")
+    etag = f'"{space_uid(api, space)}-{written["epoch"]}-{written["lvc"]}"'
+    assert (shown.status, shown.body, shown.headers["etag"]) == (200, 20, etag)
+    assert api.ask("GET", place, If_None_Match=shown.headers["etag"]).status == 304
+    api.good("POST", f"/v1/spaces/{space}/snapshots", {"label": "good"})
+    assert api.ask("PUT", place, BAD, If_Match='"1-1-99"').status == 412
+    api.good("PUT", place, BAD, If_Match=shown.headers["etag"])
+    told = api.good("GET", f"{place}/diff?from=@good")
+    assert told == {
+        "changes": [{"path": "/players/ann/gold", "before": 20, "after": -5}, {"path": "/players/bob", "after": {}}],
+        "more": False,
+    }
+    api.good("POST", f"/v1/spaces/{space}/rollback", {"to": "@good"})
+    assert api.good("GET", place) == GOOD
+    assert api.good("GET", f"{place}?at=lvc:2") == BAD
+
+
+def space_uid(api: Client, space: str) -> int:
+    return api.good("GET", f"/v1/spaces/{space}")["uid"]
+
+
+def test_a_key_decides_once_whatever_the_space_holds_by_then(api: Client, space: str) -> None:
+    place, key = f"/v1/spaces/{space}/state", {"Idempotency_Key": f"{space}-1"}
+    first = api.good("PUT", place, GOOD, **key)
+    api.good("PUT", place, BAD)
+    again = api.ask("PUT", place, GOOD, **key)
+    assert (again.body["lvc"], again.headers["idempotency-replayed"]) == (first["lvc"], "true")
+    assert api.good("GET", place) == BAD
+    assert api.ask("PUT", place, 17, **key).status == 409
+
+
+def test_many_writers_leave_a_whole_state(api: Client, space: str) -> None:
+    """None of them names the version that it replaces, so none is refused, and the last one counts."""
+    place = f"/v1/spaces/{space}/state"
+    states = [{"writer": number, "rows": [number] * 3000} for number in range(6)]
+    threads = [threading.Thread(target=api.good, args=("PUT", place, state)) for state in states]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert api.good("GET", place) in states
+
+
+def test_bytes_and_bad_json_are_refused_by_name(api: Client, space: str) -> None:
+    place = f"/v1/spaces/{space}/state"
+    assert api.ask("PUT", place, b'{"a":', Content_Type="application/json").status == 400
+    api.good("PUT", f"/v1/spaces/{space}/data?offset=0", b"no state")
+    refused = api.ask("GET", place)
+    assert refused.status == 415 and "no saved state" in refused.body["detail"]
+
+
+def test_in_the_shell_beside_a_program(user: User, tmp_path, space: str) -> None:
+    (tmp_path / "state.json").write_text(json.dumps(GOOD) + "\r\n", "utf-16")
+    user.run("state", "set", space, "state.json")
+    with lastgood.sync.connect(user.endpoints) as store:
+        room = store.space(space)
+        assert room.load() == GOOD
+        room.snapshot("good")
+        room.save(BAD)
+    assert user.run("state", "show", space, "players/ann/gold") == "-5\n"
+    assert user.run("state", "diff", space, "@good") == "players/ann/gold: 20 → -5\nplayers/bob: (none) → {}\n"
+    assert "players/ann/gold: -5 → 20\n" in user.run("rollback", space, "@good", "--dry-run")
+    user.run("rollback", space, "@good")
+    assert user.json("state", "show", space) == GOOD
+
+
+def test_who_copies_a_state_on_trial_is_told(api: Client, user: User, space: str) -> None:
+    api.good("PUT", f"/v1/spaces/{space}/state", GOOD)
+    copies = [
+        ("export", space, "file"),
+        ("send", space, "stream"),
+        ("snapshot", "create", space, "--label", "nightly"),
+        ("backup", "run", "backups", space),
+        ("backup", "run", "backups", "--prefix", space),
+    ]
+    for over in ([space], ["--prefix", space[:-1]]):
+        assert not any("is open" in user.run(*copy) for copy in copies)
+        user.run("update", "open", *over, "--label", "v2", "--deadline", "60s")
+        api.good("PUT", f"/v1/spaces/{space}/state", BAD)
+        assert all("update 'v2' is open" in user.run(*copy) for copy in copies)
+        assert "is open" not in user.run("export", f"{space}@update:v2", "file")
+        user.run("update", "abort", "v2")
+
+
+def test_values_that_a_field_has_had(api: Client, user: User, space: str) -> None:
+    with lastgood.sync.connect(user.endpoints) as store:
+        room = store.space(space)
+        for gold in (20, 20, -5):
+            room.save({"players": {"ann": {"gold": gold}}})
+        done = room.rollback(lvc=2)
+        found = list(room.log("players/ann/gold"))
+        assert [(one.lvc, one.value) for one in found] == [(done.lvc, 20), (3, -5), (1, 20)]
+        assert [one.lvc for one in room.log("players/ann/gold", before="lvc:3", limit=1)] == [3]
+        assert list(room.log("players/bob")) == []
+        for _ in range(70):  # more than may be open at once
+            assert room.read(0, 4, at_lvc=1) == b"LGST"
+    lines = user.run("log", space, "players/ann/gold").splitlines()
+    assert [line.split()[2:4] for line in lines] == [["lvc:4", "20"], ["lvc:3", "-5"], ["lvc:1", "20"]]
+    shown = user.run("log", f"{space}@lvc:3", "players/ann/gold", "--limit", "1", "--json")
+    assert json.loads(shown) == msgspec.to_builtins(found[1])
+    api.good("PUT", f"/v1/spaces/{space}-bytes", {})
+    api.good("PUT", f"/v1/spaces/{space}-bytes/data?offset=0", b"no state")
+    assert "no saved state" in user.run("log", f"{space}-bytes", "gold", code=1)
+
+
+def test_the_time_of_a_line_leads_to_what_it_tells(user: User, tmp_path, space: str) -> None:
+    for state in (GOOD, BAD):
+        time.sleep(1.3 - time.time() % 1)  # they come some time after the second that the list shows
+        (tmp_path / "state.json").write_text(json.dumps(state))
+        user.run("state", "set", space, "state.json")
+    for line, gold in zip(user.run("log", space, "players/ann/gold").splitlines(), ("-5\n", "20\n"), strict=True):
+        assert user.run("state", "show", f"{space}@{line[:19]}", "players/ann/gold") == gold
+
+
+def test_the_change_that_broke_a_state(user: User, tmp_path, space: str) -> None:
+    sums = []
+    (tmp_path / "check.py").write_text("""import json, os, sqlite3, sys
+try:
+    gold = json.load(sys.stdin)["gold"]
+except ValueError:
+    (gold,) = sqlite3.connect(sys.argv[1]).execute("select sum(gold) from player").fetchone() or (None,)
+sys.exit(125 if gold is None else gold < 0)""")
+    check = ("--check", shlex.join([sys.executable, "check.py", "{}"]))
+    with lastgood.sync.connect(user.endpoints) as store:
+        room = store.space(space)
+        for turn in range(11):
+            room.save({"turn": turn, "gold": turn if turn < 6 else -turn})
+        found = room.bisect(lambda state: sums.append(state["turn"]) or state["gold"] >= 0)
+        assert (found.good, found.bad, len(found.changes), len(sums)) == (6, 7, 2, len(set(sums)))
+        assert user.json("bisect", space, *check) == msgspec.to_builtins(found)
+        told = user.run("bisect", space, *check)
+        assert "gold: 5 → -6\n" in told and told.endswith(f"take it back: lastgood rollback {space} lvc:6\n")
+        assert "fails the check" in user.run("bisect", space, *check, "--good", "lvc:7", code=1)
+        assert "passes the check" in user.run("bisect", space, "--check", "true", code=1)
+        with lastgood.sqlite.connect(store, f"{space}-shop") as db:
+            db.execute("create table player(gold)")
+        for gold in (5, 6, -7, -8):
+            with db:
+                db.execute("insert into player values(?)", (gold * 10,))
+        shown = user.run("bisect", f"{space}-shop", *check)
+        assert f"lastgood sql {space}-shop@lvc:4 --diff" in shown
+
+
+def test_keys_and_numbers_that_json_lacks(api: Client, user: User, space: str) -> None:
+    place = f"/v1/spaces/{space}"
+    with lastgood.sync.connect(user.endpoints) as store:
+        room = store.space(space)
+        room.save({"tiles": {(3, 4): "water"}, "players": {17: {1, 2}}})
+        assert user.json("state", "show", space) == {"tiles": {"[3,4]": "water"}, "players": {"17": [1, 2]}}
+        api.good("PUT", f"{place}/state", {"tiles": {"[3,4]": "sand"}, "players": {"17": [2, 3]}, "wei": 10**21})
+        assert room.load() == {"tiles": {(3, 4): "sand"}, "players": {17: {2, 3}}, "wei": 10**21}
+    for number in (2**63, -(2**64)):
+        refused = api.ask("POST", f"{place}/sql", {"query": "select :a", "params": {"a": number}})
+        assert refused.code == "bad_request" and f"parameter a is {number}:" in refused.body["detail"]
+
+
+@pytest.fixture
+def editor(tmp_path, monkeypatch) -> Path:
+    """What is written into this file, $EDITOR makes of what it is given, a line each time."""
+    texts, program = tmp_path / "texts", tmp_path / "an editor.py"
+    program.write_text(f"""import sys
+first, _, rest = open({str(texts)!r}).read().partition("\\n")
+open({str(texts)!r}, "w").write(rest)
+if first: open(sys.argv[1], "w").write(first)
+""")
+    monkeypatch.delenv("VISUAL", raising=False)
+    monkeypatch.setenv("EDITOR", shlex.join([sys.executable, str(program)]))
+    return texts
+
+
+def test_edited_by_a_person(user: User, tmp_path, editor: Path, space: str) -> None:
+    (tmp_path / "state.json").write_text('{"ann": 1}')
+    user.run("state", "set", space, "state.json", "--if-lvc", "0")
+    editor.write_text("\n")
+    assert "nothing was changed" in user.run("state", "edit", space)
+    editor.write_text('{"ann": 2 "bob": 3}\n{"ann": 2, "bob": 3}\n')
+    editing = user.start("state", "edit", space, stdin=subprocess.PIPE)
+    said = editing.communicate(b"y\n", timeout=60)
+    assert b"lvc 2" in said[0] and b"Expecting ',' delimiter: line 1 column 11" in said[1], said
+    assert user.json("state", "show", space) == {"ann": 2, "bob": 3}
+    assert "is not at LVC 1 any more" in user.run("state", "set", space, "state.json", "--if-lvc", "1", code=1)
+
+
+def test_an_edit_is_refused_when_somebody_was_quicker(
+    user: User, tmp_path, editor: Path, space: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr("tempfile.tempdir", None)
+    with lastgood.sync.connect(user.endpoints) as store:
+        room = store.space(space)
+        room.save({"ann": 1})
+        monkeypatch.setattr("click.edit", lambda filename: (room.save({"ann": 7}), Path(filename).write_text("[2]")))
+        said = user.run("state", "edit", space, code=1)
+        assert "not at LVC 1 any more" in said
+        assert Path(said.partition("your text is in ")[2].splitlines()[0]).read_text() == "[2]"
+        assert room.load() == {"ann": 7}

@@ -1,0 +1,53 @@
+"""A change that is in force and not committed is not answered as done: its entry may go with its leader."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from lastgood_server.cluster.consensus.core import Changes
+from lastgood_server.cluster.consensus.seams import Declined, EntryCommitted, NotSubmitted
+from lastgood_server.node.log.members import Configuration, MemberRecord
+
+
+def member(number):
+    return MemberRecord(f"n{number}", "x", f"h:{number}1", f"h:{number}2", f"http://h:{number}3")
+
+
+def changes_of(members, *, configured_at, committed):
+    """The leader's, with as much of a core as answering without a new entry needs."""
+    configuration = Configuration(3, tuple(members))
+    core = SimpleNamespace(
+        engine=SimpleNamespace(is_leader=True, leader="n1"),
+        settings=SimpleNamespace(node_id="n1", election_max_s=0.8),
+        io=SimpleNamespace(now=lambda: 1.0),
+        addresses={},
+        membership=SimpleNamespace(
+            configuration=configuration,
+            configured_at=configured_at,
+            accepting_writes=True,
+            voters=configuration.voters,
+            followers=[],
+            is_majority=lambda others: True,
+        ),
+        peers={},
+        has_committed_in_its_term=lambda: True,
+        visible_commit=lambda: committed,
+    )
+    return Changes(core)
+
+
+@pytest.mark.parametrize(("committed", "kind"), [(6, NotSubmitted), (7, EntryCommitted)])
+def test_a_member_is_there_once_its_entry_is_committed(committed, kind):
+    """Found by seed 536 of the simulation of whole clusters: an uncommitted learner was answered with 200, and lost."""
+    found = []
+    changes_of([member(1), member(2)], configured_at=7, committed=committed).add(member(2), found.append)
+    assert [type(outcome) for outcome in found] == [kind]
+
+
+@pytest.mark.parametrize(("committed", "kind"), [(6, NotSubmitted), (7, Declined)])
+def test_a_member_is_gone_once_that_is_committed(committed, kind):
+    found = []
+    changes_of([member(1)], configured_at=7, committed=committed).remove("n2", found.append)
+    assert [type(outcome) for outcome in found] == [kind]

@@ -1,0 +1,381 @@
+"""Bytes between members: what goes in comes out, in pieces of any size, and nothing else gets through."""
+
+from __future__ import annotations
+
+import tracemalloc
+from functools import partial
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from lastgood_server.cluster.consensus import frames
+from lastgood_server.cluster.consensus.frames import BadFrame, EntryEncoder, Hello, RaftFrameKind
+from lastgood_server.cluster.consensus.network import DEAD_S, PING_S, PeerSession
+from lastgood_server.node.log.levels import FIRST, Build
+from lastgood_server.node.log.members import Configuration, MemberRecord
+
+GOLDEN = Path(__file__).parents[3] / "golden" / "consensus" / "raft-frames.bin"
+MEMBERS = Configuration(3, (MemberRecord("a", "a-1"), MemberRecord("b", "", "h:1", "h:2", "http://h:3", False, 3)))
+HELLO = Hello(2, "test", "b", "a", "b-1", "0f", 3, MEMBERS, Build(2, "0.2.0"), Build(1, ""), True)
+APPEND: dict[str, Any] = {
+    "type": "append_entries",
+    "term": 7,
+    "seq": 12,
+    "prevLogIdx": 40,
+    "prevLogTerm": 6,
+    "commit_index": 39,
+    "entries": [(b"first", 41, 6), (b"\x01", 42, 7)],
+}
+INTEGERS = {name: 3 for fields in frames._INT_FIELDS.values() for name in fields}
+OTHERS: dict[str, Any] = {
+    "base": [5, 4, 3, 2, b"digest"],
+    "success": True,
+    "reset": False,
+    "inc": "x",
+    "granted": True,
+    "index": None,
+    "entries": [],
+    "digest": b"digest",
+}
+
+
+def whole(message: dict[str, Any], *, compress: bool = False) -> bytes:
+    return b"".join(frames.encode_message(message, EntryEncoder(), compress=compress))
+
+
+BRIEF = APPEND | {"entries": [(b"first", 41, 7), (b"\x01", 42, 7)]}
+UNNUMBERED = {name: value for name, value in BRIEF.items() if name != "seq"}
+PING, PONG = ({"type": kind, "term": 7, "round": 3} for kind in ("ping", "pong"))
+ACK = {"type": "next_node_idx", "term": 7, "echo": 12, "next_node_idx": 43, "success": True, "reset": False, "inc": "x"}
+
+
+@pytest.mark.parametrize("entries", [[], BRIEF["entries"], [(b"x" * 8000, at, 7) for at in range(41, 49)]])
+@pytest.mark.parametrize("seq", [1, 1 << 40])
+def test_a_brief_append_comes_back(entries: list[Any], seq: int) -> None:
+    brief = frames.brief_append(UNNUMBERED | {"entries": entries})
+    assert brief is not None
+    frame = brief.frame(seq)
+    assert frames.parse_head(frame) == (RaftFrameKind.APPEND, len(frame) - frames.HEAD.size, False)
+    assert frames.read_append(frame[frames.HEAD.size :]) == BRIEF | {"entries": entries, "seq": seq}
+
+
+@pytest.mark.parametrize("entries", [[(bytes(frames.FRAME_BYTES_MAX), 41, 7)], [(b"older", 41, 6)]])
+def test_what_a_brief_append_can_not_say_takes_a_message(entries: list[Any]) -> None:
+    assert frames.brief_append(UNNUMBERED | {"entries": entries}) is None
+
+
+def test_a_brief_answer_says_that_all_is_durable_and_nothing_else() -> None:
+    frame = frames.brief_ack(ACK)
+    assert frame is not None
+    assert frames.read_ack(frame[frames.HEAD.size :]) == ACK | {"inc": None}
+    assert frames.brief_ack(ACK | {"success": False}) is None
+    assert frames.brief_ack(ACK | {"news": None}) is None
+
+
+def test_golden_bytes_of_brief_frames() -> None:
+    brief, ack = frames.brief_append(UNNUMBERED), frames.brief_ack(ACK)
+    assert brief is not None and ack is not None
+    made = brief.frame(BRIEF["seq"]) + ack + frames.brief_ping(PING) + frames.brief_ping(PONG)
+    assert made == (GOLDEN.parent / "raft-brief-frames.bin").read_bytes()
+    end = End()
+    end.link.data_received(made)
+    assert end.events.messages == [BRIEF, ACK | {"inc": None}, PING, PONG]
+
+
+@pytest.mark.parametrize("read", [frames.read_append, frames.read_ack, partial(frames.read_ping, RaftFrameKind.ASK)])
+@given(body=st.binary(max_size=100), sealed=st.booleans())
+@settings(max_examples=300)
+def test_any_bytes_are_a_brief_message_or_a_bad_frame(read: Any, body: bytes, sealed: bool) -> None:
+    try:
+        message = read(body + crc32(body).to_bytes(4, "big") if sealed else body)
+    except BadFrame:
+        return
+    assert sealed
+    assert [index for _, index, _ in message.get("entries", [])] == [
+        message["prevLogIdx"] + number for number, _ in enumerate(message.get("entries", []), 1)
+    ]
+    assert all(command for command, _, _ in message.get("entries", []))
+
+
+def test_only_who_reads_brief_frames_gets_them_and_none_overtakes_a_message() -> None:
+    end, other = End(), End()
+    end.link.reads_brief = True
+    other.link.send(ACK)
+    end.link.send(ACK)
+    assert end.transport.written == frames.brief_ack(ACK) != other.transport.written
+    end.link.pause_writing()
+    assert not end.link.takes_brief
+    end.link.send(APPEND)
+    end.link.send(ACK)
+    end.link.resume_writing()
+    there = End()
+    there.link.data_received(bytes(end.transport.written))
+    kinds = [message["type"] for message in there.events.messages]
+    assert kinds == ["next_node_idx", "append_entries", "next_node_idx"]
+
+
+class FakeTransport:
+    def __init__(self) -> None:
+        self.written = bytearray()
+        self.closed = False
+
+    def set_write_buffer_limits(self, **_: int) -> None: ...
+
+    def get_extra_info(self, _name: str) -> None: ...
+
+    def write(self, frame: bytes) -> None:
+        self.written += frame
+
+    def writelines(self, parts: Any) -> None:
+        for part in parts:
+            self.written += part
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def is_closing(self) -> bool:
+        return self.closed
+
+    def abort(self) -> None:
+        self.closed = True
+
+    close = abort
+
+
+class Events:
+    def __init__(self) -> None:
+        self.hellos: list[Hello] = []
+        self.messages: list[Any] = []
+        self.turned_away: list[Configuration] = []
+        self.lost: list[str] = []
+
+    def on_open(self, link: PeerSession) -> None: ...
+
+    def on_hello(self, link: PeerSession, hello: Hello) -> None:
+        self.hellos.append(hello)
+        link.peer = hello.node_id
+
+    def on_message(self, link: PeerSession, message: Any) -> None:
+        self.messages.append(message)
+
+    def on_life(self, link: PeerSession, in_message: bool) -> None: ...
+
+    def on_turned_away(self, link: PeerSession, configuration: Configuration) -> None:
+        self.turned_away.append(configuration)
+
+    def on_lost(self, link: PeerSession, reason: str) -> None:
+        self.lost.append(reason)
+
+
+class End:
+    """One link with its transport and its clock."""
+
+    def __init__(self, *, greeted: bool = True) -> None:
+        self.now, self.events, self.transport = 5.0, Events(), FakeTransport()
+        self.link = PeerSession(self.events, EntryEncoder(), lambda: self.now, None)
+        self.link.connection_made(self.transport)
+        if greeted:
+            self.link.peer = "b"
+
+
+def test_golden_bytes() -> None:
+    made = frames.encode_hello(HELLO) + frames.encode_not_a_member(MEMBERS) + frames.PING_FRAME
+    for frame in frames.into_frames(
+        RaftFrameKind.MESSAGE, frames.encode_message(APPEND, EntryEncoder(), compress=False)
+    ):
+        made += b"".join(frame)
+    assert made == GOLDEN.read_bytes()
+    end = End(greeted=False)
+    end.link.data_received(made)
+    assert end.events.hellos == [HELLO] and end.events.turned_away == [MEMBERS]
+    end = End()
+    end.link.data_received(made[made.index(frames.PING_FRAME) :])
+    assert end.events.messages == [APPEND]
+
+
+def test_releases_without_levels_and_with_them_understand_one_another() -> None:
+    """Theirs ends before the levels, and what they read of ours is what they know."""
+    theirs = (GOLDEN.parent / "raft-hello-without-levels.bin").read_bytes()[frames.HEAD.size :]
+    assert frames.decode_hello(theirs) == msgspec.structs.replace(HELLO, build=FIRST, needed=FIRST, serves=False)
+    ours = frames.encode_hello(HELLO)[frames.HEAD.size :]
+    known = Hello.__struct_fields__.index("build")
+    assert msgspec.msgpack.decode(ours[4:])[:known] == msgspec.msgpack.decode(theirs[4:])
+
+
+@pytest.mark.parametrize("kind", sorted(frames._INT_FIELDS))
+def test_every_type_comes_back(kind: str) -> None:
+    message: dict[str, Any] = {"type": kind}
+    message |= {name: INTEGERS[name] for name in frames._INT_FIELDS[kind]}
+    message |= {name: OTHERS[name] for name in frames._OTHER_FIELDS.get(kind, {})}
+    assert frames.decode_message(whole(message)) == message
+    for name in message:
+        if name == "index" or name == "entries":
+            continue
+        with pytest.raises(BadFrame):
+            frames.decode_message(whole({key: value for key, value in message.items() if key != name}))
+        with pytest.raises(BadFrame):
+            frames.decode_message(whole(message | {name: 1.5}))
+
+
+@given(
+    commands=st.lists(st.binary(min_size=1, max_size=200_000), max_size=4),
+    cuts=st.lists(st.integers(1, 70_000), min_size=1, max_size=20),
+    compress=st.booleans(),
+)
+@settings(max_examples=40)
+def test_a_message_comes_back_whatever_pieces_the_socket_makes(
+    commands: list[bytes], cuts: list[int], compress: bool
+) -> None:
+    message = APPEND | {"entries": [(command, index, 9) for index, command in enumerate(commands, 1)]}
+    parts = frames.encode_message(message, EntryEncoder(), compress=compress)
+    wire = b"".join(b"".join(frame) for frame in frames.into_frames(RaftFrameKind.MESSAGE, parts))
+    end, at, turn = End(), 0, 0
+    while at < len(wire):
+        step = cuts[turn % len(cuts)]
+        end.link.data_received(wire[at : at + step])
+        at, turn = at + step, turn + 1
+    assert end.events.messages == [message]
+
+
+def test_an_urgent_message_overtakes_the_rest_of_a_large_one() -> None:
+    here, there = End(), End()
+    large = APPEND | {"entries": [(bytes(300_000), 41, 7)]}
+    here.link.pause_writing()
+    here.link.send(large)
+    here.link.send({"type": "ping", "term": 7, "round": 1})
+    here.link.resume_writing()
+    there.link.data_received(bytes(here.transport.written))
+    assert [message["type"] for message in there.events.messages] == ["ping", "append_entries"]
+
+
+def test_a_backlog_makes_entries_small() -> None:
+    end = End()
+    end.link.pause_writing()
+    for index in range(1, 11):
+        end.link.send(APPEND | {"entries": [(bytes(200_000), index, 7)]})
+    assert end.link._waiting_bytes < 5 * 200_100
+    end.link.resume_writing()
+    there = End()
+    there.link.data_received(bytes(end.transport.written))
+    assert [message["entries"][0][0] for message in there.events.messages] == [bytes(200_000)] * 10
+
+
+def test_a_command_is_hashed_and_compressed_once_for_all() -> None:
+    encoder = EntryEncoder(bytes_max=250_000)
+    command = bytes(100_000)
+    first, crc = encoder.wire(command, 5, True)
+    assert encoder.wire(command, 5, True)[0] is first and crc == crc32(first)
+    other = bytes(100_001)
+    assert encoder.wire(other, 5, False) == (other, crc32(other))  # another entry took the index
+    for index in range(10):
+        encoder.wire(command, index, False)
+    assert len(encoder._known) == 2
+
+
+def test_of_small_commands_no_more_is_kept_than_of_large_ones() -> None:
+    """What Python needs around a tick is ten times its bytes: a quiet leader took 170 MiB for 16."""
+    encoder = EntryEncoder(bytes_max=400_000)
+    tracemalloc.start()
+    for index in range(10_000):
+        encoder.wire(index.to_bytes(25), index, False)
+    taken, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert 200_000 < taken < 600_000
+
+
+@pytest.mark.parametrize("at", range(12))
+def test_a_damaged_head_closes_the_link(at: int) -> None:
+    end = End()
+    wire = bytearray(frames.PING_FRAME)
+    wire[at] ^= 0x40
+    end.link.data_received(bytes(wire) + bytes(70_000))
+    assert end.transport.closed and not end.events.messages
+
+
+def test_a_damaged_command_is_no_message() -> None:
+    wire = bytearray(whole(APPEND))
+    wire[-3] ^= 1
+    with pytest.raises(BadFrame, match="entry 41"):
+        frames.decode_message(bytes(wire))
+
+
+def test_a_message_before_the_hello_closes_the_link() -> None:
+    end = End(greeted=False)
+    for frame in frames.into_frames(RaftFrameKind.MESSAGE, [whole(APPEND)]):
+        end.link.data_received(b"".join(frame))
+    assert end.transport.closed and not end.events.messages
+
+
+def test_a_message_without_an_end_closes_the_link() -> None:
+    end = End()
+    piece = frames.frame_head(RaftFrameKind.MESSAGE, 65536, frames.MORE) + bytes(65536)
+    for _ in range(frames.MESSAGE_BYTES_MAX // 65536 + 1):
+        end.link.data_received(piece)
+    assert end.transport.closed
+
+
+def test_a_message_in_crumbs_closes_the_link() -> None:
+    end = End()
+    end.link.data_received((frames.frame_head(RaftFrameKind.MESSAGE, 1, frames.MORE) + b"x") * 1024)
+    assert not end.transport.closed
+    end.link.data_received(frames.frame_head(RaftFrameKind.MESSAGE, 1, frames.MORE) + b"x")
+    assert end.transport.closed
+
+
+def test_signs_of_life() -> None:
+    end = End()
+    end.link.watch(end.now + PING_S / 2)
+    assert not end.transport.written
+    end.link.watch(end.now + PING_S + 0.001)
+    assert end.transport.written == frames.PING_FRAME
+    end.now += DEAD_S
+    end.link.data_received(frames.PING_FRAME)
+    end.link.watch(end.now + DEAD_S)
+    assert not end.transport.closed
+    end.link.watch(end.now + DEAD_S + 0.01)
+    assert end.transport.closed
+
+
+@given(st.binary(max_size=300))
+@settings(max_examples=300)
+def test_any_bytes_are_a_message_or_a_bad_frame(payload: bytes) -> None:
+    try:
+        message = frames.decode_message(payload)
+    except BadFrame:
+        return
+    assert message["type"] in frames._INT_FIELDS
+
+
+@given(header=st.dictionaries(st.sampled_from(["type", *INTEGERS, *OTHERS]), st.none() | st.integers() | st.text()))
+@settings(max_examples=300)
+def test_any_header_is_a_message_or_a_bad_frame(header: dict[str, Any]) -> None:
+    try:
+        body = frames._encode(header)
+    except OverflowError:
+        return
+    try:
+        message = frames.decode_message(frames.MESSAGE_HEAD.pack(len(body), crc32(body)) + body)
+    except BadFrame:
+        return
+    assert all(message[name] >= -1 for name in frames._INT_FIELDS[message["type"]])
+
+
+def test_entries_that_unpack_to_more_than_a_message_may_hold_are_refused() -> None:
+    bomb = [(bytes(frames.COMMAND_BYTES_MAX), 41 + number, 7) for number in range(6)]
+    packed = whole(APPEND | {"entries": bomb}, compress=True)
+    assert len(packed) < 100_000
+    with pytest.raises(BadFrame, match="unpack"):
+        frames.decode_message(packed)
+
+
+def test_a_hello_that_is_thousands_of_arrays_deep_is_refused() -> None:
+    """What is behind the known members is passed over, to any depth: that is no bad frame to msgspec."""
+    known = frames.encode_hello(HELLO)[frames.HEAD.size + 4 :]
+    body = bytes([known[0] + 1]) + known[1:] + b"\x91" * 60_000 + b"\xc0"
+    with pytest.raises(BadFrame):
+        frames.decode_hello(crc32(body).to_bytes(4, "big") + body)

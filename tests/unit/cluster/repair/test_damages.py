@@ -1,0 +1,320 @@
+"""What is done about damage in journal, checkpoint and undo log, and about an entry that waits for a page too long."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from lastgood_server.chaos.sim.disk import SimDisk
+from lastgood_server.cluster.repair.repairer import LogDamages
+from lastgood_server.cluster.repair.repairs import NodeRepairs
+from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.wire import PeerAddress
+from lastgood_server.node.checkpoint.scrub import ScrubReport, journal_steps
+from lastgood_server.wal.checks import Corrupt
+from lastgood_server.wal.journal import JournalConfig, RaftJournal
+from tests.unit.cluster.repair.bench import PAGE, AtOnce, rotten
+from tests.unit.node.rig import Rig
+from tests.unit.node.rot import Rotter, begin, run, slot_of
+
+ROT = Corrupt("/n/undo/1", 7, "a record", "another")
+
+
+def keeper() -> SimpleNamespace:
+    """As much of CheckpointKeeper as is used."""
+    base = SimpleNamespace(index=9)
+    return SimpleNamespace(wanted=False, checkpointer=SimpleNamespace(anew=False, running=False, base=base))
+
+
+class Logs:
+    """LogDamages over a real journal of several segments, on a disk in memory."""
+
+    def __init__(self) -> None:
+        self.disk, self.keeper = SimDisk(2), keeper()
+        self.disk.makedirs("/j")
+        self.config = JournalConfig(bytes_max=1 << 20, segment_bytes=1 << 16)
+        self.journal = RaftJournal.open(self.disk, "/j", self.config)
+        rng = Random(1)
+        for index in range(1, 200):
+            self.journal.append(rng.randbytes(1500), index, 1)
+            self.journal.sync_now()
+        self.undo: list[Corrupt] = []
+        self.damages = LogDamages(
+            journal=self.journal, keeper=self.keeper, cut=self.journal.drop_through, undo_damaged=self.undo.append
+        )
+
+    def scrub(self) -> ScrubReport:
+        report = ScrubReport()
+        run(journal_steps(self.journal, report, self.damages.in_journal))
+        return report
+
+
+def test_a_rotten_segment_is_cut_once_a_checkpoint_covers_it():
+    logs = Logs()
+    victim = logs.journal.segments[2]
+    logs.disk.flip(victim.path, victim.offsets[3] + 40)
+    assert len(logs.scrub().damages) == 1 and logs.damages.open == 1
+    logs.damages.look()
+    assert logs.keeper.wanted and logs.damages.open == 1 and victim in logs.journal.segments
+    logs.keeper.wanted, stop = False, victim.stop_index
+    logs.journal.compact_to(stop - 1)  # a checkpoint that does not reach to its end
+    logs.damages.look()
+    assert logs.keeper.wanted and logs.damages.open == 1
+    logs.keeper.wanted = False
+    logs.journal.compact_to(stop + 5)
+    logs.damages.look()
+    assert logs.damages.open == 0 and not logs.keeper.wanted
+    assert victim not in logs.journal.segments and logs.journal.first_index == stop
+    assert not logs.scrub().damages
+    logs.journal.sync_now()
+    logs.disk.power_cut()
+    logs.disk.restart()
+    again = RaftJournal.open(logs.disk, "/j", logs.config)
+    assert (again.first_index, again.last_index) == (stop, 199)
+
+
+def test_a_rotten_row_ends_in_a_checkpoint_written_anew():
+    logs = Logs()
+    checkpointer = logs.keeper.checkpointer
+    logs.damages.in_rows(ROT)
+    assert checkpointer.anew and logs.damages.open == 1
+    logs.damages.look()
+    assert logs.keeper.wanted
+    checkpointer.anew, checkpointer.running = False, True  # it has begun
+    logs.damages.look()
+    assert logs.damages.open == 1
+    checkpointer.running = False
+    logs.damages.look()
+    assert logs.damages.open == 0
+
+
+def test_rotten_undo_records_are_told_until_they_are_gone():
+    logs = Logs()
+    logs.damages.in_undo(4, ROT)
+    logs.damages.in_undo(5, ROT)
+    logs.damages.look()
+    logs.damages.look()
+    assert logs.undo == [ROT, ROT] and logs.damages.open == 2
+    logs.damages.passed()
+    logs.damages.in_undo(5, ROT)
+    assert logs.damages.open == 2
+    logs.damages.passed()  # in this pass 4 was not found any more
+    assert logs.damages.open == 1
+    logs.damages.fetched()
+    logs.damages.look()
+    assert logs.damages.open == 0 and len(logs.undo) == 2
+
+
+def test_an_undo_record_that_a_read_met_is_told_until_a_pass_has_not_found_it():
+    logs = Logs()
+    logs.damages.on_damage(ROT)
+    logs.damages.look()
+    assert logs.undo == [ROT]
+    logs.damages.passed()  # a pass that had been there before
+    assert logs.damages.open == 1
+    logs.damages.passed()
+    assert logs.damages.open == 0
+
+
+class Peers:
+    """NodeRepairs of a node whose parts are played by the test. `states`: what a peer says to the probe."""
+
+    def __init__(self, rig: Rig, role: str = "follower", **states: bool | Exception) -> None:
+        self.states, self.lost, self.moves = states, [], []
+        self.reachable = [SimpleNamespace(reachable=True), SimpleNamespace(reachable=True)]
+        self.replica = SimpleNamespace(
+            role=role, leader="n1", installing=False, cut_journal=None, move_leadership=self.move,
+            peers=lambda: self.reachable,
+        )  # fmt: skip
+        storage = SimpleNamespace(machine=rig.machine, heaps=rig.heaps, journal=None, stored=None)
+        transfers = SimpleNamespace(peers=lambda: [PeerAddress(name, "h", 1) for name in states], link=None)
+        threads = SimpleNamespace(pool=lambda workers, name: AtOnce())
+        loop = asyncio.get_running_loop()
+        self.repairs = NodeRepairs(
+            config=SimpleNamespace(id="n0", scrub_bytes_per_s=0, scrub_pause_ms=0),
+            system=SimpleNamespace(threads=threads, now=loop.time),
+            storage=storage, transfers=transfers, replica=self.replica, keeper=keeper(),
+            feed=SimpleNamespace(add_own=lambda kind, **facts: None), loop=loop, on_fatal=self.lost.append,
+            probe=self.probe,
+        )  # fmt: skip
+        self.repairs.on_state_damaged = self.lost.append
+
+    async def move(self, *, answered: bool = True) -> bool:
+        self.moves.append(answered)
+        return True
+
+    def probe(self, link: object, peer: PeerAddress, index: int) -> bool:
+        assert index == self.repairs._storage.machine.applied_index + 1
+        answer = self.states[peer.id]
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    async def settle(self) -> None:
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+
+def stuck() -> Rig:
+    """An entry waits for a page."""
+    from lastgood_server.node.log.commands import Tx
+
+    rig, _ = rotten(2)
+    rig.machine.repairs = True
+    assert begin(rig, Tx("a", [(2 * PAGE + 5, b"new")])).waiting
+    return rig
+
+
+async def test_a_leader_that_waits_gives_way_without_waiting_for_answers():
+    peers = Peers(stuck(), role="leader", n1=True)
+    for hopeless in (False, True, True):
+        peers.repairs._stuck(hopeless)
+    await peers.settle()
+    assert peers.moves == [False] and not peers.lost, "asked once, and nothing is fetched while it leads"
+    peers.repairs._stuck(False)
+    await peers.settle()
+    assert peers.moves == [False, False], "it did not work out: again"
+
+
+async def test_a_job_of_the_repairs_that_fails_ends_the_node():
+    peers = Peers(stuck(), n1=ValueError("nobody expected this"))
+    peers.repairs._stuck(True)
+    await peers.settle()
+    assert [str(error) for error in peers.lost] == ["nobody expected this"]
+    peers.repairs.stop()  # what is given up is no failure
+    assert len(peers.lost) == 1
+
+
+@pytest.mark.parametrize(
+    ("hopeless", "states", "fetched"),
+    [
+        (False, {"n1": True}, 0),
+        (True, {"n1": False, "n2": False}, 0),  # lost everywhere: a peer's state would not help
+        (True, {"n1": OSError("away"), "n2": Damaged("nonsense"), "n3": True}, 1),
+        (True, {"n1": True, "n2": True}, 1),
+    ],
+)
+async def test_a_hopeless_page_is_fetched_with_a_state_if_somebody_went_on(hopeless, states, fetched):
+    peers = Peers(stuck(), **states)
+    peers.repairs._stuck(hopeless)
+    peers.repairs._stuck(hopeless)  # while the first probe runs
+    await peers.settle()
+    assert len(peers.lost) == fetched and not peers.moves
+    if not fetched:
+        for name in states:
+            states[name] = peers.states[name] = True  # a peer came back that went on
+        peers.repairs._stuck(True)
+        await peers.settle()
+        assert len(peers.lost) == 1
+
+
+async def test_damaged_undo_records_wait_until_a_state_can_be_fetched():
+    peers = Peers(Rig(), role="leader")
+    peers.repairs._undo_damaged(ROT)
+    await peers.settle()
+    assert peers.moves == [True] and not peers.lost
+    peers.replica.role = "follower"
+    peers.reachable[1].reachable = False
+    peers.repairs._undo_damaged(ROT)
+    peers.reachable[1].reachable = True
+    peers.replica.leader = None
+    peers.repairs._undo_damaged(ROT)
+    peers.replica.leader, peers.replica.installing = "n1", True
+    peers.repairs._undo_damaged(ROT)
+    assert not peers.lost
+    peers.replica.installing = False
+    peers.repairs._undo_damaged(ROT)
+    assert len(peers.lost) == 1 and "/n/undo/1" in peers.lost[0]
+    peers.reachable.clear()
+    peers.repairs._undo_damaged(ROT)
+    assert len(peers.lost) == 1, "nobody to fetch from"
+
+
+@pytest.mark.parametrize("away", [False, True])
+async def test_the_repairer_says_so_after_two_seconds(away: bool):
+    """Virtual time: the loop's clock is what `run` waits by. Hopeless is only what every peer has said no to."""
+    peers = Peers(stuck(), role="leader", n1=True)
+    repairer, told = peers.repairs.repairer, []
+    loop = asyncio.get_running_loop()
+    ahead, real = [0.0], loop.time
+    loop.time = lambda: real() + ahead[0]  # type: ignore[method-assign]
+    repairer._on_stuck = lambda hopeless: told.append((ahead[0], hopeless))
+
+    def fetch(peer: PeerAddress, size: int, wants) -> list[None]:
+        if away:
+            raise OSError("no route")
+        return [None] * len(wants)
+
+    repairer._fetch = fetch
+    running = loop.create_task(repairer.run())
+    try:
+        while len(told) < 3 and ahead[0] < 60:
+            await asyncio.sleep(0)
+            ahead[0] += 0.05
+    finally:
+        running.cancel()
+        loop.time = real  # type: ignore[method-assign]
+    assert len(told) == 3 and 1.9 < told[0][0] < 8
+    assert [hopeless for _, hopeless in told] == [not away] * 3
+
+
+class BadSectors:
+    """A file of which some slots can't be read until they are written again, as disks do."""
+
+    def __init__(self, file, slots) -> None:
+        self.file, self.bad = file, set(slots)
+
+    def pread(self, nbytes: int, offset: int) -> bytes:
+        if any(offset < (slot + 1) * PAGE and slot * PAGE < offset + nbytes for slot in self.bad):
+            raise OSError(5, "Input/output error")
+        return self.file.pread(nbytes, offset)
+
+    def pwrite(self, buffer, offset: int) -> None:
+        self.bad.discard(offset // PAGE)
+        self.file.pwrite(buffer, offset)
+
+    def __getattr__(self, name: str):
+        return getattr(self.file, name)
+
+
+def test_pages_that_the_disk_cannot_read_are_rotten_pages():
+    from lastgood_server.node.checkpoint.scrub import heap_steps
+    from tests.unit.cluster.repair.bench import Bench, finder, story
+
+    rig = story()
+    right = rig.bytes_of("a")
+    heap, slot = slot_of(rig, "a", 2)
+    heap._file = BadSectors(heap._file, [slot])
+    bench = Bench(rig, whole=finder(story()))
+    report = ScrubReport()
+    run(heap_steps(rig.heaps, report))
+    assert report.pages_rotten == 1 and heap.rotten == {slot}, "its neighbours, read with it, are not"
+    bench.repair()
+    assert not heap.rotten and rig.bytes_of("a") == right
+    run(heap_steps(rig.heaps, again := ScrubReport()))
+    assert again.pages_rotten == 0 and again.pages == report.pages
+    Rotter(rig.heaps).repair()
+
+
+def test_undo_records_that_the_disk_cannot_read_are_damaged_records(tmp_path):
+    from lastgood_server.node.checkpoint.scrub import undo_steps
+    from tests.unit.node.durable import DurableNode, Story
+
+    node, story = DurableNode(str(tmp_path / "n"), []), Story(2)
+    for _ in range(60):
+        story.step(node)
+    assert node.checkpoint()
+    book, undo = node.machine.registry.book, node.storage.undo
+    number = sorted(book.blobs)[1]
+    position, _ = book.blobs[number].pieces[0]
+    segment = undo._segments[position >> 32]
+    segment.file = BadSectors(segment.file, [(position & 0xFFFFFFFF) // PAGE])
+    with pytest.raises(Corrupt):
+        undo.read(position)
+    report, told = ScrubReport(), []
+    run(undo_steps(lambda: book, undo, report, lambda blob, damage: told.append(blob)))
+    assert number in told and len(report.damages) == len(told) < len(book.blobs)
+    node.close()

@@ -1,0 +1,70 @@
+"""The background check of stored data: its pace, and what it logs."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from lastgood_server.cluster.repair.repairs import Scrubber
+from lastgood_server.cluster.telemetry import logs as log
+from lastgood_server.node.checkpoint.scrub import ScrubReport, ScrubStep, Steps
+
+
+async def test_quiet_passes_are_told_once_a_day_and_damage_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, rotten, written = [0.0], [0], io.StringIO()
+    monkeypatch.setattr(log._sink, "stream", written)
+
+    def parts(report: ScrubReport) -> list[Steps]:
+        report.pages_rotten = rotten[0]
+        return []
+
+    with ThreadPoolExecutor(1) as pool:
+        scrubber = Scrubber(
+            parts=parts,
+            pool=pool,
+            post=lambda call: call(),
+            now=lambda: now[0],
+            bytes_per_s=0,
+            pause_s=0,
+            on_pass=lambda report: None,
+        )
+        for at, found in ((0, 0), (60, 0), (120, 2), (180, 0), (86_400, 0), (86_530, 0)):
+            now[0], rotten[0] = at, found
+            await scrubber.scrub(0)
+    lines = [json.loads(line) for line in written.getvalue().splitlines()]
+    assert [(line["passes"], line["pages_rotten"]) for line in lines] == [(1, 0), (3, 2), (6, 0)]
+
+
+HOURS = 24
+
+
+async def test_a_requested_pass_does_not_wait_for_the_pace_of_the_running_one():
+    read = []
+
+    def parts(report):
+        def finish(_):
+            report.row_bytes += 1
+            read.append(report)
+
+        return [iter([ScrubStep(lambda: None, finish)] * HOURS)]
+
+    with ThreadPoolExecutor(1) as pool:
+        loop = asyncio.get_running_loop()
+        scrubber = Scrubber(
+            parts=parts,
+            pool=pool,
+            post=loop.call_soon_threadsafe,
+            now=loop.time,
+            bytes_per_s=0,
+            pause_s=0,
+            on_pass=lambda report: None,
+        )
+        slow = asyncio.create_task(scrubber.scrub(1 / 3600))  # a byte an hour
+        while not read:
+            await asyncio.sleep(0)
+        report = await scrubber.scrub(0)
+        assert slow.done() and (report.nbytes, len(read)) == (HOURS, 2 * HOURS)

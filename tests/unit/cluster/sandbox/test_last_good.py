@@ -1,0 +1,435 @@
+"""The way back to last good values, beside a slow twin that looks at whole states."""
+
+from __future__ import annotations
+
+import copy
+import random
+
+import apsw
+import msgspec
+import pytest
+
+from lastgood import Memento, StructCodec
+from lastgood.memento.anything import pack_anything, unpack_anything
+from lastgood.memento.placing import place, read_placed
+from lastgood_server.cluster.sandbox.last_good import (
+    BAD,
+    GOOD,
+    NOT_THERE,
+    SAME,
+    UNKNOWN,
+    Check,
+    Job,
+    Judge,
+    Made,
+    Mend,
+    do,
+)
+from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
+from lastgood_server.node.archive.step import Back
+from lastgood_server.node.log.commands import unpack_pages
+from tests.effort import first
+from tests.unit.cluster.sandbox.twin import twin
+
+PAGE = 4096
+
+
+def saved(state: object) -> bytes:
+    after, writes = place(pack_anything(state), PAGE)
+    content = bytearray(after.size)
+    for offset, data in writes:
+        content[offset : offset + len(data)] = data
+    return bytes(content)
+
+
+def pages_of(content: bytes) -> list[tuple[int, bytes]]:
+    return [(at // PAGE, content[at : at + PAGE]) for at in range(0, len(content), PAGE)]
+
+
+def job_of(contents: list[bytes]) -> Job:
+    """Of these, the newest first."""
+    count = len(contents)
+    steps = [
+        Back(count - at, 1_000, None, count - at - 1, len(older), pages_of(older))
+        for at, older in enumerate(contents[1:])
+    ]
+    return Job(contents[0], PAGE, steps)
+
+
+def mended(job: Job, where: str | None, only: str | None) -> tuple[Made, bytes]:
+    (made,) = msgspec.msgpack.decode(do(Mend([job], where, only)), type=list[Made])
+    new, raw = bytearray(job.content), unpack_pages(made.content, len(made.pages) * PAGE) if made.content else b""
+    for at, page in enumerate(made.pages):
+        new.extend(bytes(max(0, (page + 1) * PAGE - len(new))))
+        new[page * PAGE : (page + 1) * PAGE] = raw[at * PAGE : (at + 1) * PAGE]
+    return made, bytes(new[: made.size]) if made.size is not None else job.content
+
+
+@pytest.mark.parametrize("seed", first(5, range(60)))
+def test_as_somebody_would_do_it_by_hand(seed: int) -> None:
+    rng, changed = random.Random(seed), 0
+    for _ in range(30):
+        state: dict = {"players": {}, "note": ""}
+        history = []
+        for _ in range(rng.choice([1, 3, 12])):
+            state = copy.deepcopy(state)
+            for _ in range(rng.choice([1, 2])):
+                name, gold = rng.choice(["ann", "bob", "cy", "d/e"]), rng.randrange(-4, 5)
+                match rng.randrange(7):
+                    case 0 | 1 | 2:
+                        state["players"].setdefault(name, {})["gold"] = gold
+                    case 3:
+                        state["players"].pop(name, None)
+                    case 4:
+                        state["players"].get(name, {}).pop("gold", None)
+                    case 5:
+                        state["gold"] = gold
+                    case _:
+                        state["note"] = "x" * rng.choice([1, 50, 6_000])
+            history.insert(0, state)
+        job = job_of([saved(one) for one in history])
+        for where in ("gold < 0", "players/*/gold < 0"):
+            for only in (None, "gold", "note", "players", "players/*/gold"):
+                made, new = mended(job, where, only)
+                assert unpack_anything(read_placed(new).memento) == twin(history, where, only), (where, only, history)
+                changed += not made.same and not made.without
+                assert made.why in (None, SAME, NOT_THERE)
+    assert changed
+
+
+@pytest.mark.parametrize(
+    ("where", "gold"),
+    [
+        ("gold < 0", 17),
+        ("gold < 0 and level > 5", 17),  # level rose after the gold had gone
+        ("gold < 0 and level > 5 or gold > 999", 17),
+        ("level > 5", -1),  # says nothing of gold, so what it was before counts
+        ("gold < 0 or level > 5", 17),
+        ("gold < 0 and level > 9", -3),  # is not so
+    ],
+)
+def test_a_part_comes_from_where_it_makes_the_present_state_good(where: str, gold: int) -> None:
+    history = [{"gold": -3, "level": 6}, {"gold": -1, "level": 4}, {"gold": 17, "level": 4}, {"gold": 5, "level": 1}]
+    _, new = mended(job_of([saved(one) for one in history]), where, "gold")
+    assert unpack_anything(read_placed(new).memento) == {"gold": gold, "level": 6}
+
+
+@pytest.mark.parametrize("only", [None, "*/gold"])
+@pytest.mark.parametrize("debt", [{}, {"debt": None}])
+def test_a_field_that_a_member_does_without_does_not_hide_its_good_states(only: str | None, debt: dict) -> None:
+    history = [{"ann": {"gold": -1, **debt}}, {"ann": {"debt": 1}}, {"ann": {"gold": 5, "debt": 99}}]
+    history.append({"ann": {"gold": 17, **debt}})
+    _, new = mended(job_of([saved(one) for one in history]), "*/gold < 0 or */debt > 9", only)
+    gold = 17 if only is None else 5  # the debt does not come back with the gold
+    assert unpack_anything(read_placed(new).memento) == {"ann": {"gold": gold, **debt}}
+
+
+def test_keys_that_are_no_texts_and_values_that_json_does_not_know() -> None:
+    good = {"players": {7: {"gold": 5, "at": (1, 2)}, (1, 2): {"gold": 1, "at": {3}}}, "log": b"\x00"}
+    bad = copy.deepcopy(good)
+    bad["players"][7]["gold"], bad["log"] = -5, b"\x01"
+    contents = [saved(bad), saved(good)]
+    _, new = mended(job_of(contents), "players/*/gold < 0", "players/*/gold")
+    assert unpack_anything(read_placed(new).memento) == unpack_anything(pack_anything(good | {"log": b"\x01"}))
+
+
+def test_members_of_a_list_are_the_same_only_while_it_has_its_length() -> None:
+    now, before = {"seats": [{"gold": -1}, {"gold": 2}]}, {"seats": [{"gold": 9}]}
+    made, _ = mended(job_of([saved(now), saved(before)]), "seats/*/gold < 0", "seats/*/gold")
+    assert made.without == ["0"]
+    _, new = mended(
+        job_of([saved(now), saved(before), saved({"seats": [{"gold": 7}, 0]})]), "seats/*/gold < 0", "seats/*/gold"
+    )
+    assert unpack_anything(read_placed(new).memento) == {"seats": [{"gold": 7}, {"gold": 2}]}
+
+
+ANN, BOB, BROKE = {"name": "ann", "gold": 5}, {"name": "bob", "gold": 7}, {"name": "bob", "gold": -7}
+
+
+@pytest.mark.parametrize("only", ["players/*/gold", "players/*"])
+@pytest.mark.parametrize(
+    ("now", "right"),
+    [
+        ([BROKE, ANN], [BOB, ANN]),  # changed places
+        ([BROKE], [BOB]),  # the other one left
+        ([{"name": "cy", "gold": 1}, ANN, BROKE], [{"name": "cy", "gold": 1}, ANN, BOB]),
+        ([BOB, {"name": "cy", "gold": -1}], None),  # cy was not there, so nobody else's gold is his
+        ([BROKE, BROKE, ANN], None),  # which of them is bob?
+    ],
+)
+def test_members_of_a_list_are_found_again_by_name(now: list[dict], right: list[dict] | None, only: str) -> None:
+    job = job_of([saved({"players": one}) for one in (now, [ANN, BOB])])
+    made, new = mended(job, "players/*/gold < 0", only)
+    assert unpack_anything(read_placed(new).memento) == {"players": right or now}
+    assert bool(made.without) is (right is None)
+
+
+def test_names_are_the_same_however_their_accents_are_composed() -> None:
+    now, before = ({"zoe\u0308": {"gold": gold, "n": gold}, "zoe": 1} for gold in (-1, 5))
+    path = "zo\u00eb/gold"
+    _, new = mended(job_of([saved(now), saved(before)]), f"{path} < 0", path)
+    assert unpack_anything(read_placed(new).memento) == {"zoe\u0308": {"gold": 5, "n": -1}, "zoe": 1}
+
+
+@pytest.mark.parametrize("naming", ["id", "player"])
+def test_a_bad_name_comes_back_too(naming: str) -> None:
+    before = [[{naming: "p1", "name": "ann"}, {naming: "p2", "name": "bob"}]]
+    now = [[{naming: "p2", "name": "?"}, {naming: "p1", "name": "ann"}]]
+    _, new = mended(job_of([saved(now), saved(before)]), "*/*/name = '?'", "*/*/name")
+    assert unpack_anything(read_placed(new).memento) == [before[0][::-1]]
+
+
+def loaded(content: bytes) -> object:
+    return unpack_anything(read_placed(content).memento)
+
+
+@pytest.mark.parametrize(
+    ("only", "then", "now", "right"),
+    [
+        ("debt", {"n": 1}, {"n": 2, "debt": 5}, {"n": 2}),
+        ("gold", {"n": 1, "gold": 5}, {"n": 2}, {"n": 2, "gold": 5}),
+        ("p/7", {"p": {7: "ann"}}, {"p": {8: "bob"}}, {"p": {8: "bob", 7: "ann"}}),
+        ("*/debt", {"ann": {}}, {"ann": {"debt": 1}, "cy": {"debt": 2}}, {"ann": {}, "cy": {"debt": 2}}),
+    ],
+)
+def test_a_field_that_was_added_or_removed_goes_back_and_forth(only: str, then: dict, now: dict, right: dict) -> None:
+    _, new = mended(Job(saved(now), PAGE, [], saved(then)), None, only)
+    assert loaded(new) == right
+    assert loaded(mended(Job(new, PAGE, [], saved(now), new), None, only)[1]) == now
+
+
+def test_a_field_stays_that_another_version_of_the_schema_did_not_have() -> None:
+    """It may have been renamed."""
+    old, new = (msgspec.defstruct("Game", [(name, int)]) for name in ("hp", "health"))
+    then, now = (saved(StructCodec(kind, version=at).pack(kind(at))) for at, kind in enumerate((old, new), 1))
+    assert mended(Job(now, PAGE, [], then), None, "health")[0].why == NOT_THERE
+
+
+def test_members_that_do_not_get_their_part_are_named() -> None:
+    job = Job(
+        saved({"ann": {"gold": -1}, "cy": {"gold": -1}}), PAGE, [], saved({"ann": {"gold": 5}, "bob": {"gold": 1}})
+    )
+    assert mended(job, "*/gold < 0", "*/gold")[0].without == ["cy"]
+    assert "not there now" in mended(job, None, "bob/gold")[0].why
+
+
+def test_the_undo_of_a_large_part_keeps_what_has_happened_in_it_since() -> None:
+    bad = {"ann": {"gold": -1, "level": 1}, "bob": {"gold": -1}, "bot": {}}
+    done = {"ann": {"gold": 5, "level": 1}, "bob": {"gold": 7}}
+    now = {"ann": {"gold": 5, "level": 2}, "cy": {"gold": 1}}
+    job = Job(saved({"p": now}), PAGE, [], saved({"p": bad}), saved({"p": done}))
+    assert loaded(mended(job, None, "p")[1]) == {"p": {"ann": {"gold": -1, "level": 2}, "cy": {"gold": 1}, "bot": {}}}
+
+
+def test_a_memento_that_was_written_as_bytes_keeps_that_form() -> None:
+    _, new = mended(job_of([bytes(pack_anything({"gold": gold})) for gold in (-1, 5)]), "gold < 0", "gold")
+    assert unpack_anything(Memento.from_bytes(new)) == {"gold": 5}
+
+
+def database(*statements: str) -> bytes:
+    db = apsw.Connection(":memory:")
+    for statement in statements:
+        db.execute(statement)
+    return db.serialize("main")
+
+
+TABLES = (
+    "create table players(name text primary key, gold int)", "create table log(text)",
+    "insert into players values('ann', 5), ('bob', 7)", "insert into log values('a')",
+)  # fmt: skip
+
+
+@pytest.mark.parametrize(("only", "left"), [(None, ["a"]), ("players", ["a", "b"])])
+def test_databases(only: str | None, left: list[str]) -> None:
+    wrong = "update players set gold = -1 where name = 'ann'"
+    contents = [database(*TABLES, wrong, "insert into log values('b')"), database(*TABLES, wrong), database(*TABLES)]
+    _, new = mended(job_of(contents), "select * from players where gold < 0", only)
+    db = apsw.Connection(":memory:")
+    db.deserialize("main", new)
+    assert list(db.execute("select * from players order by name")) == [("ann", 5), ("bob", 7)]
+    assert [text for (text,) in db.execute("select text from log")] == left
+    assert list(db.execute("pragma integrity_check")) == [("ok",)]
+
+
+GOLD = "select name, gold, note from players order by name"
+
+
+@pytest.mark.parametrize("key", ["name text primary key", "name text unique, id integer primary key", "name text"])
+@pytest.mark.parametrize(
+    ("only", "ann"), [("players/*/gold", (5, "new")), ("players/*", (5, "old")), (None, (5, "old"))]
+)
+def test_rows_of_a_database_go_back_like_players_of_a_state(key: str, only: str | None, ann: tuple[int, str]) -> None:
+    made = (f"create table players({key}, gold int, note text, twice as (gold * 2))", "create table log(text)")
+    rows = "insert into players(name, gold, note) values ('ann', 5, 'old'), ('bob', 7, 'old')"
+    wrong = "update players set gold = -1, note = 'new' where name = 'ann'"
+    since = ("update players set gold = 8 where name = 'bob'", "insert into players(name, gold) values ('cy', 9)")
+    contents = [database(*made, rows, wrong, *since), database(*made, rows, wrong), database(*made, rows)]
+    made_new, new = mended(job_of(contents), "players/*/gold < 0", only)
+    db = apsw.Connection(":memory:")
+    db.deserialize("main", new)
+    others = [("bob", 7, "old")] if only is None else [("bob", 8, "old"), ("cy", 9, None)]
+    assert list(db.execute(GOLD)) == [("ann", *ann), *others]
+    assert list(db.execute("pragma integrity_check")) == [("ok",)]
+    assert b'"before":-1,"after":5' in made_new.changes
+
+
+def test_rows_without_a_key_are_found_again_after_a_vacuum() -> None:
+    before = database("create table players(name text, gold int)", "insert into players values ('ann', 5), ('bob', 7)")
+    now = database("create table players(name text, gold int)", "insert into players values ('bob', -7), ('cy', 1)")
+    for only in ("players/*/gold", "players/*"):
+        _, new = mended(job_of([now, before]), "players/*/gold < 0", only)
+        db = apsw.Connection(":memory:")
+        db.deserialize("main", new)
+        assert list(db.execute("select * from players")) == [("bob", 7), ("cy", 1)]
+
+
+def test_no_row_is_left_without_the_one_it_refers_to() -> None:
+    made = TABLES[0], "create table items(id integer primary key, owner text references players)", TABLES[2]
+    since = "insert into players values ('cy', -1)", "insert into items values (1, 'cy')"
+    job = job_of([database(*made, *since), database(*made)])
+    told, new = mended(job, "select * from players where gold < 0", "players")
+    assert new == job.content and told.why == "rows of items would refer to rows of players that are not there"
+    assert told.without == [""]
+    assert mended(job, "select * from players where gold < 0", "items")[0].why is None
+
+
+def test_a_row_that_was_deleted_comes_back_by_its_name() -> None:
+    made = ("create table seats(row int, seat text, who text, primary key(row, seat)) without rowid",
+            "insert into seats values (5, 'b', 'ann'), (5, 'c', 'bob')")  # fmt: skip
+    job = Job(database(*made, "delete from seats where seat = 'b'"), PAGE, [], database(*made))
+    _, new = mended(job, None, "seats/5/b")
+    db = apsw.Connection(":memory:")
+    db.deserialize("main", new)
+    assert list(db.execute("select * from seats")) == [(5, "b", "ann"), (5, "c", "bob")]
+
+
+def rows(content: bytes, query: str) -> list[tuple]:
+    db = apsw.Connection(":memory:")
+    db.deserialize("main", content)
+    assert list(db.execute("pragma integrity_check")) == [("ok",)]
+    return list(db.execute(query))
+
+
+def test_the_undo_of_a_table_keeps_the_rows_that_were_written_since() -> None:
+    bad = database(*TABLES, "update players set gold = -1 where name = 'ann'", "insert into players values ('bot', 0)")
+    since = "update players set gold = 8 where name = 'bob'", "insert into players values ('cy', 1)"
+    _, new = mended(Job(database(*TABLES, *since), PAGE, [], bad, database(*TABLES)), None, "players")
+    assert rows(new, "select * from players order by 1") == [("ann", -1), ("bob", 8), ("bot", 0), ("cy", 1)]
+    taken = database(*TABLES, "insert into players values ('bot', 99)")
+    assert "made anew" in mended(Job(taken, PAGE, [], bad, database(*TABLES)), None, "players")[0].why
+
+
+ORDERS = (
+    "create table orders(id integer primary key autoincrement, item text)", "create index by_item on orders(item)",
+    "create trigger told after insert on orders begin insert into log values (new.item); end",
+    "insert into orders(item) values ('tea'), ('jam')", "delete from orders where id = 2",
+)  # fmt: skip
+
+
+@pytest.mark.parametrize(("only", "wrong"), [("orders", "drop table orders"), ("orders/1", "delete from orders")])
+def test_a_table_or_row_that_was_removed_goes_back_and_forth(only: str, wrong: str) -> None:
+    good, bad = database(*TABLES, *ORDERS), database(*TABLES, *ORDERS, wrong)
+    _, new = mended(Job(bad, PAGE, [], good), None, only)
+    schema, count = "select sql from sqlite_schema order by name", "select count(*) from orders"
+    for query in (schema, "select * from orders", "select * from log", "select * from sqlite_sequence"):
+        assert rows(new, query) == rows(good, query)
+    _, undone = mended(Job(new, PAGE, [], bad, new), None, only)
+    assert rows(undone, schema) == rows(bad, schema) and (only == "orders" or rows(undone, count) == [(0,)])
+
+
+def test_columns_count_and_not_how_the_table_was_declared() -> None:
+    renamed = "update players set gold = 0", "alter table players rename to x", "alter table x rename to players"
+    _, new = mended(Job(database(*TABLES, *renamed), PAGE, [], database(*TABLES)), None, "players")
+    assert rows(new, "select gold from players") == [(5,), (7,)]
+    job = Job(database(*TABLES, "alter table players drop column gold"), PAGE, [], database(*TABLES))
+    assert "other columns" in mended(job, None, "players")[0].why
+    assert "no column 'gold' now" in mended(job, None, "players/*/gold")[0].why
+
+
+def test_no_row_gives_way_to_a_value_that_comes_back() -> None:
+    made = "create table p(id integer primary key, seat unique on conflict replace)", "insert into p values (1, 5)"
+    job = job_of([database(*made, "update p set seat = -1", "insert into p values (2, 5)"), database(*made)])
+    told, new = mended(job, "p/*/seat < 0", "p/*/seat")
+    assert new == job.content and "UNIQUE" in told.why
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "p(id integer primary key, seat unique, note)",
+        "p(id text primary key, seat unique on conflict replace, note)",
+        "p(id primary key, seat unique, note) without rowid",
+        "p(id, seat unique, note)",
+    ],
+)
+def test_unique_values_go_back_that_rows_have_passed_on(table: str) -> None:
+    """Each value is free only when another row has gone back."""
+    made = f"create table {table}", "insert into p values ('7', 1, 'old'), ('8', 2, 'old'), ('9', 3, 'old')"
+    ring = "update p set seat = -seat", "update p set seat = -seat % 3 + 1"
+    good, bad = database(*made), database(*made, *ring)
+    query = "select * from p" if "without" in table else "select rowid, * from p"
+    _, new = mended(Job(database(*made, *ring, "update p set note = 'new'"), PAGE, [], good), None, "p/*/seat")
+    assert rows(new, query) == rows(database(*made, "update p set note = 'new'"), query)
+    _, undone = mended(Job(good, PAGE, [], bad, good), None, "p")
+    assert rows(undone, query) == rows(bad, query)
+
+
+def test_a_value_goes_back_and_forth_that_differs_only_in_its_type() -> None:
+    made = "create table p(id integer primary key, gold)", "insert into p values (1, 4)"
+    good, bad = database(*made), database(*made, "update p set gold = gold / 1.0")
+    _, new = mended(Job(bad, PAGE, [], good), None, "p/*/gold")
+    assert rows(new, "select typeof(gold) from p") == [("integer",)]
+    _, undone = mended(Job(new, PAGE, [], bad, new), None, "p")
+    assert rows(undone, "select typeof(gold) from p") == [("real",)]
+    good, bad = saved({"ann": {"won": [True]}}), saved({"ann": {"won": [1]}})
+    _, undone = mended(Job(good, PAGE, [], bad, good), None, "ann")
+    assert repr(unpack_anything(read_placed(undone).memento)) == "{'ann': {'won': [1]}}"
+
+
+def test_a_row_comes_back_whose_unique_value_another_one_gives_up() -> None:
+    made = "create table p(a, b, seat unique, primary key(a, b))", "insert into p values (1, 1, 5), (2, 1, 6)"
+    good, bad = database(*made), database(*made, "delete from p where a = 1", "update p set seat = 5")
+    _, new = mended(Job(bad, PAGE, [], good, bad), None, "p")
+    assert rows(new, "select * from p order by a") == [(1, 1, 5), (2, 1, 6)]
+
+
+@pytest.mark.parametrize("only", ["notes", "notes/*/body"])
+def test_a_full_text_index_follows_its_table(only: str) -> None:
+    made = "create table notes(body)", "create virtual table words using fts5(body, content='notes')"
+    index = "insert into words(words) values ('rebuild')"
+    now, then = (database(*made, f"insert into notes values ('{body}')", index) for body in ("junk", "tea"))
+    _, new = mended(Job(now, PAGE, [], then), None, only)
+    assert rows(new, "select rowid from words('tea')") == [(1,)]
+
+
+def test_what_is_told_of_each_content() -> None:
+    contents = [saved({"gold": -1}), saved({"gold": 1}), saved({}), b"", b"bytes", database(*TABLES)]
+    assert do(Judge(contents, "gold < 0")) == bytes([BAD, GOOD, UNKNOWN, UNKNOWN, UNKNOWN, UNKNOWN])
+    assert do(Judge(contents, "select * from players")) == bytes([UNKNOWN] * 5 + [BAD])
+    assert do(Judge(contents, "select * from nobody")) == bytes([UNKNOWN] * 6)
+
+
+@pytest.mark.parametrize(("where", "only"), [("gold <", None), ("select * fro x", None), (None, "/"), (None, "")])
+def test_what_is_wrong_is_said_before_anything_is_looked_at(where: str | None, only: str | None) -> None:
+    with pytest.raises(StateRefusal) as refused:
+        do(Check(where, only))
+    assert refused.value.code == "bad_request"
+
+
+async def test_it_runs_in_a_process_that_can_open_nothing() -> None:
+    reader = Sandbox(module="lastgood_server.cluster.sandbox.last_good")
+    try:
+        assert await reader.do(Judge([saved({"gold": -1})], "gold < 0")) == bytes([BAD])
+        job = job_of([database(*TABLES, "update players set gold = -1"), database(*TABLES)])
+        (made,) = msgspec.msgpack.decode(
+            await reader.do(Mend([job], "select * from players where gold < 0", "players")), type=list[Made]
+        )
+        assert made.pages and made.why is None
+    finally:
+        reader.close()
+
+
+def test_one_table_in_two_spellings_is_refused() -> None:
+    assert do(Check("Players/*/gold < 0", "Players/*/gold")) == b""
+    with pytest.raises(StateRefusal, match="'PLAYERS' and only has 'players'"):
+        do(Check("PLAYERS/*/gold < 0", "players/*/gold"))

@@ -1,0 +1,150 @@
+"""SQL in a sandboxed process, on the pages of a database that somebody else has made."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any, Final
+
+import apsw
+import pytest
+import pytest_asyncio
+
+from lastgood_server.cluster.sandbox.process import Query, Sandbox, StateRefusal
+
+Ask = Callable[..., Awaitable[Any]]
+
+
+@pytest.fixture
+def content(tmp_path: Path) -> bytes:
+    db = apsw.Connection(str(tmp_path / "shop.db"))
+    assert db.execute("pragma journal_mode = wal").get == "wal"
+    db.execute("create table items(id integer primary key, name, price)")
+    with db:
+        db.executemany("insert into items(name, price) values (?, ?)", [(f"item {i}", i / 2) for i in range(20_000)])
+    db.execute("create view bad as select load_extension('x')")
+    db.close()
+    return (tmp_path / "shop.db").read_bytes()
+
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def reader() -> AsyncIterator[Sandbox]:
+    made = Sandbox(seconds_max=60, memory_bytes_max=300 << 20)
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def ask(reader: Sandbox, content: bytes) -> Ask:
+    async def ask(query: str, params: Any = (), limit: int = 3, content: bytes = content) -> Any:
+        async def piece(offset: int, length: int) -> bytes:
+            return content[offset : offset + length]
+
+        found = json.loads(await reader.do(Query(len(content), 7, query, params, limit), piece))
+        assert found.pop("took_ms") > 0 and found.pop("lvc") == 7
+        return found
+
+    return ask
+
+
+async def test_rows_of_a_query(ask: Ask) -> None:
+    found = await ask("select id, name from items where price > ? order by id desc", [9998])
+    assert found == {
+        "columns": ["id", "name"],
+        "rows": [[20000, "item 19999"], [19999, "item 19998"], [19998, "item 19997"]],
+        "more": False,
+    }
+    assert await ask("select x'6869' as x from items where id < :most", {"most": 9}, limit=2) == {
+        "columns": ["x"],
+        "rows": [["aGk="], ["aGk="]],
+        "more": True,
+    }
+    assert await ask("select name from items where id < 0") == {"columns": ["name"], "rows": [], "more": False}
+    assert (await ask("pragma table_info(items)"))["columns"][1] == "name"
+    assert (await ask("select count(*) from (select name from items order by price desc, name)"))["rows"] == [[20000]]
+    assert (await ask("select 1", content=b""))["rows"] == [[1]]
+
+
+REFUSED: Final = {
+    "update items set price = 0": "only reads",
+    "create temp table a(x)": "only reads",
+    "attach '/etc/passwd' as a": "only reads",
+    "vacuum into '/tmp/x'": "only reads|attached|VACUUM",
+    "pragma writable_schema = 1": "only reads",
+    "pragma temp_store_directory = '/tmp'": "only reads",
+    "begin": "only reads",
+    "select * from bad": "load_extension|not authorized|unsafe",
+    "select load_extension('/tmp/x')": "load_extension|not authorized",
+    "select 1; select 2": "more than one statement",
+    "selec 1": "syntax error",
+    "select ?": "bindings",
+}
+
+
+async def test_texts_that_are_no_utf_8_and_rows_that_fill_an_answer(ask: Ask) -> None:
+    query = "with a(x, y) as (values (?, 'é'), (2, cast(x'636166e9' as text))) select * from a -- all"
+    assert (await ask(query, [1]))["rows"] == [[1, "é"], [2, "caf\N{REPLACEMENT CHARACTER}"]]
+    large = "select zeroblob(iif(id = 2, 7000000, 1)) from items where id"
+    assert await ask(f"{large} < 4") == {
+        "columns": ["zeroblob(iif(id = 2, 7000000, 1))"],
+        "rows": [["AA=="]],
+        "more": True,
+    }
+    with pytest.raises(StateRefusal, match=r"the first row has 93\d+ bytes, an answer at most 8388608") as raised:
+        await ask(f"{large} >= 2")
+    assert raised.value.code == "too_large"
+
+
+async def test_what_does_not_only_read_is_refused(ask: Ask) -> None:
+    for query, words in REFUSED.items():
+        with pytest.raises(StateRefusal, match=words) as raised:
+            await ask(query)
+        assert raised.value.code == "bad_request"
+    assert (await ask("select count(*) from items"))["rows"] == [[20000]]
+
+
+async def test_what_is_no_database_is_refused(ask: Ask, content: bytes) -> None:
+    for wrong in (b"no database at all, " * 300, content[:4096] + bytes(len(content) - 4096)):
+        with pytest.raises(StateRefusal) as raised:
+            await ask("select * from items", content=wrong)
+        assert raised.value.code == "unsupported_media_type"
+
+
+async def test_a_query_that_takes_too_much_ends_only_its_process(ask: Ask, reader: Sandbox) -> None:
+    with pytest.raises(StateRefusal, match="this query takes more than 60 s or 300 MiB") as raised:
+        await ask("select length(group_concat(zeroblob(1 << 20))) from items")
+    assert raised.value.code == "too_large"
+    reader._seconds_max = 0.5
+    with pytest.raises(StateRefusal, match=r"more than 0\.5 s"):
+        await ask("with recursive a(x) as (select 1 union all select x + 1 from a) select max(x) from a")
+    reader._seconds_max = 60
+    assert (await ask("select 1"))["rows"] == [[1]]
+
+
+@pytest.mark.parametrize(
+    ("table", "row", "query"),
+    [
+        ("fts5(text)", "'hello players'", "select text from t where t match 'players'"),
+        ("fts5(text)", "'hello players'", "select highlight(t, 0, '', '') from t('players') order by rank"),
+        ("fts4(text)", "'hello players'", "select text from t where t match 'players'"),
+        ("rtree(id, x0, x1)", "7, 0, 1", "select id from t where x1 > 0.5"),
+        ("geopoly()", "'[[0,0],[1,0],[1,1],[0,0]]'", "select rowid from t where geopoly_overlap(_shape, _shape)"),
+    ],
+)
+async def test_tables_of_modules_are_read(ask: Ask, tmp_path: Path, table: str, row: str, query: str) -> None:
+    """Some prepare their changes before they are read, or ask the database for its form."""
+    db = apsw.Connection(str(tmp_path / "map.db"))
+    db.execute(f"create virtual table t using {table}")
+    columns = "(_shape)" if table == "geopoly()" else ""
+    db.execute(f"insert into t{columns} values ({row})")
+    wanted = [list(found) for found in db.execute(query)]
+    db.close()
+    content = (tmp_path / "map.db").read_bytes()
+    assert wanted and (await ask(query, content=content))["rows"] == wanted
+    for change in ("delete from t", "pragma encoding = 'UTF-16'"):
+        with pytest.raises(StateRefusal, match="only reads this database"):
+            await ask(change, content=content)

@@ -1,0 +1,319 @@
+"""States read by a sandboxed process: fields, differences, replacements, and what it refuses or is killed for."""
+
+from __future__ import annotations
+
+import math
+import sqlite3
+from collections.abc import AsyncIterator, Callable
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pytest
+import pytest_asyncio
+
+import lastgood
+from lastgood.memento.anything import pack_anything, unpack_anything
+from lastgood.memento.frame import Kind, Memento
+from lastgood.memento.placing import place, read_placed
+from lastgood_server.cluster.sandbox import process as sandbox
+from lastgood_server.cluster.sandbox.process import CompareStates, Replace, Sandbox, Show, StateRefusal, Trace, Traced
+from lastgood_server.node.archive.step import Back
+
+PAGE = 4096
+
+
+def held(value: Any, content: bytes = b"", size: int = 0, writes: list[tuple[int, bytes]] | None = None) -> bytes:
+    """The bytes of a space in which `value` was saved; or those after `writes`."""
+    if writes is None:
+        placed, writes = place(pack_anything(value), PAGE)
+        size = placed.size
+    image = bytearray(content[:size].ljust(size, b"\0"))
+    for offset, data in writes:
+        image[offset : offset + len(data)] = data
+    return bytes(image)
+
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def reader() -> AsyncIterator[Sandbox]:
+    made = Sandbox(seconds_max=60)
+    yield made
+    made.close()
+
+
+STATE = {"players": [{"name": "ann", "gold": 20}, {"name": "bob", "gold": 1}], "a/b": {7: True}}
+
+
+async def test_fields_by_their_pointer(reader: Sandbox) -> None:
+    for path, found in (("", STATE), ("/players/0/gold", 20), ("/a~1b/7", True), ("/players/1", STATE["players"][1])):
+        assert msgspec.json.decode(await reader.do(Show(held(STATE), path))) == msgspec.to_builtins(
+            found, str_keys=True
+        )
+
+
+async def test_what_differs(reader: Sandbox) -> None:
+    after = {"players": [{"name": "eve"}, {"name": "ann", "gold": -5}, {"name": "bob", "gold": 1}], "new": None}
+    told = msgspec.json.decode(await reader.do(CompareStates(held(STATE), held(after))))
+    assert told == {
+        "changes": [
+            {"path": "/players/0/name", "before": "ann", "after": "eve"},
+            {"path": "/players/0/gold", "before": 20},
+            {"path": "/players/1", "after": {"name": "ann", "gold": -5}},
+            {"path": "/a~1b", "before": {"7": True}},
+            {"path": "/new", "after": None},
+        ],
+        "more": False,
+    }
+    told = msgspec.json.decode(await reader.do(CompareStates(held(STATE), held(after), limit=2)))
+    assert len(told["changes"]) == 2 and told["more"]
+
+
+class Scores(msgspec.Struct):
+    ann: int
+
+
+async def test_replaced_by_json_its_program_still_reads_it(reader: Sandbox) -> None:
+    codec = lastgood.StructCodec(Scores, version=3)
+    content = held(codec.pack(Scores(1)))
+    size, writes = msgspec.msgpack.decode(await reader.do(Replace(content, b'{"ann": 2}')))
+    placed = read_placed(held(None, content, size, writes))
+    assert codec.unpack(placed.memento) == Scores(2)
+
+
+BERLIN = ZoneInfo("Europe/Berlin")
+ODD = {
+    "tiles": {(3, 4): "water", (5, 6): {"seen": {7}}},
+    "players": {17: {"gold": 1, "since": datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=1)}, 18: {"gold": 2}},
+    "price": Decimal("1.50"),
+    "seed": b"\0\xff",
+    "wei": 10**30,
+}
+
+
+async def changed(reader: Sandbox, before: Any, edit: Callable[[Any], None]) -> bytes:
+    """As an operator does it, who has only JSON."""
+    content = held(before)
+    shown = msgspec.json.decode(await reader.do(Show(content)))
+    edit(shown)
+    return held(None, content, *msgspec.msgpack.decode(await reader.do(Replace(content, msgspec.json.encode(shown)))))
+
+
+async def test_keys_and_values_that_json_has_not(reader: Sandbox) -> None:
+    content = held(ODD)
+    shown = msgspec.json.decode(await reader.do(Show(content)))
+    assert shown["tiles"] == {"[3,4]": "water", "[5,6]": {"seen": [7]}}
+    assert (shown["price"], shown["seed"], shown["wei"]) == ("1.50", "AP8=", 10**30)
+    assert shown["players"]["17"]["since"] == "2026-10-25T02:30:00+01:00"
+    assert await reader.do(Show(content, "/tiles/[3,4]")) == b'"water"'
+    told = msgspec.json.decode(await reader.do(CompareStates(content, held(ODD | {"tiles": {(3, 4): {(1, 2): 3}}}))))
+    assert told["changes"] == [
+        {"path": "/tiles/[3,4]", "before": "water", "after": {"[1,2]": 3}},
+        {"path": "/tiles/[5,6]", "before": {"seen": [7]}},
+    ]
+
+
+async def test_numbers_that_json_has_not(reader: Sandbox) -> None:
+    """The physics went wrong: a field that is no number any more must not look like one that is empty."""
+    state = {"x": math.nan, "speeds": [math.inf, -math.inf, None, 1.5]}
+    shown = {"x": "NaN", "speeds": ["Infinity", "-Infinity", None, 1.5]}
+    assert msgspec.json.decode(await reader.do(Show(held(state)))) == shown
+    after = await changed(reader, state, lambda state: state.update(name="ann"))
+    told = msgspec.json.decode(await reader.do(CompareStates(held({**state, "x": 2.0}), after)))
+    assert told["changes"] == [{"path": "/x", "before": 2.0, "after": "NaN"}, {"path": "/name", "after": "ann"}]
+    back = unpack_anything(read_placed(after).memento)
+    assert math.isnan(back["x"]) and back["speeds"] == state["speeds"]
+
+
+async def test_an_edit_changes_only_what_was_edited(reader: Sandbox) -> None:
+    def edit(shown: Any) -> None:
+        shown["players"]["17"]["gold"] = 100
+        shown["players"]["19"] = {"gold": 3}
+        shown["tiles"]["[5,6]"]["seen"].append(8)
+        shown["tiles"]["[7,8]"] = "sand"
+        shown["price"] = "1.75"
+
+    found = unpack_anything(read_placed(await changed(reader, ODD, edit)).memento)
+    since = found["players"][17].pop("since")
+    assert (since, since.tzinfo) == (ODD["players"][17]["since"], BERLIN)
+    assert found == ODD | {
+        "players": {17: {"gold": 100}, 18: {"gold": 2}, 19: {"gold": 3}},
+        "tiles": {(3, 4): "water", (5, 6): {"seen": {7, 8}}, (7, 8): "sand"},
+        "price": Decimal("1.75"),
+    }
+
+
+class Ledger(msgspec.Struct):
+    accounts: dict[int, int]
+    at: datetime | None = None
+
+
+async def test_a_program_reads_its_class_after_an_edit(reader: Sandbox) -> None:
+    codec = lastgood.StructCodec(Ledger, version=3)
+    ledger = Ledger({17: 1}, datetime(2026, 1, 1, tzinfo=UTC))
+    content = await changed(reader, codec.pack(ledger), lambda shown: shown["accounts"].update({"17": 5, "18": 6}))
+    assert codec.unpack(read_placed(content).memento) == Ledger({17: 5, 18: 6}, ledger.at)
+    with pytest.raises(StateRefusal, match=rf"ledger\['accounts'\]\[17\] is {10**20}, an integer outside"):
+        await changed(reader, codec.pack(ledger), lambda shown: shown["accounts"].update({"17": 10**20}))
+
+
+async def test_two_keys_with_one_text_are_named(reader: Sandbox) -> None:
+    """One of the two would be lost."""
+    with pytest.raises(StateRefusal, match="1 and '1' are both keys"):
+        await changed(reader, {"teams": {1: "red", "1": "blue"}}, lambda shown: None)
+
+
+@pytest.mark.parametrize(
+    ("task", "code", "words"),
+    [
+        (Show(held(STATE), "/players/7"), "not_found", "no /players/7"),
+        (Show(held(STATE), "/players/ann/x"), "not_found", "no /players/ann"),
+        (Show(held(STATE), "gold"), "bad_request", "JSON pointer"),
+        (Show(b""), "not_found", "nothing has been saved"),
+        (Show(b"some bytes"), "unsupported_media_type", "no saved state"),
+        (Show(held(STATE)[:-1]), "unsupported_media_type", "ends after"),
+        (Replace(held(STATE), b'{"a": '), "bad_request", "ends too early"),
+        (Replace(held(STATE), rb'{"a": "\ud83d"}'), "bad_request", "half a character"),
+    ],
+)
+async def test_refusals_name_the_reason(reader: Sandbox, task: Any, code: str, words: str) -> None:
+    with pytest.raises(StateRefusal, match=words) as refused:
+        await reader.do(task)
+    assert refused.value.code == code
+
+
+async def test_a_codec_of_the_program_is_refused_by_name(reader: Sandbox) -> None:
+    content = held(lastgood.FixedCodec({"hp": "u2"}, name="rows", version=1).pack([(1,)]))
+    for task in (Show(content), Replace(content, b"{}")):
+        with pytest.raises(StateRefusal, match="codec fixed"):
+            await reader.do(task)
+
+
+async def test_a_state_that_becomes_huge_ends_only_its_reader() -> None:
+    """Empty lists: a byte each, and in memory more than sixty."""
+    count = 8_000_000
+    reader = Sandbox(seconds_max=60, memory_bytes_max=300 << 20)
+    payload = b"\xdd" + count.to_bytes(4, "big") + b"\x90" * count
+    bomb = Memento(kind=Kind.STRUCT, schema="x", version=1, fingerprint=bytes(16), payload=payload)
+    with pytest.raises(StateRefusal, match=r"takes more than 60 s or 300 MiB"):
+        await reader.do(Show(bytes(bomb)))
+    assert await reader.do(Show(held(STATE), "/players/0/gold")) == b"20"
+    reader.close()
+
+
+async def test_it_can_open_nothing(reader: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
+    await reader.do(Show(held(STATE)))
+    assert reader._process is not None
+    with open(f"/proc/{reader._process.pid}/limits") as limits:
+        rows = {line[:26].strip(): line[26:].split()[:2] for line in limits}
+    assert rows["Max open files"] == rows["Max file size"] == ["0", "0"]
+    assert rows["Max address space"] == [str(sandbox.MEMORY_BYTES_MAX)] * 2
+
+
+async def test_values_of_a_field_one_state_after_the_other(reader: Sandbox) -> None:
+    states: list[Any] = [
+        {"gold": 1},
+        {"gold": 1, "x": 2},
+        {},
+        {"gold": True},
+        {"gold": 1.0},
+        b"",
+        b"no state",
+        {"gold": 5},
+    ]
+    contents = [one if isinstance(one, bytes) else held(one) for one in states]
+    pages = [[(at // PAGE, one[at : at + PAGE]) for at in range(0, len(one), PAGE)] for one in contents]
+    backs = [Back(9 - at, 0, None, 8 - at, len(contents[at]), pages[at]) for at in range(1, len(contents))]
+
+    async def trace(path: str, limit: int = 100, *, strict: bool = True) -> Traced:
+        task = Trace(contents[0], PAGE, path, backs, limit, strict)
+        return msgspec.msgpack.decode(await reader.do(task), type=Traced)
+
+    assert await trace("/gold") == Traced([(1, b"1"), (2, None), (3, b"true"), (4, b"1.0"), (6, None)], 7, b"5")
+    assert await trace("/gold", 2) == Traced([(1, b"1"), (2, None)], 3, b"true")
+    assert await trace("/none") == Traced([], 7, None)
+    contents[0], backs = b"bytes", backs[5:6]
+    assert await trace("/gold", strict=False) == Traced([], 1, None)
+    with pytest.raises(StateRefusal, match="no saved state"):
+        await trace("/gold")
+
+
+def versions_of(*statements: str) -> list[bytes]:
+    """A database after each of them."""
+    sql, found = sqlite3.connect(":memory:", isolation_level=None), []
+    for statement in statements:
+        sql.execute(statement)
+        found.append(sql.serialize())
+    return found
+
+
+@pytest.mark.parametrize(
+    ("path", "values"),
+    [
+        ("/account/17/balance", [-1, 20.5, 17, None]),
+        ("/account/17/name", [{"base64": "AP8="}, "ann", None]),
+        ("/account/17", [{"id": 17, "name": {"base64": "AP8="}, "balance": -1}]),
+        ("/seat/5/b 2/who", ["bob", None]),
+        ("/tag/x/n", [3, None]),
+        ("/loose/7/v", ["text", None]),
+        ("/event/1/what", ["first", None]),
+        ("/gone/1/v", [None, 1, None]),
+    ],
+)
+async def test_values_of_a_row_one_commit_after_the_other(reader: Sandbox, path: str, values: list[Any]) -> None:
+    """None: it was not there."""
+    contents = versions_of(
+        "create table account(id integer primary key, name text, balance)",
+        "insert into account values(17, 'ann', 17)",
+        "create table gone(v)",
+        "insert into gone values(1)",
+        "update account set balance = 20.5",
+        "drop table gone",
+        "create table seat(area int, place text, who text, primary key(area, place))",
+        "insert into seat values(5, 'b 2', 'bob')",
+        "create table tag(name text primary key, n int) without rowid",
+        "insert into tag values('x', 3)",
+        "create table loose(k primary key, v)",
+        "insert into loose values(7, 'text')",
+        "create table event(what)",
+        "insert into event values('first')",
+        "update account set balance = -1, name = x'00ff'",
+    )[::-1]
+    pages = [[(at // PAGE, one[at : at + PAGE]) for at in range(0, len(one), PAGE)] for one in contents]
+    backs = [Back(99 - at, 0, None, 98 - at, len(contents[at]), pages[at]) for at in range(1, len(contents))]
+    found = msgspec.msgpack.decode(await reader.do(Trace(contents[0], PAGE, path, backs, 100, True)), type=Traced)
+    told = [*(json for _, json in found.values), found.last]
+    assert [None if json is None else msgspec.json.decode(json) for json in told][: len(values)] == values
+
+
+@pytest.mark.parametrize(
+    ("path", "words"),
+    [
+        ("", "a row is named TABLE/KEY: the database has seat"),
+        ("/seats/1", "there is no table 'seats': the database has seat"),
+        ("/seat/5", "is named seat/AREA/PLACE, a value of it seat/AREA/PLACE/COLUMN"),
+        ("/seat/5/b/whom", "has no column 'whom': it has area, place, who"),
+    ],
+)
+async def test_what_names_no_row_is_told(reader: Sandbox, path: str, words: str) -> None:
+    (content,) = versions_of("create table seat(area int, place text, who text, primary key(area, place))")
+    with pytest.raises(StateRefusal, match=words):
+        await reader.do(Trace(content, PAGE, path, [], 100, True))
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ('{"ann": {"gold": 17}, "ann": {"gold": 5}}', "'ann' is given twice"),
+        ('{"ann": {"gold": 17}, "bob": {"bag": [1, [{"id": 1, "id": 1}]]}}', "'id' is given twice in bob/bag/1/0"),
+        ('{"a": 1, "\\u0061": 2}', "'a' is given twice"),
+    ],
+)
+async def test_a_name_that_is_there_twice(reader: Sandbox, text: str, said: str) -> None:
+    with pytest.raises(StateRefusal, match=f"^{said}$") as refused:
+        await reader.do(Replace(b"", text.encode()))
+    assert refused.value.code == "bad_request"

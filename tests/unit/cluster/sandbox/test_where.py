@@ -1,0 +1,116 @@
+"""Conditions: what they say of a state, beside Python's own idea of it, and where a wrong one goes wrong."""
+
+from __future__ import annotations
+
+import operator
+import random
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pytest
+
+from lastgood_server.cluster.sandbox.where import ConditionError, is_query, parse
+from tests.effort import first
+
+SIGNS = {"<": operator.lt, "<=": operator.le, "==": operator.eq, "!=": operator.ne, ">=": operator.ge, ">": operator.gt}
+
+
+def draw(rng: random.Random, names: list[str], depth: int = 0):
+    """A condition as text, and as a function that gives None where a field is missing."""
+    if depth < 3 and rng.random() < 0.5:
+        word, terms = rng.choice(["and", "or"]), [draw(rng, names, depth + 1) for _ in range(rng.choice([2, 3]))]
+
+        def both(state):
+            found = [judge(state) for _, judge in terms]
+            if word == "or":
+                return True if any(found) else None if None in found else False
+            return False if False in found else None if None in found else True
+
+        return "(" + f" {word} ".join(text for text, _ in terms) + ")", both
+    name, sign, value = rng.choice(names), rng.choice(list(SIGNS)), rng.randrange(-2, 3)
+    return (
+        f"{name}{rng.choice(['', ' '])}{sign} {value}",
+        lambda state: SIGNS[sign](state[name], value) if name in state else None,
+    )
+
+
+@pytest.mark.parametrize("seed", first(5, range(50)))
+def test_as_python_sees_it(seed: int) -> None:
+    rng = random.Random(seed)
+    for _ in range(100):
+        text, judge = draw(rng, ["gold", "level", "hp"])
+        state = {name: rng.randrange(-3, 4) for name in ("gold", "level", "hp") if rng.random() < 0.8}
+        found = judge(state)
+        assert parse(text).judge(state) == ({} if found is None else {(): found}), (text, state)
+        each = text
+        for name in ("gold", "level", "hp"):
+            each = each.replace(name, f"players/*/{name}")
+        players = {number: {name: rng.randrange(-3, 4) for name in ("gold", "level", "hp")} for number in range(4)}
+        wanted = {number: judge(player) for number, player in players.items()}
+        assert {key: bad for ((key, _),), bad in parse(each).judge({"players": players}).items()} == wanted
+
+
+@pytest.mark.parametrize(
+    ("text", "state", "wanted"),
+    [
+        ("gold < 0", {"gold": None}, None),
+        ("gold < 0", {"gold": "-3"}, None),
+        ("gold == null", {"gold": None}, True),
+        ("open == true", {"open": 1}, False),
+        ("open = true", {"open": True}, True),
+        ("open > 0", {"open": True}, None),
+        ("state == broken", {"state": "broken"}, True),
+        ("state == 'half broken'", {"state": "half broken"}, True),
+        ('"my room/gold" < 0', {"my room": {"gold": -1}}, True),
+        ("items/1 > 5", {"items": [1, 9]}, True),
+        ("/a~1b < 0", {"a/b": -1}, True),
+        ("at < 2026-01-01", {"at": datetime(2025, 5, 5, tzinfo=UTC)}, True),
+        ("gold == NaN", {"gold": "NaN"}, True),
+        ("größe > 1.5", {"größe": 2}, True),
+        ("a < 1", [], None),
+        ("gold <> 1e3 AND gold <> 5", {"gold": 1000}, False),
+        ("gold != NULL", {"gold": None}, False),
+        ("gold < true", {"gold": 0}, None),
+        ("gold < 0", {"gold": "-Infinity"}, True),
+        ("gold < 0", {"gold": Decimal("-0.5")}, True),
+        ("gold != 0.1", {"gold": Decimal("0.10")}, False),
+        ("version != 2.3", {"version": "2.3"}, None),
+        ('gold != "17"', {"gold": 17}, None),
+        ("gold != 17", {"gold": "junk"}, True),
+        ("version = 2.3.1", {"version": "2.3.1"}, True),
+        ("turn = ann", {"turn": "ann", "ann": 3}, True),
+    ],
+)
+def test_values(text: str, state: object, wanted: bool | None) -> None:
+    assert parse(text).judge(state).get(()) is wanted
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        ("", "character 1, where it ends"),
+        ("gold", "character 5, where it ends"),
+        ("gold <", "character 7, where it ends"),
+        ("gold < 0 gems < 0", "character 10, where there is 'gems'"),
+        ("(gold < 0", "')' is expected"),
+        ("gold ~ 3", "character 6, where there is '~'"),
+        ("a/*/x < 1 or b/*/x < 1", "the same member everywhere"),
+        ("gold != 1,000", "a number as in JSON"),
+        ("gold > .5", "a number as in JSON"),
+        ("x" * 5_000, "at most 4096"),
+    ],
+)
+def test_a_wrong_one_is_told_where(text: str, told: str) -> None:
+    with pytest.raises(ConditionError, match=told.replace("(", r"\(").replace(")", r"\)")):
+        parse(text)
+
+
+@pytest.mark.parametrize("text", ["p/*/hp != most", "p/*/hp > p/*/most", "p/ann/hp = limit"])
+def test_a_field_is_not_taken_for_a_text(text: str) -> None:
+    with pytest.raises(ConditionError, match="is a field"):
+        parse(text).judge({"p": {"ann": {"hp": 5, "most": 5}}, "limit": 5})
+
+
+def test_queries_are_told_from_conditions() -> None:
+    assert is_query("select * from players where gold < 0") and is_query(" WITH x AS (select 1) select * from x")
+    assert not any(map(is_query, ["selected < 3", "select < 3", "with = 4", "gold < 0"]))

@@ -1,0 +1,125 @@
+"""The token file: what counts, what is refused by its line, and that nothing of a line is ever repeated."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+import pytest
+
+from lastgood_server.cluster.api.access import NodePass
+from lastgood_server.cluster.security.tokens import (
+    TOKENS_MAX,
+    Role,
+    TokenFileError,
+    headers,
+    is_token_table,
+    load_tokens,
+    new_token,
+    parse_tokens,
+    prove,
+    token_line,
+)
+
+
+def sha(token: str) -> str:
+    return hashlib.sha256(token.encode()).hexdigest()
+
+
+GOOD = f"# who may what\n\n  read {sha('r')} grafana\nwrite\t{sha('w').upper()} game-servers\nadmin {sha('a')} ops@x\n"
+
+
+def test_every_token_has_its_role_and_nobody_else_one() -> None:
+    table = parse_tokens(GOOD, "f")
+    assert {token: table.find(token).role for token in "rwa"} == {"r": Role.READ, "w": Role.WRITE, "a": Role.ADMIN}  # type: ignore[union-attr]
+    for stranger in ("", "x", "R", sha("r"), "r ", "\udcff"):
+        assert table.find(stranger) is None
+    assert Role.NOBODY < Role.READ < Role.WRITE < Role.ADMIN
+
+
+def test_names_may_repeat_while_a_token_is_exchanged() -> None:
+    table = parse_tokens(f"write {sha('old')} game\nwrite {sha('new')} game\n", "f")
+    assert table.find("old") and table.find("new")
+
+
+@pytest.mark.parametrize(
+    ("line", "says"),
+    [
+        (f"reader {sha('S3CRET')} x", "role"),
+        ("read S3CRET x", "SHA-256"),
+        (f"read {sha('S3CRET')[:-1]} x", "SHA-256"),
+        (f"read {sha('S3CRET')}0 x", "SHA-256"),
+        (f"read {sha('S3CRET')[:-1]}g x", "SHA-256"),
+        (f"read {sha('S3CRET')}", "2 words"),
+        ("S3CRET", "1 words"),
+        (f"read {sha('S3CRET')} x y", "4 words"),
+        (f"read {sha('S3CRET')} S3CRET/", "name"),
+        (f"admin {sha('r')} again", "line 3"),
+    ],
+)
+def test_what_is_refused_names_the_line_and_never_what_is_in_it(line: str, says: str) -> None:
+    text = GOOD + line + "\n"
+    with pytest.raises(TokenFileError) as refused:
+        parse_tokens(text, "/etc/tokens")
+    told = str(refused.value)
+    assert told.startswith("/etc/tokens, line 6: ") and says in told
+    for word in [*line.split()[1:], "S3CRET", "reader"]:
+        assert len(word) < 2 or word not in told
+
+
+def test_an_empty_file_a_missing_one_and_one_too_many_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(TokenFileError, match="holds no token"):
+        parse_tokens("# nothing\n", "f")
+    with pytest.raises(TokenFileError, match="No such file"):
+        load_tokens(str(tmp_path / "gone"))
+    (tmp_path / "bytes").write_bytes(b"read \xff\xff x")
+    with pytest.raises(TokenFileError, match="byte 5 is not UTF-8"):
+        load_tokens(str(tmp_path / "bytes"))
+    lines = "".join(f"read {sha(str(number))} n{number}\n" for number in range(TOKENS_MAX + 1))
+    with pytest.raises(TokenFileError, match=f"more than {TOKENS_MAX}"):
+        parse_tokens(lines, "f")
+
+
+def test_made_tokens_fit_the_file_and_show_nowhere(tmp_path: Path) -> None:
+    token = new_token()
+    assert token != new_token() and len(token) > 40
+    path = tmp_path / "tokens"
+    path.write_text(token_line(token, "write", "game") + "\n")
+    table = load_tokens(str(path))
+    found = table.find(token)
+    assert found is not None and found.role is Role.WRITE
+    for shown in (repr(table), repr(found), str(found)):
+        assert token not in shown and sha(token) not in shown
+    assert is_token_table(str(path))
+    path.write_text(token)
+    assert not is_token_table(str(path))
+    with pytest.raises(ValueError, match="role"):
+        token_line(token, "root", "x")
+    with pytest.raises(ValueError, match="name"):
+        token_line(token, "read", "two words")
+
+
+def test_every_entry_is_compared_in_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    import hmac
+
+    seen = []
+    real = hmac.compare_digest
+    monkeypatch.setattr(hmac, "compare_digest", lambda a, b: (seen.append((a, b)), real(a, b))[1])
+    table = parse_tokens(GOOD, "f")
+    for token in ("r", "a", "nobody's"):
+        seen.clear()
+        table.find(token)
+        assert len(seen) == 3 and all(len(a) == len(b) == 32 for a, b in seen)
+
+
+def test_only_who_knows_the_secret_of_the_receiver_is_a_node() -> None:
+    here = NodePass("n1", "secret of n1")
+    good = headers("secret of n1", sender="n2", receiver="n1")
+    assert good["X-Lastgood-Forwarded"] == "n2" and here.admits("n2", good["Authorization"])
+    assert not here.admits("n3", good["Authorization"])  # shown by somebody else
+    assert not NodePass("n3", "secret of n1").admits("n2", good["Authorization"])  # shown to somebody else
+    assert not NodePass("n1", "secret after a restart").admits("n2", good["Authorization"])
+    proof = prove("secret of n1", sender="n2", receiver="n1")
+    for wrong in ("", "Node", "Node ", proof, f"Bearer {proof}", f"Node {proof[:-1]}", "Node \udcff"):
+        assert not here.admits("n2", wrong)
+    assert "secret" not in good["Authorization"]

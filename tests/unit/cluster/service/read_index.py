@@ -1,0 +1,29 @@
+"""A read barrier over a replica whose ReadIndex rounds the test answers."""
+
+from __future__ import annotations
+
+import time
+from types import SimpleNamespace
+
+from lastgood_server.cluster.service.barrier import Barrier
+
+WAIT_S = 20
+
+
+class Replica:
+    """Confirms nothing until `confirm` is called."""
+
+    state_invalid = job_running = installing = False
+
+    def __init__(self):
+        self.now = time.monotonic
+        self.rounds = []
+
+    def read_barrier(self, done):
+        self.rounds.append(done)
+
+
+def barrier_over(replica, request_timeout_ms):
+    machine = SimpleNamespace(waits_for=None)
+    config = SimpleNamespace(request_timeout_ms=request_timeout_ms, repair_wait_ms=0)
+    return Barrier(SimpleNamespace(replica=replica, machine=machine, config=config, repairs=None))

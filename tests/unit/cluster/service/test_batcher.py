@@ -1,0 +1,242 @@
+"""Group commit without I/O: order, bounds, and what happens at each bound."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lastgood_server.cluster.service.batcher import OPERATION_BYTES, Batcher, BatchLimits, Overloaded, Stamper
+from lastgood_server.node.log.commands import BulkSnapshotOp, OpenUpdateOp, RollbackOp, Tick, Tx
+
+SMALL = BatchLimits(
+    batch_bytes_max=1000 + 3 * OPERATION_BYTES,
+    batch_operations_max=4,
+    queue_bytes_max=5000,
+    queue_operations_max=8,
+    in_flight_max=2,
+)
+
+
+def ignore(_: Any) -> None:
+    """A reply that nobody reads."""
+
+
+def fill(batcher: Batcher, sizes: list[int]) -> list[Tick]:
+    operations = [Tick() for _ in sizes]
+    for operation, size in zip(operations, sizes, strict=True):
+        batcher.add(operation, size, ignore)
+    return operations
+
+
+def test_what_waits_goes_together_up_to_the_bounds() -> None:
+    batcher = Batcher(SMALL)
+    operations = fill(batcher, [400, 400, 400, 10, 10])
+    first = batcher.take(0)
+    assert first is not None
+    assert [id(op) for op in first.operations] == [id(op) for op in operations[:2]]
+    second = batcher.take(0)
+    assert second is not None
+    assert len(second.operations) == 3
+    assert batcher.queued_bytes == 0
+
+
+def test_no_more_in_flight_than_allowed() -> None:
+    batcher = Batcher(SMALL)
+    fill(batcher, [900, 900, 900])
+    assert batcher.take(0) is not None
+    assert batcher.take(0) is not None
+    assert batcher.take(0) is None
+    batcher.finished()
+    assert batcher.take(0) is not None
+
+
+def test_the_snapshot_of_a_rollback_to_a_time_has_an_entry_of_its_own() -> None:
+    """Later entries name it by that entry. In a shared one, they would overwrite the snapshots of an update or of
+    another rollback, and the abort of that update would halt all nodes."""
+    batcher = Batcher(replace(SMALL, in_flight_max=8))
+    update = OpenUpdateOp("v2", 1_000, prefix="a-")
+    batches = [[Tick(), update], [BulkSnapshotOp("a-", 1)], [BulkSnapshotOp("b-", 1)], [update, Tick()]]
+    for operations in batches:
+        for operation in operations:
+            batcher.add(operation, 0, ignore)
+    assert [batch.operations for batch in iter(lambda: batcher.take(0), None)] == batches
+
+
+def test_an_operation_larger_than_a_batch_goes_alone() -> None:
+    batcher = Batcher(SMALL)
+    fill(batcher, [10, 4000, 10])
+    taken = [batcher.take(0), batcher.take(0)]
+    assert [len(batch.operations) for batch in taken if batch] == [1, 1]
+
+
+def test_the_queue_is_bounded_in_count_and_bytes() -> None:
+    batcher = Batcher(SMALL)
+    fill(batcher, [1] * 8)
+    with pytest.raises(Overloaded, match="8 operations"):
+        batcher.add(Tick(), 1, ignore)
+    assert len(batcher) == 8
+    batcher = Batcher(SMALL)
+    fill(batcher, [4000])
+    with pytest.raises(Overloaded, match="5000 bytes"):
+        batcher.add(Tick(), 1000, ignore)
+    assert batcher.queued_bytes == 4000 + OPERATION_BYTES
+
+
+def test_drained_operations_are_given_back_to_their_callers() -> None:
+    batcher = Batcher(SMALL)
+    told: list[str] = []
+    batcher.add(Tick(), 5, told.append)
+    for reply in batcher.drain():
+        reply("lost")
+    assert (told, len(batcher), batcher.queued_bytes) == (["lost"], 0, 0)
+
+
+@given(st.lists(st.integers(0, 1200), max_size=8))
+def test_nothing_is_lost_or_reordered(sizes: list[int]) -> None:
+    batcher = Batcher(BatchLimits(1000, 3, 10**9, 10**6, 10**6))
+    operations = fill(batcher, sizes)
+    seen: list[int] = []
+    while (batch := batcher.take(0)) is not None:
+        assert len(batch.operations) == 1 or batch.bytes_estimated <= 1000
+        seen += [id(op) for op in batch.operations]
+    assert seen == [id(op) for op in operations]
+
+
+def test_time_goes_on_from_the_log_and_never_back() -> None:
+    clock = [500.0]
+    stamper = Stamper(lambda: clock[0])
+    stamper.follow(10_000)
+    assert stamper.stamp() == 10_000
+    clock[0] += 70
+    assert stamper.stamp() == 10_070
+    stamper.catch_up(10_060)  # its own stamp of 10 ms ago is applied: that is no news
+    assert stamper.stamp() == 10_070
+    stamper.catch_up(10_200)  # the last entries of the leader before
+    clock[0] += 1
+    assert stamper.stamp() == 10_201
+    stamper.follow(3)  # a log that is behind what this node stamped as a leader before
+    assert stamper.stamp() == 10_201
+
+
+def test_a_change_of_leader_gives_no_deadline_time_anew() -> None:
+    clock = [500.0]
+    stamper = Stamper(lambda: clock[0])
+    for _ in range(30):  # nothing is written for 30 s, and then this node leads
+        stamper.follow(10_000)
+        clock[0] += 1_000
+    stamper.follow(10_000)
+    assert stamper.stamp() == 40_000
+
+
+def test_a_leader_that_leads_again_after_a_quiet_hour_has_not_lost_it() -> None:
+    clock = [500.0]
+    stamper = Stamper(lambda: clock[0])
+    stamper.follow(10_000)
+    clock[0] += 70
+    written = stamper.stamp()  # its own, which is no news when another leads
+    for _ in range(60):
+        stamper.catch_up(written)
+        clock[0] += 60_000
+    stamper.follow(written)
+    clock[0] += 5_000
+    assert stamper.stamp() == 10_070 + 3_605_000
+
+
+def tx(size: int = 1) -> Tx:
+    return Tx("a", [(0, memoryview(bytes(size)))])
+
+
+def aged(batches: int, waited_ms: float) -> Batcher:
+    """Two batches in flight, `batches` more queued at time 0, and now it is `waited_ms`."""
+    batcher = Batcher(replace(SMALL, queue_operations_max=100, queue_age_ms_max=50))
+    for _ in range(2):
+        batcher.begin_tick(0)
+        batcher.add(tx(), 1, ignore)
+        batcher.take(0)
+    batcher.begin_tick(0)
+    for _ in range(batches * SMALL.batch_operations_max):
+        batcher.add(tx(), 1, ignore)
+    batcher.begin_tick(waited_ms)
+    return batcher
+
+
+def test_while_the_oldest_waits_too_long_nothing_that_takes_room_is_let_in() -> None:
+    batcher = aged(3, 51)
+    with pytest.raises(Overloaded, match="50 ms"):
+        batcher.add(tx(), 1, ignore)
+    batcher.add(RollbackOp("a", snapshot="1"), 0, ignore)  # may be what heals the service
+    assert batcher.oldest_ms(51) == 51
+
+
+def test_what_the_next_batch_can_take_is_let_in_however_slow_the_disk() -> None:
+    batcher = Batcher(replace(SMALL, queue_age_ms_max=50))
+    batcher.begin_tick(0)
+    batcher.add(tx(), 1, ignore)
+    batcher.begin_tick(10_000)
+    batcher.add(tx(), 1, ignore)
+    assert len(batcher) == 2
+
+
+def test_the_queue_opens_again_when_its_head_is_young() -> None:
+    batcher = aged(1, 40)
+    for _ in range(SMALL.batch_operations_max):
+        batcher.add(tx(), 1, ignore)  # queued at 40
+    batcher.begin_tick(60)
+    with pytest.raises(Overloaded):
+        batcher.add(tx(), 1, ignore)
+    batcher.finished()
+    assert batcher.take(0) is not None  # those of time 0
+    batcher.begin_tick(61)
+    assert batcher.oldest_ms(61) == 21
+    batcher.add(tx(), 1, ignore)
+
+
+def rushed(batch_ms: float) -> Batcher:
+    """Five batches were queued at time 0 and one is taken every `batch_ms`; three more are left."""
+    batcher = Batcher(replace(SMALL, queue_operations_max=100, queue_age_ms_max=50))
+    batcher.begin_tick(0)
+    for _ in range(5 * SMALL.batch_operations_max):
+        batcher.add(tx(), 1, ignore)
+    for number in range(2):
+        batcher.take(batch_ms * number)
+        batcher.finished()
+    batcher.begin_tick(batch_ms)
+    return batcher
+
+
+def test_who_would_have_to_wait_too_long_hears_so_at_once() -> None:
+    batcher = rushed(batch_ms=20)
+    assert batcher.oldest_ms(20) == 20  # nobody has waited too long yet
+    with pytest.raises(Overloaded, match="50 ms"):
+        batcher.add(tx(), 1, ignore)  # the last of 3 batches of 20 ms
+    batcher.add(RollbackOp("a", snapshot="1"), 0, ignore)
+
+
+def test_who_would_not_wait_so_long_is_let_in() -> None:
+    batcher = rushed(batch_ms=10)
+    for _ in range(2 * SMALL.batch_operations_max):
+        batcher.add(tx(), 1, ignore)
+    with pytest.raises(Overloaded):
+        batcher.add(tx(), 1, ignore)  # the sixth batch
+
+
+def test_a_rush_says_nothing_of_the_next_one() -> None:
+    batcher = rushed(batch_ms=20)
+    for number in range(3):
+        assert batcher.take(40 + 20 * number) is not None
+        batcher.finished()
+    batcher.begin_tick(1_000)
+    for _ in range(5 * SMALL.batch_operations_max):
+        batcher.add(tx(), 1, ignore)
+    assert len(batcher) == 20
+
+
+def test_ticks_without_an_operation_are_not_kept() -> None:
+    batcher = aged(3, 51)
+    for number in range(1000):
+        batcher.begin_tick(51 + number)
+    assert len(batcher._ticks) < 10

@@ -1,0 +1,62 @@
+"""Long comparisons answer with the place of the state that they looked at, though writes go on meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lastgood.answers import Diff, DryRun
+from lastgood.requests import DiffSnapshots
+from lastgood_server.cluster.answer import Answer
+from lastgood_server.cluster.service.barrier import Barrier
+from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.node.log.commands import RollbackOp
+
+
+class Machine:
+    """A space that is written once during each comparison."""
+
+    applied_index = 40
+    lvc = 7
+
+    def space(self, name: str) -> Any:
+        return SimpleNamespace(lvc=self.lvc, epoch=1)
+
+    def _written_between(self, answer: object) -> Iterator[object]:
+        yield None
+        self.lvc += 1
+        self.applied_index += 1
+        yield None
+        yield answer
+
+    def diff_slices(self, *_: object) -> Iterator[object]:
+        return self._written_between(Diff(0, 0, []))
+
+    def dry_run_slices(self, *_: object) -> Iterator[object]:
+        return self._written_between(DryRun(0, []))
+
+
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda reads, reply: reads.diff_snapshots(DiffSnapshots(space="a", a="1", b="live"), reply),
+        lambda reads, reply: reads.dry_run("a", RollbackOp("a", to_lvc=3), reply),
+    ],
+    ids=["diff", "dry run"],
+)
+async def test_the_place_is_that_of_the_state_compared(ask: Callable[[Reads, Callable[[Answer], None]], None]) -> None:
+    loop = asyncio.get_running_loop()
+    replica = SimpleNamespace(
+        state_invalid=False, installing=False, job_running=False, now=loop.time, read_barrier=lambda done: done(40)
+    )
+    config = SimpleNamespace(request_timeout_ms=60_000, repair_wait_ms=0)
+    host: Any = SimpleNamespace(replica=replica, config=config, machine=Machine(), repairs=None)
+    answered: asyncio.Future[Answer] = loop.create_future()
+    ask(Reads(host, Barrier(host), loop.create_task), answered.set_result)
+    answer = await asyncio.wait_for(answered, 20)
+    assert answer.status == 200 and answer.about is not None
+    assert (answer.about.lvc, answer.about.index, host.machine.lvc) == (7, 40, 8)

@@ -1,0 +1,81 @@
+"""A node that lacks the state of a moment gets it from another one, as pages that differ from the present."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from lastgood.answers import Reach
+from lastgood_server.cluster.answer import Answer, ProblemError, problem
+from lastgood_server.cluster.service.forward import PeerHistory
+from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from lastgood_server.node.reads.pinned import PinnedVersion
+from tests.unit.node.rig import Rig
+
+PAGE = 4096
+GONE = problem("outside_window", "here", before_lvc=None, after_lvc=413)
+
+
+@pytest.mark.parametrize("then", [b"a" * PAGE + b"old", b"a" * PAGE, b"b" * (2 * PAGE) + b"longer", b""])
+def test_the_first_who_has_it_is_believed(then):
+    rig = Rig()
+    now = b"a" * PAGE + b"new"
+    rig.one(CreateSpaceOp("room"))
+    rig.one(Tx("room", [(0, memoryview(now))]))
+    space = rig.machine.registry.by_name["room"]
+    live = PinnedVersion("room", space.uid, len(now), space.lvc, space.epoch, None, space.heap, space.table.freeze())
+
+    def call(peer, op, args, reply):
+        if peer == "n2":
+            reply(Answer(404, {"code": "not_found"}))
+        elif op == "getMoment":
+            reply(Answer(200, {"size": len(then), "lvc": 7, "epoch": 1}))
+        else:
+            assert args.at_lvc == 7
+            reply(Answer(200, {"data": then[args.offset : args.offset + args.length]}))
+
+    replica = SimpleNamespace(peers=lambda: [SimpleNamespace(id="n2"), SimpleNamespace(id="n3")])
+    past = asyncio.run(PeerHistory(replica, SimpleNamespace(call=call)).find("room", "lvc:7", live, GONE))
+    assert (past.lvc, past.epoch, past.size) == (7, 1, len(then))
+    pages = {at: now[at * PAGE : (at + 1) * PAGE].ljust(PAGE, b"\0") for at in range(2)} | past.pages
+    assert b"".join(pages[at] for at in sorted(pages))[: len(then)] == then
+    assert len(past.pages) == sum(
+        now[at : at + PAGE].ljust(PAGE, b"\0") != then[at : at + PAGE].ljust(PAGE, b"\0")
+        for at in range(0, 3 * PAGE, PAGE)
+    )
+
+
+@pytest.mark.parametrize(
+    ("others", "near"),
+    [
+        ([problem("outside_window", "there", before_lvc=196, after_lvc=210)], (196, 210)),
+        ([problem("outside_window", "there", before_lvc=None, after_lvc=500)], (None, 413)),
+        (
+            [
+                problem("outside_window", "there", before_lvc=196, after_lvc=None),
+                problem("outside_window", "there", before_lvc=7, after_lvc=210),
+            ],
+            (196, 210),
+        ),
+        ([problem("not_found", "there")], (None, 413)),
+    ],
+)
+def test_the_nearest_moments_are_those_of_all_nodes(others, near):
+    answers = {f"n{number}": answer for number, answer in enumerate(others, 2)}
+    replica = SimpleNamespace(peers=lambda: [SimpleNamespace(id=name) for name in answers])
+    peers = SimpleNamespace(call=lambda peer, op, args, reply: reply(answers[peer]))
+    with pytest.raises(ProblemError) as refused:
+        asyncio.run(PeerHistory(replica, peers).find("room", "lvc:200", None, GONE))
+    body = refused.value.answer.body
+    assert (body["before_lvc"], body["after_lvc"]) == near and refused.value.answer.status == 410
+
+
+def test_a_space_reaches_back_as_far_as_on_any_node():
+    answers = {
+        "n2": Answer(200, {"change": "5", "second": "2", "minute": None, "hour": None, "day": None}),
+        "n3": problem("not_found", "it has no archive"),
+    }
+    replica = SimpleNamespace(peers=lambda: [SimpleNamespace(id=name) for name in answers])
+    peers = SimpleNamespace(call=lambda peer, op, args, reply: reply(answers[peer]))
+    here = Reach("5", "4", "3", None, None)
+    assert asyncio.run(PeerHistory(replica, peers).reach("room", here)) == Reach("5", "2", "3", None, None)

@@ -1,0 +1,84 @@
+"""Streams of events on a node that hears of none."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lastgood.requests import GetEvents
+from lastgood_server.cluster.answer import Answer, FallenBehind
+from lastgood_server.cluster.service.views import Views
+from lastgood_server.node.log.results import Refusal
+
+
+class QuietFeed:
+    """Nothing comes: each wait takes its whole time, which is over at once. Closes after `waits_max`."""
+
+    own_count = 0
+
+    def __init__(self, waits_max: int) -> None:
+        self.waits_left = waits_max
+
+    @property
+    def closed(self) -> bool:
+        return self.waits_left == 0
+
+    def own_after(self, number: int) -> list[object]:
+        return []
+
+    async def wait(self, timeout_s: float | None) -> bool:
+        assert timeout_s is not None, "nobody would notice that the leader has gone"
+        self.waits_left -= 1
+        return False
+
+
+async def follow(leader: str | None, events: object = ()) -> int:
+    """How many waits of five were left when the stream ended."""
+    feed = QuietFeed(5)
+    answers = iter([[], events])
+    machine = SimpleNamespace(event_seq=0, events=lambda *rest, **more: next(answers, []))
+    stream = await Views(SimpleNamespace(machine=machine, feed=feed, replica=SimpleNamespace(leader=leader))).subscribe(
+        GetEvents(index=0)
+    )
+    assert [events async for events in stream] == []
+    return feed.waits_left
+
+
+async def test_a_stream_ends_on_a_node_without_a_leader_and_goes_on_with_one() -> None:
+    assert await follow(None) == 4
+    assert await follow("n1") == 0
+
+
+async def test_a_reader_that_is_too_slow_is_told_so() -> None:
+    with pytest.raises(FallenBehind):
+        await follow("n1", Refusal("gone", "no longer kept"))
+
+
+async def test_from_now_on_begins_when_what_happened_before_is_applied() -> None:
+    """A node that was just started told of the rollbacks since its last checkpoint as if they had just been."""
+    machine = SimpleNamespace(event_seq=3, waits_for=None, asked=[])
+    machine.events = lambda after, **more: machine.asked.append(after) or []
+
+    def catch_up(done: Callable[[int], None]) -> None:
+        machine.event_seq = 9
+        done(40)
+
+    replica = SimpleNamespace(
+        state_invalid=False, installing=False, job_running=False, now=lambda: 0.0, read_barrier=catch_up
+    )
+    host: Any = SimpleNamespace(
+        machine=machine,
+        feed=QuietFeed(1),
+        replica=replica,
+        config=SimpleNamespace(request_timeout_ms=1, repair_wait_ms=0),
+    )
+    assert not isinstance(await Views(host).subscribe(GetEvents()), Answer)
+    replica.installing = True
+    refused = await Views(host).subscribe(GetEvents())
+    assert isinstance(refused, Answer) and refused.status == 503
+    assert machine.asked == [9]
+    own = await Views(host).subscribe(GetEvents(types="transfer.started,transfer.finished"))
+    assert not isinstance(own, Answer), "a node tells of its own install"

@@ -1,0 +1,242 @@
+"""What happened, as people tell it: many events are one row, which says who, why and how much."""
+
+from __future__ import annotations
+
+import pytest
+
+from lastgood.answers import Happening
+from lastgood.api.operation import Author
+from lastgood_server.cluster.runtime import LOST_S, Absences
+from lastgood_server.cluster.service.feed import EventFeed
+from lastgood_server.cluster.service.history import NAMED, recent_activity
+from lastgood_server.node.log.commands import (
+    AbortUpdateOp,
+    AdoptOp,
+    Authored,
+    ConfirmUpdateOp,
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    ExtendUpdateOp,
+    KvOp,
+    KvStep,
+    OpenHeldUpdateOp,
+    OpenUpdateOp,
+    RaiseLevel,
+    RestoreSpaceOp,
+    RollbackOp,
+    RollbackSpacesOp,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+    WithCaller,
+)
+from lastgood_server.node.log.levels import LEVEL, WIDE, Build
+from lastgood_server.node.log.limits import StateLimits
+from tests.unit.node.rig import Rig
+
+ROOMS = [f"room-{number}" for number in range(8)]
+ANN = WithCaller("ann")
+
+
+@pytest.fixture
+def rig() -> Rig:
+    made = Rig()
+    for name in ROOMS:
+        made.one(CreateSpaceOp(name))
+        made.one(Tx(name, [(0, b"x")]))
+    return made
+
+
+async def told(rig: Rig, limit: int = 10) -> list[Happening]:
+    registry = rig.machine.registry
+    return await recent_activity(registry.events.other_ring, registry.updates, [], limit)
+
+
+async def test_a_release_is_one_row_with_its_steps(rig: Rig) -> None:
+    def step(text: str, spaces: list[str]) -> ExtendUpdateOp:
+        return ExtendUpdateOp(1, 5_000, spaces, True, ANN, [KvStep("set", "route/shop/current", text.encode())], text)
+
+    rig.one(OpenHeldUpdateOp("v2", 5_000, keys="route/shop/"))
+    rig.one(step("10 %", ROOMS[:2]))
+    assert [(row.what, row.state) for row in await told(rig)] == [("shop: release of v2 is under way", "open")]
+    rig.one(step("50 %", ROOMS[2:]))
+    rig.one(Tx(ROOMS[0], [(0, b"y")]))
+    rig.one(AbortUpdateOp(1, reason="CheckFailed: 500"))
+    (row,) = await told(rig)
+    assert (row.what, row.state, row.by) == ("shop: release of v2 went back", "back", "ann")
+    assert (row.reason, row.spaces, row.undone, row.service) == ("CheckFailed: 500", len(ROOMS), 1, "shop")
+    assert [(one.what, one.by) for one in row.steps] == [("10 %", "ann"), ("50 %", "ann")]
+    left = rig.machine.snapshots(ROOMS[0])[0].id
+    assert [row.named[0].space, row.named[0].back, len(row.named)] == [ROOMS[0], left, NAMED]
+
+
+async def test_many_rollbacks_of_one_hand_are_one_row(rig: Rig) -> None:
+    for name in ROOMS:
+        rig.now_ms += 5_000  # a slow script
+        rig.one(RollbackOp(name, to_lvc=0, ident=ANN, reason="wrong scores"))
+    rig.one(RollbackOp(ROOMS[-1], to_lvc=1, ident=ANN, reason="wrong scores"))  # again: that is no ninth space
+    rig.one(RollbackOp("room-0", to_lvc=1, ident=WithCaller("bob"), reason="they were right"))
+    assert [(row.what, row.by, row.undone) for row in await told(rig)] == [
+        ("room-0 went back", "bob", 1),
+        ("8 spaces went back", "ann", 9),
+    ]
+    assert len(await told(rig, limit=1)) == 1
+    left = [snapshot.id for snapshot in rig.machine.snapshots(ROOMS[-1]) if snapshot.reason == "rollback"]
+    assert (await told(rig))[1].named[0].back == min(left)  # what was there before the first of both
+
+
+async def test_a_rollback_of_all_is_one_row(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
+    for name in ROOMS:
+        rig.one(Tx(name, [(0, b"y")]))
+    rig.one(RollbackSpacesOp("@good", "room-", ident=ANN, reason="wrong scores"))
+    for name in ROOMS:
+        rig.one(Tx(name, [(0, b"z")]))  # each follows before it is written to
+    (row,) = await told(rig)
+    assert (row.what, row.by, row.spaces, row.undone) == ("8 spaces below 'room-' went back", "ann", 8, 8)
+    assert [one.space for one in row.named] == ROOMS[-1 : -NAMED - 1 : -1]
+
+
+async def test_a_release_that_is_taken_back_is_one_row(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(OpenHeldUpdateOp("v2", 5_000, ROOMS, keys="route/shop/"))
+    rig.one(Tx(ROOMS[0], [(0, b"y")]))
+    rig.one(ConfirmUpdateOp(1))
+    steps = [KvStep("set", "route/shop/current", b"v1")]
+    rig.one(RollbackSpacesOp("update:1", ident=ANN, reason="no eggs", fence="room-", steps=steps))
+    (row,) = [one for one in await told(rig) if one.kind == "rollback"]
+    assert (row.what, row.by, row.reason) == ("shop: back to v1, 1 space went back", "ann", "no eggs")
+    assert (row.service, row.state, row.undone) == ("shop", "back", 1)
+
+
+async def test_what_was_taken_back_can_not_be_taken_back_again(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(OpenUpdateOp("v2", 5_000, ROOMS))
+    rig.one(Tx(ROOMS[0], [(0, b"y")]))
+    rig.one(ConfirmUpdateOp(1))
+    rig.now_ms += 1_000
+    undo = rig.one(RollbackSpacesOp("update:1", reason="bad")).undo
+    assert [(row.what, row.state, row.undo) for row in await told(rig)] == [
+        ("1 space went back", "back", f"@{undo}"),
+        ("update v2 was confirmed, and taken back later", "back", None),
+    ]
+    rig.now_ms += 1_000
+    rig.one(RollbackSpacesOp(f"@{undo}", reason="it was good"))
+    newest, first, update = await told(rig)
+    assert newest.undo is not None and first.undo is None
+    assert (update.what, update.state) == ("update v2 was confirmed", "done")
+
+
+async def test_the_same_rollback_twice_takes_an_update_back_once(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(OpenUpdateOp("v2", 5_000, ROOMS))
+    rig.one(Tx(ROOMS[0], [(0, b"y")]))
+    rig.one(ConfirmUpdateOp(1))
+    for _ in range(2):
+        rig.now_ms += 1_000
+        rig.one(RollbackSpacesOp("update:1"))
+    assert (await told(rig))[-1].what == "update v2 was confirmed, and taken back later"
+
+
+async def test_what_is_no_release_has_a_row_of_its_own(rig: Rig) -> None:
+    rig.one(KvOp([KvStep("set", "route/mail/current", b"v1")], ident=ANN, reason="v1 starts"))
+    rig.one(OpenUpdateOp("deploy", 5_000, ["room-1"]))
+    rig.one(KvOp([KvStep("set", "route/mail/current", b"v2")], reason="v2 starts"))
+    rig.one(ConfirmUpdateOp(1, ident=ANN))
+    assert {(row.what, row.by) for row in await told(rig)} == {
+        ("mail: v1 starts", "ann"),
+        ("mail: v2 starts", None),
+        ("update deploy was confirmed", "ann"),
+    }
+
+
+async def test_a_node_that_is_away_is_told_once(rig: Rig) -> None:
+    class Peer:
+        id, problem, reachable = "n2", "refused", True
+
+    peer = Peer()
+    now_s = [3_700.0]
+    feed = EventFeed(node_id="n1", wall_ms=lambda: round(now_s[0] * 1000))
+    absences = Absences(feed.add_own)
+
+    async def rows() -> list[tuple[str, str]]:
+        own = [event for _, event in feed.own_after(0)]
+        return [(row.what, row.state) for row in await recent_activity([], rig.machine.registry.updates, own, 10)]
+
+    for reachable, seconds in ((True, 1), (False, LOST_S / 2), (True, 1), (False, 1), (False, LOST_S), (False, 60)):
+        peer.reachable = reachable
+        absences.check([peer], now_s[0])
+        now_s[0] += seconds
+    assert await rows() == [("node n2 can't be reached", "trouble")]
+    peer.reachable = True
+    absences.check([peer], now_s[0])
+    assert await rows() == [("node n2 could not be reached for 63 s", "trouble")]
+    rig.one(RaiseLevel(Build(WIDE, "")))
+    (ended,) = absences.ended(now_s[0])
+    assert absences.ended(now_s[0]) == []
+    rig.now_ms = round(now_s[0] * 1000) - 3_600_000  # its wall clock is an hour ahead
+    rig.one(ended)
+    rig.one(ended)  # by the next leader
+    own = [event for _, event in feed.own_after(0)]
+    for seen in (own, []):  # also by a node that was started since
+        (row,) = await recent_activity(rig.machine.registry.events.other_ring, rig.machine.registry.updates, seen, 10)
+        assert (row.what, row.state, row.reason) == ("node n2 could not be reached for 63 s", "trouble", "refused")
+
+
+async def test_going_back_to_what_is_still_so_is_no_import(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(TakeSnapshotsOp(["room-0"], label="good"))
+    rig.one(RollbackOp("room-0", "@good"))
+    (row,) = await told(rig)
+    assert (row.what, row.undone, row.state) == ("room-0 went back", 0, "back")
+
+
+async def test_an_import_takes_no_changes_back(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(WIDE, "")))
+    for _ in range(5):
+        rig.one(Tx("room-0", [(0, b"y")]))
+    rig.one(TakeSnapshotsOp(["room-1"]))
+    rig.one(AdoptOp("room-0", "room-1", "1", reason="import"))
+    (row,) = await told(rig)
+    assert (row.what, row.undone, row.reason, row.named[0].back) == ("room-0 was replaced", 0, "import", 1)
+
+
+async def test_each_program_answers_for_its_own_deletions_and_restored_spaces_are_told(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(LEVEL, "")))
+    rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
+    for name, program in (("room-0", "game 2"), ("room-1", "lastgood")):
+        rig.one(DeleteSpaceOp(name, ident=Authored(Author(None, program, "::1"))))
+    rig.one(RestoreSpaceOp("room-1"))
+    rig.one(RollbackSpacesOp("@good", "room-"))
+    assert (await told(rig))[0].spaces == 1, "else the console offers no undo"
+    assert [(row.what, row.program) for row in await told(rig)] == [
+        ("0 spaces below 'room-' went back, and 1 deleted came back", None),
+        ("room-1 was restored", None),
+        ("room-1 was deleted", "lastgood"),
+        ("room-0 was deleted", "game 2"),
+    ]
+
+
+async def test_an_update_that_goes_back_names_what_it_deletes(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(LEVEL, "")))
+    rig.one(OpenUpdateOp("v2", 5_000, prefix="room-"))
+    rig.one(CreateSpaceOp("room-new"))
+    rig.one(AbortUpdateOp(1))
+    (row,) = await told(rig)
+    assert "were deleted: 'room-new'" in row.what
+
+
+@pytest.mark.parametrize("level", [WIDE, LEVEL])
+async def test_a_rollback_of_more_spaces_than_events_are_kept_still_names_its_undo(level: int) -> None:
+    rig = Rig(limits=StateLimits(events_max=4))
+    rig.one(RaiseLevel(Build(level, "")))
+    rig.apply(*map(CreateSpaceOp, ROOMS))
+    for _ in range(4):  # more than are spared
+        rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
+        rig.apply(*(Tx(name, [(0, b"bad")]) for name in ROOMS))
+        done = rig.one(RollbackSpacesOp("@good", "room-"))
+        while rig.machine.registry.bulk.pending:
+            rig.one(Tick())
+    row = (await told(rig))[0]
+    assert (row.spaces, row.undo) == ((len(ROOMS), f"@{done.undo}") if level == LEVEL else (4, None))

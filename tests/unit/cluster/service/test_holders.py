@@ -1,0 +1,119 @@
+"""Who holds updates, as the leader judges it, with a clock of the test's own."""
+
+from __future__ import annotations
+
+import pytest
+
+from lastgood_server.cluster.service.holders import CHECK_S, Holders
+from lastgood_server.node.log.commands import HolderRecord
+from lastgood_server.node.log.results import UpdateInfo
+
+
+class Leader:
+    """Looks every CHECK_S, as a node does."""
+
+    def __init__(self) -> None:
+        self.open: dict[int, UpdateInfo] = {}
+        self.aborted: list[int] = []
+        self.holders = Holders(self.open.values, lambda update, reason: self.aborted.append(update))
+        self.now_s = 100.0
+        self.term: int | None = 1
+        self.holders.check(self.term, self.now_s)
+
+    def opens(self, update: int, lost_ms: int = 1_000) -> None:
+        holder = HolderRecord("me", lost_ms)
+        self.open[update] = UpdateInfo(update, "v2", "open", 1, 0, 9_000, 9_000, (), holder=holder)
+
+    def hears(self, source: str, *updates: int) -> list[str]:
+        answered: list[str] = []
+        self.holders.hear(source, updates, lambda: answered.append(source), self.now_s)
+        return answered
+
+    def asks(self, update: int) -> list[bool]:
+        answers: list[bool] = []
+        self.holders.ask(update, answers.append, self.now_s)
+        return answers
+
+    def passes(self, seconds: float, *heard: int) -> None:
+        """That much time, in which the holders of `heard` go on telling that they live."""
+        for _ in range(round(seconds / CHECK_S)):
+            self.now_s += CHECK_S
+            if heard:
+                self.hears("n1", *heard)
+            self.holders.check(self.term, self.now_s)
+
+
+@pytest.fixture
+def leader() -> Leader:
+    return Leader()
+
+
+def test_who_is_silent_loses_its_update(leader: Leader) -> None:
+    leader.opens(1)
+    leader.opens(2)
+    leader.opens(3, lost_ms=5_000)
+    leader.passes(0.9, 2)
+    assert leader.aborted == []
+    leader.passes(0.4, 2)
+    assert leader.aborted == [1]
+    leader.passes(4, 2)
+    assert set(leader.aborted) == {1, 3}
+
+
+def test_an_abort_that_came_to_nothing_is_asked_for_again(leader: Leader) -> None:
+    leader.opens(1)
+    leader.passes(2.5)
+    assert leader.aborted == [1, 1]
+
+
+def test_an_update_without_a_holder_is_left_alone(leader: Leader) -> None:
+    leader.open[1] = UpdateInfo(1, "v2", "open", 1, 0, 9_000, 9_000, ())
+    leader.passes(5)
+    assert leader.aborted == []
+
+
+def test_a_new_leader_gives_everybody_the_whole_time(leader: Leader) -> None:
+    leader.opens(1)
+    leader.passes(0.9)
+    leader.term = None
+    leader.passes(5)
+    leader.term = 3
+    leader.passes(0.9)
+    assert leader.aborted == []
+    leader.passes(0.4)
+    assert leader.aborted == [1]
+
+
+def test_time_in_which_the_leader_read_nothing_does_not_count(leader: Leader) -> None:
+    leader.opens(1)
+    leader.passes(0.5, 1)
+    leader.now_s += 30  # its loop stood still
+    leader.holders.check(leader.term, leader.now_s)
+    leader.passes(0.8)
+    assert leader.aborted == []
+    leader.passes(0.5)
+    assert leader.aborted == [1]
+
+
+def test_a_question_is_answered_by_what_was_found_out_after_it(leader: Leader) -> None:
+    leader.opens(1)
+    waits = leader.hears("n1", 1)
+    asked = leader.asks(1)
+    assert waits == ["n1"], "the question was not passed on at once"
+    assert asked == []
+    leader.hears("n2", 1)
+    assert asked == [], "another node found that out before it could know of the question"
+    leader.hears("n1", 1)
+    assert asked == [True]
+
+
+def test_a_question_ends_with_the_update_and_with_the_leadership(leader: Leader) -> None:
+    leader.opens(1)
+    leader.opens(2)
+    first, second = leader.asks(1), leader.asks(2)
+    del leader.open[1]
+    leader.passes(CHECK_S)
+    assert (first, second) == ([True], [])
+    leader.term = None
+    leader.passes(CHECK_S)
+    assert second == [False]

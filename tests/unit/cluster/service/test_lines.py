@@ -1,0 +1,55 @@
+"""Which holders of updates live: asked over connections that may end at any moment."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from types import SimpleNamespace
+
+import pytest
+
+from lastgood_server.cluster.service.holders import HolderConnection, HolderConnections
+from lastgood_server.node.log.commands import HolderRecord
+
+
+class Line:
+    def __init__(self, is_alive: bool) -> None:
+        self._lives = is_alive
+
+    async def is_alive(self) -> bool:
+        return self._lives
+
+
+@pytest.mark.parametrize("ends", ["before it is asked", "while it is asked", None])
+async def test_a_connection_that_ends_meanwhile_is_no_fault_of_the_node(ends):
+    updates = [SimpleNamespace(id=at, holder=HolderRecord(name, 1000)) for at, name in enumerate("abb", 1)]
+    lines = HolderConnections("n1", lambda: updates)
+    drop = lines.add("a", Line(True))
+    lines.add("b", Line(False))
+    lines.add("b", Line(True))
+    looking = asyncio.ensure_future(lines._alive_updates())
+    for _ in range({"before it is asked": 1, "while it is asked": 2}.get(ends, 0)):
+        await asyncio.sleep(0)
+    if ends is not None:
+        drop()
+    living = await looking
+    assert living[-2:] == [2, 3]
+    assert ends != "before it is asked" or living == [2, 3]
+
+
+@pytest.mark.parametrize("says", [True, False])
+async def test_a_system_that_does_not_say_what_is_acknowledged_loses_nobody_an_update(says):
+    """gVisor has zeros there."""
+    listener = socket.create_server(("127.0.0.1", 0))
+    ours = socket.create_connection(listener.getsockname())
+    theirs, _ = listener.accept()  # its kernel takes what comes, if anything does
+    ours.sendall(b"hello")
+    silent = SimpleNamespace(fileno=ours.fileno, getsockopt=lambda *_: bytes(232))
+    transport = SimpleNamespace(get_extra_info=lambda _: ours if says else silent, is_closing=lambda: False)
+
+    async def ping():
+        if says:
+            ours.sendall(b"ping")
+
+    with listener, ours, theirs:
+        assert await HolderConnection(SimpleNamespace(ping=ping), transport).is_alive()

@@ -1,0 +1,59 @@
+"""A change of membership that is asked for again: whoever leads now knows that it was made."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lastgood import requests
+from lastgood_server.cluster.answer import Answer, ProblemError
+from lastgood_server.cluster.consensus.replica import LeaderUnknown
+from lastgood_server.cluster.consensus.seams import Declined
+from lastgood_server.cluster.service import conditions
+from lastgood_server.cluster.service.members import MemberChanges
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.results import NoResult, TxDone
+from lastgood_server.node.state.idempotency import IdempotencyBook
+
+
+@pytest.mark.parametrize("leads", [True, False])
+async def test_a_new_leader_that_has_not_applied_the_removal_yet_answers_it_as_done(leads: bool) -> None:
+    asked = requests.RemoveMember(id="n9", idempotency_key="once")
+    book = IdempotencyBook(StateLimits())
+
+    async def read_index() -> int:
+        if not leads:
+            raise LeaderUnknown
+        book.store(conditions.identity(asked), NoResult(), 0)  # type: ignore[arg-type]
+        return 7
+
+    replica = SimpleNamespace(
+        read_index=read_index, remove_member=lambda name, done, ident: done(Declined("not_found", "no member n9"))
+    )
+    machine = SimpleNamespace(registry=SimpleNamespace(idempotency=book, now_ms=0))
+    host: Any = SimpleNamespace(replica=replica, machine=machine)
+    answers: list[Answer] = []
+    if leads:
+        await MemberChanges(host).remove_member(asked, answers.append)
+        assert [(answer.status, answer.replayed) for answer in answers] == [(204, True)]
+    else:
+        with pytest.raises(ProblemError, match="no_leader"):
+            await MemberChanges(host).remove_member(asked, answers.append)
+
+
+async def test_a_seat_that_was_given_to_a_write_removes_nobody_and_does_not_say_so() -> None:
+    asked = requests.RemoveMember(id="n9", session=1, seq=1, ack=1)
+    book = IdempotencyBook(StateLimits())
+    book.open_session(0)
+    book.store(conditions.identity(asked), TxDone(1, 1, 1, "7-0"), 0)  # type: ignore[arg-type]
+
+    async def read_index() -> int:
+        return 7
+
+    machine = SimpleNamespace(registry=SimpleNamespace(idempotency=book, now_ms=0))
+    host: Any = SimpleNamespace(replica=SimpleNamespace(read_index=read_index), machine=machine)
+    with pytest.raises(ProblemError) as refused:
+        await MemberChanges(host).remove_member(asked, lambda answer: pytest.fail("it was answered"))
+    assert refused.value.answer.status == 409

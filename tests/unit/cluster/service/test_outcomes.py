@@ -1,0 +1,16 @@
+"""Answers made from what the node keeps."""
+
+import msgspec
+
+from lastgood.answers import PolicyState
+from lastgood_server.cluster.service.conditions import space_answer
+from lastgood_server.node.log.results import SpaceRecord
+from lastgood_server.node.snapshots.policy import POLICY_DEFAULT, POLICY_FIRST
+
+
+def test_a_space_of_the_first_release_has_the_members_that_the_contract_asks_for():
+    numbers = dict.fromkeys(SpaceRecord.__struct_fields__, 0)
+    for policy in (POLICY_FIRST, POLICY_DEFAULT):
+        record = SpaceRecord(**{**numbers, "name": "a", "state": "idle", "policy": policy})
+        told = msgspec.to_builtins(space_answer(record))["policy"]
+        assert told == msgspec.to_builtins(PolicyState())

@@ -1,0 +1,279 @@
+"""From operations to one command and back: one reply each, and the outcomes told apart."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, get_args
+
+import pytest
+
+from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, NotSubmitted, Unknown
+from lastgood_server.cluster.service.batcher import Batcher, BatchLimits, Stamper
+from lastgood_server.cluster.service.pipeline import RESULTS, WritePipeline
+from lastgood_server.node.log.commands import (
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    LogOperation,
+    RollbackOp,
+    Seat,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+    decode_command,
+)
+from lastgood_server.node.log.results import NoResult, Refusal, Replayed, TxDone
+
+
+def test_each_repeated_request_has_a_kind_of_answer():
+    asked = {kind for kind in get_args(LogOperation) if "ident" in kind.__struct_fields__}
+    assert asked <= RESULTS.keys()
+
+
+class Scripted:
+    """Consensus that keeps what was proposed until the test ends it."""
+
+    def __init__(self) -> None:
+        self.proposed: list[tuple[bytes, Callable[[Any], None]]] = []
+
+    def propose(self, command: bytes, done: Callable[[Any], None]) -> None:
+        self.proposed.append((command, done))
+
+
+class Room:
+    full = False
+    others_are_full = False
+    stuck = False
+
+    def refusal(self, raw: bytes) -> Refusal:
+        return Refusal("storage_full", "no room")
+
+    def can_accept(self, raw: bytes) -> bool:
+        return not self.full
+
+
+class Ticks:
+    """`call_soon` whose next tick the test runs."""
+
+    def __init__(self) -> None:
+        self.due: list[Callable[[], None]] = []
+
+    def run(self) -> None:
+        due, self.due = self.due, []
+        for call in due:
+            call()
+
+
+def make(
+    in_flight: int = 1, on_answered: Callable[[], None] = lambda: None
+) -> tuple[WritePipeline, Scripted, Room, Ticks]:
+    consensus, room, ticks = Scripted(), Room(), Ticks()
+    pipeline = WritePipeline(
+        batcher=Batcher(BatchLimits(1 << 20, 100, 1 << 20, 3, in_flight)),
+        stamper=Stamper(lambda: 7.0),
+        proposer=consensus,
+        room=room,
+        wall_ms=lambda: 42,
+        call_soon=lambda call: ticks.due.append(call),
+        on_answered=on_answered,
+    )
+    return pipeline, consensus, room, ticks
+
+
+def test_what_came_in_one_tick_is_one_command() -> None:
+    pipeline, consensus, _, ticks = make()
+    replies: list[Any] = []
+    for _ in range(3):
+        pipeline.submit(Tick(), 0, replies.append)
+    ticks.run()
+    (raw, done) = consensus.proposed[0]
+    command = decode_command(raw)
+    assert (len(command.operations), command.wall_ms) == (3, 42)
+    outcomes = [NoResult(), Refusal("conflict", "x"), NoResult()]
+    done(EntryCommitted(9, outcomes))
+    assert replies == outcomes
+
+
+def test_who_sends_answers_is_told_when_all_of_a_batch_are_there() -> None:
+    replies: list[Any] = []
+    told: list[int] = []
+    pipeline, consensus, _, ticks = make(on_answered=lambda: told.append(len(replies)))
+    for _ in range(3):
+        pipeline.submit(Tick(), 0, replies.append)
+    ticks.run()
+    consensus.proposed[0][1](EntryCommitted(9, [NoResult()] * 3))
+    assert told == [3]
+
+
+@pytest.mark.parametrize("result", [TxDone(1, 1, 1, "7-0"), Refusal("conflict", "why")])
+def test_a_seat_that_was_given_to_a_request_of_another_kind_is_refused(result: Any) -> None:
+    """The answer of a write can't be told as that of a snapshot: trying to ended the leader, and the next one."""
+    pipeline, consensus, _, ticks = make()
+    replies: list[Any] = []
+    for operation in (TakeSnapshotsOp(["room"], ident=Seat(1, 1, 1)), Tx("room", [], ident=Seat(1, 1, 1))):
+        pipeline.submit(operation, 0, replies.append)
+    ticks.run()
+    consensus.proposed[0][1](EntryCommitted(9, [Replayed(result), Replayed(result)]))
+    taken = type(result) is TxDone
+    assert getattr(replies[0], "code", None) == ("idempotency_conflict" if taken else None)
+    assert replies[1] == Replayed(result)
+
+
+def test_the_next_batch_leaves_when_a_place_is_free() -> None:
+    pipeline, consensus, _, ticks = make()
+    pipeline.submit(Tick(), 0, lambda _: None)
+    ticks.run()
+    pipeline.submit(Tick(), 0, lambda _: None)
+    ticks.run()
+    assert len(consensus.proposed) == 1
+    consensus.proposed[0][1](EntryCommitted(1, [NoResult()]))
+    assert len(consensus.proposed) == 2
+
+
+def test_where_operations_come_one_by_one_none_waits_for_the_tick_to_end() -> None:
+    pipeline, consensus, _, ticks = make(in_flight=4)
+    pipeline.submit(Tick(), 0, lambda _: None)
+    assert not consensus.proposed, "others may come in this tick"
+    ticks.run()
+    consensus.proposed[0][1](EntryCommitted(1, [NoResult()]))
+    pipeline.submit(Tick(), 0, lambda _: None)
+    assert len(consensus.proposed) == 2
+    pipeline.submit(Tick(), 0, lambda _: None)
+    pipeline.submit(Tick(), 0, lambda _: None)
+    ticks.run()
+    assert [len(decode_command(raw).operations) for raw, _ in consensus.proposed] == [1, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "code"),
+    [(Unknown("x"), "unknown_outcome"), (NotLeader(None), "no_leader"), (NotSubmitted("full"), "rate_limited")],
+)
+def test_outcomes_are_told_apart(outcome: Any, code: str) -> None:
+    pipeline, consensus, _, ticks = make()
+    replies: list[Refusal] = []
+    pipeline.submit(Tick(), 0, replies.append)
+    ticks.run()
+    consensus.proposed[0][1](outcome)
+    assert [reply.code for reply in replies] == [code]
+
+
+def test_after_a_failed_batch_the_queue_goes_on() -> None:
+    pipeline, consensus, _, ticks = make()
+    pipeline.submit(Tick(), 0, lambda _: None)
+    ticks.run()
+    pipeline.submit(Tick(), 0, lambda _: None)
+    ticks.run()
+    consensus.proposed[0][1](Unknown("x"))
+    ticks.run()
+    assert len(consensus.proposed) == 2
+
+
+def test_without_room_what_takes_none_goes_on_without_the_rest() -> None:
+    """Nobody could roll back or delete while others keep writing, if one batch were one fate."""
+    pipeline, consensus, room, ticks = make()
+    room.can_accept = lambda raw: all(isinstance(operation, Tick) for operation in decode_command(raw).operations)  # type: ignore[method-assign]
+    replies: list[Any] = [None] * 3
+    for place, operation in enumerate((Tx("a", [(0, memoryview(b"x"))]), Tick(), Tx("a", []))):
+        pipeline.submit(operation, 1, lambda outcome, place=place: replies.__setitem__(place, outcome))  # type: ignore[misc]
+    ticks.run()
+    (raw, done) = consensus.proposed[0]
+    assert decode_command(raw).operations == [Tick()]
+    assert pipeline.batcher.in_flight == 1
+    done(EntryCommitted(9, [NoResult()]))
+    assert [getattr(reply, "code", reply) for reply in replies] == ["storage_full", NoResult(), "storage_full"]
+    assert pipeline.batcher.in_flight == 0
+
+
+def test_without_room_a_rollback_that_needs_some_does_not_keep_a_delete_from_making_it() -> None:
+    pipeline, consensus, room, ticks = make()
+    room.can_accept = lambda raw: RollbackOp not in map(type, decode_command(raw).operations)  # type: ignore[method-assign]
+    replies: list[Any] = []
+    pipeline.submit(RollbackOp("big", to_lvc=1), 0, replies.append)
+    pipeline.submit(DeleteSpaceOp("old"), 0, replies.append)
+    ticks.run()
+    (raw, done) = consensus.proposed[0]
+    assert decode_command(raw).operations == [DeleteSpaceOp("old")]
+    done(EntryCommitted(9, [NoResult()]))
+    assert [getattr(reply, "code", reply) for reply in replies] == ["storage_full", NoResult()]
+    assert pipeline.batcher.in_flight == 0
+
+
+def test_a_full_disk_refuses_before_anything_is_submitted() -> None:
+    pipeline, consensus, room, ticks = make()
+    room.full = True
+    replies: list[Refusal] = []
+    pipeline.submit(Tick(), 0, replies.append)
+    ticks.run()
+    assert [reply.code for reply in replies] == ["storage_full"]
+    assert consensus.proposed == []
+
+
+def test_a_full_queue_refuses_by_name() -> None:
+    pipeline, _, _, _ = make()
+    replies: list[Refusal] = []
+    for _ in range(4):
+        pipeline.submit(Tick(), 0, replies.append)
+    assert [(reply.code, "3 operations" in reply.detail) for reply in replies] == [("rate_limited", True)]
+
+
+def test_what_no_node_could_decode_never_gets_into_the_log() -> None:
+    pipeline, consensus, _, ticks = make()
+    replies: list[Refusal] = []
+    pipeline.submit(CreateSpaceOp("room", policy={"ring": "many"}), 0, replies.append)  # type: ignore[dict-item]
+    ticks.run()
+    assert [reply.code for reply in replies] == ["internal"]
+    assert consensus.proposed == []
+
+
+@pytest.mark.parametrize("culprit", [0, 1, 2])
+def test_what_cant_be_said_is_refused_without_its_neighbours(culprit: int) -> None:
+    pipeline, consensus, _, ticks = make()
+    replies: list[Any] = [None] * 3
+    pages = {page << 40: 1 << 40 for page in range(150_000)}
+    for place in range(3):
+        tx = Tx(f"s{place}", [(0, memoryview(b"x"))], pages=pages if place == culprit else None)
+        pipeline.submit(tx, 1, lambda outcome, place=place: replies.__setitem__(place, outcome))  # type: ignore[misc]
+    ticks.run()
+    named = [operation.space for raw, _ in consensus.proposed for operation in decode_command(raw).operations]  # type: ignore[union-attr]
+    assert named == [f"s{place}" for place in range(3) if place != culprit]
+    for raw, done in list(consensus.proposed):
+        done(EntryCommitted(9, [NoResult() for _ in decode_command(raw).operations]))
+    assert [getattr(reply, "code", reply) for reply in replies] == [
+        "too_large" if place == culprit else NoResult() for place in range(3)
+    ]
+    assert pipeline.batcher.in_flight == 0
+
+
+def test_lost_leadership_answers_what_was_never_submitted() -> None:
+    pipeline, consensus, _, ticks = make()
+    replies: list[Refusal] = []
+    pipeline.submit(Tick(), 0, lambda _: None)
+    ticks.run()
+    pipeline.submit(Tick(), 0, replies.append)
+    pipeline.lost_leadership()
+    ticks.run()
+    assert [reply.code for reply in replies] == ["no_leader"]
+    assert len(consensus.proposed) == 1
+
+
+async def test_changes_of_held_spaces_wait_and_no_others_do() -> None:
+    pipeline, consensus, _, ticks = make(in_flight=9)
+    replies: list[Any] = []
+
+    def spaces() -> list[list[str]]:
+        ticks.run()
+        return [[one.space for one in decode_command(raw).operations] for raw, _ in consensus.proposed]  # type: ignore[union-attr]
+
+    with pipeline.deferring({"deferred"}, 60):
+        for space in ("deferred", "other", "deferred"):
+            pipeline.submit(Tx(space, [(0, memoryview(b"x"))]), 1, replies.append)
+        assert spaces() == [["other"]]
+    assert spaces() == [["other"], ["deferred", "deferred"]]
+    with pipeline.deferring({"deferred"}, 0):
+        pipeline.submit(Tx("deferred", [(0, memoryview(b"x"))]), 1, replies.append)
+        await asyncio.sleep(0.01)
+        assert spaces()[2:] == [["deferred"]], "nobody waits for longer than that"
+    with pipeline.deferring({"deferred"}, 60):
+        pipeline.submit(Tx("deferred", [(0, memoryview(b"x"))]), 1, replies.append)
+        pipeline.lost_leadership()
+        assert [reply.code for reply in replies] == ["no_leader"]

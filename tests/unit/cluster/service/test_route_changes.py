@@ -1,0 +1,135 @@
+"""Which changes of keys a route can't take: nobody may come to a version without rules, or into a release."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from msgspec import UNSET
+
+from lastgood.answers import KeyBack
+from lastgood.api.operation import FLEET_MAP, STREAM_MESSAGE_BYTES_MAX
+from lastgood.requests import KeyStep
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.service.keys import (
+    check_fleet_stays,
+    check_no_release,
+    check_no_release_below,
+    check_route_has_rules,
+    check_rules_stay,
+    first_shown,
+    may_split_route,
+)
+from lastgood_server.node.log.results import KeptKeys
+from lastgood_server.node.tables.keys import KvBook
+
+V1, V2 = b'{"default": "v1"}', b'{"default": "v1", "weights": [{"name": "canary", "percent": 10, "target": "v2"}]}'
+
+
+def book(**keys: bytes) -> KvBook:
+    made = KvBook()
+    for number, (key, value) in enumerate(keys.items(), 2):
+        made.put(f"route/shop/{key.replace('__', '/')}", value, 0, number)
+    for _ in made.commit(99, 0):
+        pass
+    return made
+
+
+def put(key: str, value: bytes) -> KeyStep:
+    return KeyStep("set", f"route/shop/{key}", value)
+
+
+SHOP = {"current": b"v1", "v1__rules": V1}
+
+
+@pytest.mark.parametrize(
+    ("keys", "steps"),
+    [
+        (SHOP, [put("current", b"v99")]),
+        (SHOP, [KeyStep("delete", "route/shop/v1/rules")]),
+        (SHOP, [KeyStep("delete-tree", "route/shop/v1/")]),
+        (SHOP, [put("v2/rules", V2), put("current", b"v2"), KeyStep("delete", "route/shop/v2/rules")]),
+        ({"v1__rules": V1}, [put("current", b"v99")]),
+    ],
+)
+def test_a_version_in_force_has_rules(keys: dict[str, bytes], steps: list[KeyStep]) -> None:
+    with pytest.raises(ProblemError, match="which has no rules"):
+        check_route_has_rules(book(**keys), steps)
+
+
+@pytest.mark.parametrize(
+    ("keys", "steps"),
+    [
+        ({}, [put("current", b"v99")]),  # a setting like others, as it was before there were rules
+        ({"current": b"v1"}, [put("current", b"v2")]),
+        ({"current": b"v1"}, [put("v2/rules", V2)]),
+        (SHOP, [put("current", b"v2"), put("v2/rules", V2)]),
+        (SHOP, [KeyStep("delete-tree", "route/shop/")]),
+        (SHOP, [KeyStep("delete-tree", "route/sh")]),
+        (SHOP, [KeyStep("delete", "route/shop/v0/rules"), KeyStep("get", "route/shop/current")]),
+    ],
+)
+def test_whatever_else_may_be_done(keys: dict[str, bytes], steps: list[KeyStep]) -> None:
+    check_route_has_rules(book(**keys), steps)
+
+
+def test_a_rollback_of_some_keys_leaves_the_rules_in_force() -> None:
+    at_v2 = book(current=b"v2", v1__rules=V1, v2__rules=V2)
+    no_rules, to_v1 = KeyBack("route/shop/v2/rules", V2, None), KeyBack("route/shop/current", b"v2", b"v1")
+    for backs in ([no_rules], [KeyBack("route/shop/current", b"v2", b"v0")]):
+        with pytest.raises(ProblemError, match="would have no rules"):
+            check_rules_stay(at_v2, backs)
+    check_rules_stay(at_v2, [no_rules, to_v1, KeyBack("a", b"", None)])
+    check_rules_stay(at_v2, [no_rules, KeyBack("route/shop/current", b"v2", None)])
+    check_rules_stay(book(**SHOP), [KeyBack("route/shop/v1/rules", V1, None)])  # a setting like others again
+    prefixes = ["", "route/", "route/sh", "route/shop/", "route/shop/v2/", "config/shop/v2/"]
+    assert [one for one in prefixes if may_split_route(one, undo=False)] == ["route/shop/v2/"]
+    assert [one for one in prefixes if may_split_route(one, undo=True)] == prefixes[:-1]
+
+
+def test_a_dry_run_shows_what_one_message_holds() -> None:
+    large = [KeyBack(str(number), bytes(100_000), bytes(100_000)) for number in range(25)]
+    assert first_shown(large) == large[:20]
+    assert len(msgspec.msgpack.encode(large[:20])) < STREAM_MESSAGE_BYTES_MAX
+    assert len(first_shown([KeyBack("a", None, b"")] * 1001)) == 1000
+
+
+def test_the_keys_of_a_fleet_are_deleted_only_by_name() -> None:
+    keys = KvBook()
+    check_fleet_stays(keys, [KeyStep("delete-tree", "")])
+    keys.put(FLEET_MAP, b"{}", 0, 2)
+    for prefix in ("", "f", "fleet"):
+        with pytest.raises(ProblemError, match="the fleet needs its own keys"):
+            check_fleet_stays(keys, [KeyStep("delete-tree", prefix)])
+    check_fleet_stays(
+        keys, [KeyStep("delete-tree", "fleet/"), KeyStep("delete-tree", "fleets"), KeyStep("get-tree", "")]
+    )
+
+
+MOVED = b'{"default": "v1", "targets": {"v1": "http://b"}}'
+
+
+def test_a_release_alone_moves_its_route() -> None:
+    def during(holder: object, kept: str = "route/shop/") -> SimpleNamespace:
+        release = SimpleNamespace(id=7, label="v2", holder=holder, keys=KeptKeys(kept))
+        return SimpleNamespace(kv=book(**SHOP), updates=SimpleNamespace(open={7: release}))
+
+    moving = [
+        [put("v1/rules", V2)],
+        [put("v2/rules", V2), put("current", b"v2")],
+        [put("spaces", b"room-")],
+        [KeyStep("delete-tree", "route/")],
+    ]
+    for steps in moving:
+        with pytest.raises(ProblemError, match="the release of v2") as refused:
+            check_no_release(during("a process"), steps)
+        assert refused.value.answer.body["update"] == 7
+        check_no_release(during(UNSET), steps)  # who opened it by hand changes the keys himself
+        check_no_release(during("a process", "route/mail/") if "delete" not in steps[0].verb else during(UNSET), steps)
+    for steps in ([put("v1/rules", MOVED)], [put("v3/rules", V2)], [put("release", b"{}")], [KeyStep("set", "a", b"")]):
+        check_no_release(during("a process"), steps)
+    for prefix in ("", "route/", "route/shop/", "route/shop/current"):
+        with pytest.raises(ProblemError, match="the release of v2"):
+            check_no_release_below(during("a process"), prefix)
+    check_no_release_below(during("a process"), "route/mail/")

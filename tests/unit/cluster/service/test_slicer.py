@@ -1,0 +1,28 @@
+"""Long reads in slices, and what becomes of them when the state goes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+from lastgood_server.cluster.answer import Answer
+from lastgood_server.cluster.service.reads import Slicer
+from tests.unit.cluster.service.read_index import WAIT_S, Replica, barrier_over
+
+
+async def test_a_read_whose_state_goes_meanwhile_is_sent_elsewhere() -> None:
+    """It found no such space, and a client would take that for the truth."""
+    replica = Replica()
+    barrier = barrier_over(replica, 60_000)
+    barrier._host.lost_state = SimpleNamespace(reason="damaged")
+
+    def slices() -> Iterator[str | None]:
+        yield None
+        replica.state_invalid = True
+        yield "no such space"
+
+    answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+    slicer = Slicer(barrier._host, barrier, asyncio.ensure_future)
+    slicer.run(slices, lambda found, reply: reply(Answer(404, found)), answered.set_result)
+    assert (await asyncio.wait_for(answered, WAIT_S)).body["code"] == "installing"

@@ -1,0 +1,210 @@
+"""Large transactions on the leader: their parts, their queue, and what is left of those that came to no end."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lastgood import requests
+from lastgood_server.cluster.answer import Answer
+from lastgood_server.cluster.service import staging
+from lastgood_server.cluster.service.staging import PARTS_AHEAD, TOGETHER_MAX, StageQueue, StageSender, cut
+from lastgood_server.node.log.commands import StagePart, Tx, drop_stage
+from lastgood_server.node.log.results import NoResult, Refusal
+
+PART_BYTES = 16
+
+
+@given(st.lists(st.tuples(st.integers(0, 10**6), st.binary(min_size=1, max_size=50)), max_size=8), st.integers(1, 20))
+def test_staged_parts_say_the_same_writes(writes: list[tuple[int, bytes]], part_bytes_max: int) -> None:
+    parts = cut([(offset, memoryview(piece)) for offset, piece in writes], part_bytes_max)
+    assert all(sum(len(piece) for _, piece in part) <= part_bytes_max for part in parts)
+    one_by_one = [(offset + at, piece[at]) for offset, piece in writes for at in range(len(piece))]
+    again = [(offset + at, piece[at]) for part in parts for offset, piece in part for at in range(len(piece))]
+    assert again == one_by_one
+
+
+class Ended:
+    """A pipeline that counts what waits for it, and ends it in the next turn: number `refused` with a refusal."""
+
+    def __init__(self, refused: int | None = None, code: str = "storage_full") -> None:
+        self.refused = refused
+        self.code = code
+        self.operations: list[Any] = []
+        self.waiting = self.waiting_max = 0
+        self.staged: dict[str, Any] = {}
+
+    @property
+    def numbers(self) -> list[int]:
+        return [operation.part for operation in self.operations if type(operation) is StagePart]
+
+    def submit(self, operation: Any, data_bytes: int, reply: Callable[[Any], None]) -> None:
+        self.operations.append(operation)
+        self.waiting += 1
+        self.waiting_max = max(self.waiting_max, self.waiting)
+        asyncio.get_running_loop().call_soon(self._end, operation, reply)
+
+    def _end(self, operation: Any, reply: Callable[[Any], None]) -> None:
+        self.waiting -= 1
+        if type(operation) is not StagePart:
+            self.staged.pop(operation.stage, None)
+            reply(Refusal("not_found", "no space"))
+        elif operation.part == self.refused:
+            reply(Refusal(self.code, "full"))
+        else:
+            self.staged[operation.stage] = operation
+            reply(NoResult())
+
+
+def host_of(pipeline: Ended) -> Any:
+    staged = SimpleNamespace(registry=SimpleNamespace(stages=SimpleNamespace(stages=pipeline.staged)))
+    return SimpleNamespace(
+        pipeline=pipeline,
+        machine=staged,
+        replica=SimpleNamespace(term=3, role="leader"),
+        config=SimpleNamespace(id="n1", batch_bytes_max=PART_BYTES, request_timeout_ms=10_000),
+    )
+
+
+def large(space: str = "a", parts: int = 64) -> Tx:
+    return Tx(space, [(0, memoryview(bytes(parts * PART_BYTES)))])
+
+
+@pytest.mark.parametrize("refused", [None, 5])
+async def test_a_transaction_of_64_parts_leaves_room_in_the_queue(refused: int | None) -> None:
+    pipeline, committed, answers = Ended(refused), [], []
+    host = host_of(pipeline)
+    await StageQueue(host).run(large(), lambda tx, reply: committed.append(tx), answers.append)
+    assert pipeline.waiting_max == PARTS_AHEAD
+    if refused is None:
+        assert (pipeline.numbers, len(committed), answers) == (list(range(64)), 1, [])
+        assert (committed[0].writes, committed[0].stage_parts) == ([], 64)
+    else:
+        assert (len(pipeline.numbers) <= 5 + PARTS_AHEAD, committed, answers[0].status) == (True, [], 507)
+        assert pipeline.operations[-1] == drop_stage(pipeline.operations[0].stage)
+
+
+async def test_large_transactions_take_turns_and_all_come_to_their_commit() -> None:
+    pipeline, open_, order = Ended(), set(), []
+    host = host_of(pipeline)
+    queue = StageQueue(host)
+
+    def commit(tx: Tx, reply: Callable[[Answer], None]) -> None:
+        open_.update(operation.stage for operation in pipeline.operations if type(operation) is StagePart)
+        assert len(open_) - len(order) <= TOGETHER_MAX
+        order.append(tx.space)
+        queue.commit(tx.stage or "", lambda answered: answered(Answer(200, None)), reply)
+
+    answers: list[Answer] = []
+    await asyncio.gather(*(queue.run(large(f"s{n}"), commit, answers.append) for n in range(8)))
+    assert sorted(order) == [f"s{n}" for n in range(8)]
+    assert [answer.status for answer in answers] == [200] * 8
+
+
+async def test_a_part_that_met_a_crowded_queue_does_not_cost_its_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(staging, "AGAIN_S", 0.0)
+    pipeline, committed, answers = Ended(5, "rate_limited"), [], []
+    host = host_of(pipeline)
+    running = asyncio.ensure_future(
+        StageQueue(host).run(large(), lambda tx, reply: committed.append(tx), answers.append)
+    )
+    while pipeline.numbers.count(5) < 3:
+        await asyncio.sleep(0)
+    pipeline.refused = None
+    await running
+    assert (len(committed), answers) == (1, [])
+
+
+async def test_a_commit_that_met_a_crowded_queue_does_not_cost_its_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(staging, "AGAIN_S", 0.0)
+    pipeline, answers, tried = Ended(), [], [429, 429, 200]
+    host = host_of(pipeline)
+    queue = StageQueue(host)
+
+    def submit(answered: Callable[[Answer], None]) -> None:
+        answered(Answer(tried.pop(0), None))
+
+    await queue.run(large(), lambda tx, reply: queue.commit(tx.stage or "", submit, reply), answers.append)
+    while not answers:
+        await asyncio.sleep(0)
+    assert ([answer.status for answer in answers], tried) == ([200], [])
+
+
+async def test_a_commit_that_the_log_refused_is_not_tried_again() -> None:
+    """Its parts went with that answer: another try would only say that they are missing."""
+    answers: list[Answer] = []
+    StageQueue(host_of(Ended())).commit("s", lambda answered: answered(Answer(429, None)), answers.append)
+    assert [answer.status for answer in answers] == [429]
+
+
+async def test_what_nobody_will_commit_is_dropped_and_what_waits_too_long_is_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now_s = [0.0]
+    monkeypatch.setattr(staging, "_now_s", lambda: now_s[0])
+    pipeline, outcomes = Ended(), []
+    host = host_of(pipeline)
+    queue = StageQueue(host)
+    pipeline.staged["of a former leader"] = "parts"
+    for number in range(TOGETHER_MAX):
+        queue.add_part(StagePart(f"lost{number}", 0, []), lambda outcome: None)
+    queue.add_part(StagePart("late", 0, []), outcomes.append)
+    await settled(pipeline)
+    assert (sorted(pipeline.staged), outcomes) == (["lost0", "lost1", "of a former leader"], [])
+    queue.sweep()
+    await settled(pipeline)
+    assert sorted(pipeline.staged) == ["lost0", "lost1"]
+    now_s[0] = 9.0
+    queue.sweep()
+    assert [outcome.code for outcome in outcomes] == ["rate_limited"]
+    now_s[0] = staging.IDLE_S_MAX + 1
+    queue.sweep()
+    await settled(pipeline)
+    assert pipeline.staged == {}
+    queue.add_part(StagePart("next", 0, []), outcomes.append)
+    await settled(pipeline)
+    assert outcomes[1:] == [NoResult()]
+
+
+async def test_what_is_given_up_while_it_waits_takes_no_turn() -> None:
+    pipeline, outcomes = Ended(), []
+    queue = StageQueue(host_of(pipeline))
+    for number in range(TOGETHER_MAX):
+        queue.add_part(StagePart(f"first{number}", 0, []), lambda outcome: None)
+    for number in range(TOGETHER_MAX):
+        queue.add_part(StagePart(f"lost{number}", 0, []), outcomes.append)
+    queue.add_part(StagePart("next", 0, []), outcomes.append)
+    for number in range(TOGETHER_MAX):
+        queue.end(f"lost{number}")
+    assert [outcome.code for outcome in outcomes] == ["rate_limited"] * TOGETHER_MAX
+    queue.end("first0")
+    await settled(pipeline)
+    assert outcomes[TOGETHER_MAX:] == [NoResult()]
+
+
+async def settled(pipeline: Ended) -> None:
+    while pipeline.waiting:
+        await asyncio.sleep(0)
+
+
+async def test_parts_for_a_leader_of_the_past_are_not_sent_to_it() -> None:
+    """Each would retire the streams to the next leader, and with them what others are sending there."""
+    host, called, answers = host_of(Ended()), [], []
+    host.replica.leader, host.replica.random = "n2", lambda: 0.5
+
+    def call(leader: str, op: str, args: Any, reply: Callable[[Answer], None]) -> None:
+        called.append((leader, host.replica.leader))
+        host.replica.leader = "n3"
+        reply(Answer(200, None))
+
+    host.forwarder = SimpleNamespace(call=call)
+    asked = requests.PostTx(space="a", writes=[requests.Write(offset=0, data=bytes(64 * PART_BYTES))])
+    await StageSender(host).run("n2", asked, answers.append)
+    assert called == [("n2", "n2")]
+    assert [answer.status for answer in answers] == [503]

@@ -1,0 +1,159 @@
+"""Whose turn it is to write to a space, as the leader keeps it."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lastgood.requests import TakeTurn
+from lastgood_server.cluster.service.holders import ANSWER_S, CHECK_S, LOST_S, PLACES_MAX, Holding, WriteLeases
+
+
+class Leader:
+    def __init__(self) -> None:
+        self.now_s = 100.0
+        self.term: int | None = 1
+        self.lvc = 1
+        self.told: list[tuple[str, bool | None]] = []
+        self.leases = WriteLeases(lambda space: self.lvc)
+        self.passes(LOST_S + 2 * CHECK_S)
+
+    def asks(self, holder: str, waited_s: float = 0.0, wait_s: float = 60.0) -> bool:
+        def answer(taken: bool | None) -> None:
+            self.told.append((holder, taken))
+
+        return self.leases.ask("a", holder, waited_s, wait_s, answer, self.now_s)
+
+    def passes(self, seconds: float, writes: str = "") -> list[tuple[str, bool | None]]:
+        """What was told in that time, in which `writes` says that his turn goes on."""
+        told: list[tuple[str, bool | None]] = []
+        for _ in range(round(seconds / CHECK_S)):
+            self.now_s += CHECK_S
+            if writes:
+                self.leases.extend("a", writes, self.now_s)
+            self.leases.check(self.term, self.now_s)
+            told += self.news()
+        return told
+
+    def news(self) -> list[tuple[str, bool | None]]:
+        told, self.told = self.told, []
+        return told
+
+    def commits(self) -> None:
+        self.lvc += 1
+        self.leases.changed("a", self.now_s)
+
+
+@pytest.fixture
+def leader() -> Leader:
+    return Leader()
+
+
+def test_each_in_his_turn(leader: Leader) -> None:
+    for holder in ("one", "two", "three"):
+        assert leader.asks(holder)
+    assert leader.news() == [("one", True)]
+    leader.commits()
+    assert leader.news() == [("two", True)]
+    leader.leases.end("a", "two", leader.now_s)
+    assert leader.news() == [("three", True)]
+    assert leader.asks("three") and leader.news() == [("three", True)]  # the answer was lost
+    leader.leases.end("a", "none", leader.now_s)
+    leader.commits()
+    assert (leader.news(), leader.leases._queues) == ([], {})
+
+
+def test_who_waits_keeps_his_place(leader: Leader) -> None:
+    leader.asks("one")
+    leader.asks("two")
+    assert leader.news() == [("one", True)]
+    assert leader.passes(ANSWER_S + CHECK_S, writes="one") == [("two", False)]
+    leader.asks("three")
+    leader.asks("two")
+    leader.commits()
+    assert leader.news() == [("two", True)]
+    leader.asks("four", wait_s=0.0)
+    assert ("four", False) in leader.passes(CHECK_S, writes="two")
+
+
+def test_who_is_silent_loses_his_turn_and_his_place(leader: Leader) -> None:
+    leader.asks("one")
+    leader.asks("two")
+    leader.asks("three")
+    leader.news()
+    assert leader.passes(3 * LOST_S, writes="one") == [("two", False), ("three", False)]
+    leader.passes(LOST_S - 2 * CHECK_S)
+    leader.asks("four")
+    assert leader.passes(3 * CHECK_S) == [("four", True)]
+    leader.now_s += 60  # this node was busy, and heard nobody
+    assert leader.passes(CHECK_S) == [] and leader.leases.extend("a", "four", leader.now_s)
+
+
+def test_a_new_leader_takes_turns_and_places_over(leader: Leader) -> None:
+    leader.asks("one")
+    leader.asks("two")
+    leader.news()
+    leader.term = None
+    assert leader.passes(CHECK_S) == [("two", None)]
+    leader.term = 2
+    leader.passes(CHECK_S)
+    leader.asks("three", waited_s=1.0)
+    leader.asks("two", waited_s=2.0)
+    assert leader.news() == []
+    assert leader.leases.extend("a", "one", leader.now_s) and not leader.leases.extend("a", "zero", leader.now_s)
+    leader.passes(LOST_S + CHECK_S, writes="one")
+    leader.asks("three")
+    leader.asks("two")
+    leader.commits()
+    assert leader.news() == [("two", True)]
+
+
+def test_a_commit_takes_the_lease_if_nobody_else_wants_it(leader: Leader) -> None:
+    assert leader.leases.take_if_free("a", "one", leader.now_s)
+    assert leader.leases.take_if_free("a", "one", leader.now_s), "the same request came again"
+    leader.asks("two")
+    assert not leader.leases.take_if_free("a", "three", leader.now_s) and leader.news() == []
+    leader.commits()
+    assert leader.news() == [("two", True)]
+    assert not leader.leases.take_if_free("a", "one", leader.now_s)
+    leader.leases.end("a", "two", leader.now_s)
+    leader.term = 2
+    leader.passes(CHECK_S)
+    assert not leader.leases.take_if_free("a", "one", leader.now_s), "somebody may have it from the last leader"
+    leader.passes(LOST_S + CHECK_S)
+    assert leader.leases.take_if_free("a", "one", leader.now_s)
+    leader.leases.end("a", "one", leader.now_s)  # refused
+    assert leader.leases._queues == {}
+
+
+def test_a_queue_has_an_end(leader: Leader) -> None:
+    assert all(leader.asks(f"h{number}") for number in range(PLACES_MAX))
+    assert not leader.asks("more") and leader.asks("h7")
+
+
+def test_a_lease_that_a_commit_brings_needs_no_further_majority() -> None:
+    """Only if that was proposed after the client had asked, and this node still leads."""
+    replica = SimpleNamespace(now=lambda: 100.0, term=1, role="leader", last_index=7, applied_index=7)
+    info = SimpleNamespace(name="a", lvc=1, epoch=1, uid=1, size=0)
+    leases = WriteLeases(lambda space: info.lvc)
+    leases.check(1, 0.0)
+    asked: list[str] = []
+    host: Any = SimpleNamespace(replica=replica, write_leases=leases, machine=SimpleNamespace(space=lambda name: info))
+    barrier: Any = SimpleNamespace(run=lambda consistency, work, reply: asked.append(consistency))
+    holding = Holding(host, barrier)
+    for holder in ("one", "two", "three", "four", "five"):
+        holding.take_turn(TakeTurn(space="a", holder=holder), lambda answer: None)
+
+    def commits(applied: int, **change: object) -> str:
+        vars(replica).update(change, applied_index=applied)
+        info.lvc += 1
+        leases.changed("a", 100.0)
+        return asked.pop()
+
+    assert asked.pop() == "linearizable"
+    assert commits(7) == "linearizable", "the entry was proposed before"
+    assert commits(8) == "stale"
+    assert commits(9, role="follower") == "linearizable"
+    assert commits(10, role="leader", term=2) == "linearizable"

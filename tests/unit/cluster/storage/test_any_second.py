@@ -1,0 +1,577 @@
+"""Any second: each moment is exactly what the space was then, or refused with the nearest moments that there are."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from lastgood.api.operation import Author
+from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.storage import archivist
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.node.archive import deltas
+from lastgood_server.node.archive import worker as archives
+from lastgood_server.node.archive.store import Place
+from lastgood_server.node.archive.worker import Archive
+from lastgood_server.node.log.commands import (
+    AbortUpdateOp,
+    Authored,
+    ConfirmUpdateOp,
+    CreateSpaceOp,
+    OpenUpdateOp,
+    RaiseLevel,
+    RollbackOp,
+    RollbackSpacesOp,
+    TakeSnapshotsOp,
+    Tx,
+)
+from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.reads.at_time import nearest
+from lastgood_server.node.reads.long_reads import at_once
+from lastgood_server.wal.disk import RealDisk
+from tests.effort import first
+from tests.unit.cluster.storage.archiving import HOUR_MS, Inline, digest
+from tests.unit.node.rig import Rig
+from tests.unit.node.undo.trails import followed
+
+
+class World:
+    """A node whose clock goes on by hand, its archive, and what each space was when."""
+
+    def __init__(self, folder, *, undo_bytes: int = 0, total_bytes: int = 1 << 40, limits=None) -> None:
+        self.rig = Rig(limits=limits)
+        self.rig.now_ms = 497_000 * HOUR_MS  # the wall clock is an hour ahead
+        self.policy = {"undo_bytes": undo_bytes}
+        self.path = f"{folder}/archive"
+        self.disk = SimpleNamespace(total_bytes=total_bytes, needed_bytes=0, free_bytes=total_bytes)
+        self.was: dict[str, list[tuple[int, bytes]]] = {}  # name -> from when on it had which digest
+        self.open()
+
+    def open(self) -> None:
+        """As after a start of the node."""
+        self.archive = Archive(RealDisk(), self.path)
+        self.archivist = Archivist(
+            member="n1", machine=self.rig.machine, archive=self.archive, bytes_max=None,
+            disks=SimpleNamespace(own=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
+            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms,
+        )  # fmt: skip
+
+    @property
+    def wall_ms(self) -> int:
+        return self.rig.now_ms + self.rig.ahead_ms
+
+    def create(self, *names: str) -> None:
+        self.rig.apply(*(CreateSpaceOp(name, policy=self.policy) for name in names))
+        for name in names:
+            self.was[name] = [(self.wall_ms, digest(b""))]
+
+    def change(self, name: str, *operations) -> None:
+        self.rig.apply(*operations)
+        self.note(name)
+
+    def note(self, *names: str) -> None:
+        for name in names:
+            self.was[name].append((self.wall_ms, digest(self.rig.bytes_of(name))))
+
+    def write(self, name: str, offset: int, data: bytes) -> None:
+        self.change(name, Tx(name, [(offset, data)]))
+
+    async def go_on(self, seconds: int = 1) -> None:
+        self.rig.now_ms += 1_000 * seconds
+        await self.archivist.tick()
+
+    async def at(self, name: str, at_ms: int) -> bytes | Refusal:
+        lvc = await self.archivist.lvc_at(name, at_ms)
+        if isinstance(lvc, Refusal):
+            return lvc
+        if lvc == self.rig.machine.space(name).lvc:
+            return self.rig.bytes_of(name)
+        read = self.rig.machine.read(name, 0, None, at_lvc=lvc)
+        if not isinstance(read, Refusal):
+            return read.data
+        pinned = await self.archivist.pin(name, lvc)
+        assert pinned is not None, f"LVC {lvc} of {name} was promised"
+        return pinned.read(0, pinned.size)
+
+    def could_be(self, name: str, at_ms: int) -> set[bytes]:
+        """Digests of what it was within a second of that time."""
+        rows = self.was[name]
+        ends = [*(at for at, _ in rows[1:]), 1 << 62]
+        return {
+            body for (start, body), end in zip(rows, ends, strict=True) if start <= at_ms + 1e3 and at_ms - 1e3 < end
+        }
+
+    async def check(self, name: str, at_ms: int) -> bool:
+        """Whether it is kept; if it is, it must be right."""
+        found = await self.at(name, at_ms)
+        if isinstance(found, Refusal):
+            assert found.code == "outside_window", found
+            return False
+        assert digest(found) in self.could_be(name, at_ms), f"{name} at {at_ms}"
+        return True
+
+
+def some_change(world: World, rng: random.Random, name: str) -> None:
+    kind = rng.random()
+    size = len(world.rig.bytes_of(name))
+    if kind < 0.7 or not size:
+        world.write(name, rng.randrange(30_000), rng.randbytes(rng.choice([3, 300, 9_000])))
+    elif kind < 0.8:
+        world.change(name, Tx(name, [], size=rng.randrange(size)))
+    elif kind < 0.9:
+        world.rig.apply(TakeSnapshotsOp([name]))
+    elif snapshots := world.rig.machine.snapshots(name):
+        world.change(name, RollbackOp(name, snapshot=str(rng.choice(snapshots).id)))
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_every_second_of_hours_is_kept(tmp_path, seed):
+    """Spaces that change all the time, now and then, and hardly ever; the node starts anew, also after a crash."""
+    rng = random.Random(seed)
+    world = World(tmp_path, undo_bytes=rng.choice([0, 100_000]))
+    world.create("busy", "calm", "quiet")
+    start_ms = world.wall_ms
+    for turn in range(900):
+        some_change(world, rng, "busy")
+        if turn % 40 == 0:
+            some_change(world, rng, "calm")
+        if turn % 500 == 0:
+            some_change(world, rng, "quiet")
+        await world.go_on(rng.choice([1, 1, 1, 30]))
+        if turn in (250, 600):
+            world.archivist.stop()
+            world.open()
+    stop_ms = world.wall_ms
+    kept = [
+        await world.check(name, at_ms)
+        for at_ms in (rng.randrange(start_ms + 1_000, stop_ms) for _ in range(100))
+        for name in ("busy", "calm", "quiet")
+    ]
+    assert all(kept)
+    world.archivist.stop()
+
+
+async def test_every_second_of_more_spaces_than_stay_in_memory_is_kept(tmp_path, monkeypatch):
+    monkeypatch.setattr(archivist, "KNOWN_MAX", 2)
+    rng, world, names = random.Random(4), World(tmp_path, undo_bytes=60_000), [f"room-{at}" for at in range(12)]
+    world.rig.one(RaiseLevel(Build(LEVEL, "")))
+    world.rig.machine.registry.spaces.objects_max = 3
+    world.create(*names)
+    start_ms = world.wall_ms
+    for _ in range(150):
+        await world.go_on(3)
+        for name in rng.sample(names, 4):
+            for _ in range(rng.choice([1, 1, 2])):
+                world.write(name, rng.randrange(9_000), rng.randbytes(rng.choice([3, 3_000])))
+    assert all(world.rig.machine.space(name).undo_from_lvc for name in names)
+    moments = range(start_ms + 4_000, world.wall_ms, 23_000)
+    assert all([await world.check(name, at_ms) for name in names for at_ms in moments])
+    world.archivist.stop()
+
+
+async def test_a_state_that_is_recorded_late_counts_from_when_it_was_made(tmp_path):
+    world = World(tmp_path)
+    world.create("room", "other")
+    await world.go_on()
+    world.write("room", 0, b"good")
+    good_ms = world.wall_ms
+    world.rig.now_ms += 60_000
+    world.write("other", 0, b"busy")
+    for _ in range(3):
+        await world.go_on()
+        world.write("room", 0, b"bad!")
+    assert await world.at("room", good_ms + 5_000) == b"good"
+    world.archivist.stop()
+
+
+@pytest.mark.parametrize("known_max", [1, 100])
+@pytest.mark.parametrize("seed", range(2))
+async def test_times_around_bulk_rollbacks_that_spaces_follow_late(tmp_path, monkeypatch, seed, known_max):
+    """The pages that the rollbacks retain push all older records out of the undo log, some before they are recorded."""
+    monkeypatch.setattr(archivist, "KNOWN_MAX", known_max)
+    rng, names = random.Random(seed), [f"room-{number}" for number in range(30)]
+    world = World(tmp_path, undo_bytes=1 << 20, limits=StateLimits(update_spaces_max=1, undo_bytes_total=20_000))
+    world.rig.one(RaiseLevel(Build(LEVEL, "")))
+    world.create(*names)
+    world.rig.one(TakeSnapshotsOp(prefix="room-", label="empty"))
+    await world.go_on()
+    start_ms, bad_ms = world.wall_ms, []
+    for _ in range(3):
+        await world.go_on(5)
+        world.rig.apply(*(Tx(name, [(0, rng.randbytes(9))]) for name in names))
+        world.note(*names)
+        await world.go_on(5)
+        bad_ms.append(world.wall_ms - 2_000)
+        world.rig.one(RollbackSpacesOp("@empty", "room-"))
+        world.note(*names)
+        while world.rig.machine.registry.bulk.pending:
+            world.rig.now_ms += 5_000
+            world.write(rng.choice(names), 0, rng.randbytes(9))  # some spaces follow with each entry
+            if rng.random() < 0.5:
+                await world.go_on()
+            for name in names:
+                await world.check(name, rng.randrange(start_ms, world.wall_ms))
+    await world.go_on()
+    for name in names:
+        assert all([await world.check(name, at_ms) for at_ms in bad_ms])
+        for at_ms in range(start_ms, world.wall_ms, 7_000):
+            await world.check(name, at_ms)
+    world.archivist.stop()
+
+
+async def test_who_takes_most_gives_way_first_its_seconds_before_its_minutes(tmp_path, monkeypatch):
+    monkeypatch.setattr(archives, "LEAST_BYTES", 1 << 10)
+    world = World(tmp_path, total_bytes=40 << 20)  # of which the archive takes 2 MiB
+    world.create("busy", "quiet")
+    rng = random.Random(5)
+    start_ms = world.wall_ms
+    for turn in range(600):
+        world.write("busy", 0, rng.randbytes(12_000))
+        world.write("quiet", 0, b"gold=%d" % turn)
+        await world.go_on()
+    assert world.archive.nbytes < 2.3 * (1 << 20)
+    moments = range(start_ms + 5_000, world.wall_ms, 7_000)
+    assert all([await world.check("quiet", at_ms) for at_ms in moments])
+    busy = [await world.check("busy", at_ms) for at_ms in moments]
+    assert busy[-5:] == [True] * 5 and not all(busy)
+    assert all([await world.check("busy", start_ms + minute * 60_000) for minute in range(1, 10)]), "minutes stay"
+    thinned = await world.at("busy", start_ms + 90_000)
+    assert "the nearest moments are" in thinned.detail
+    world.archivist.stop()
+
+
+@pytest.mark.parametrize("failed", [False, True])
+async def test_the_nearest_state_before_a_thinned_second(tmp_path, monkeypatch, failed):
+    """`or_before` goes there. It is no state of an update that had failed by then, and not older than a snapshot."""
+    monkeypatch.setattr(archives, "LEAST_BYTES", 1 << 10)
+    world, rng = World(tmp_path, total_bytes=20 << 20), random.Random(5)
+    world.rig.one(RaiseLevel(Build(LEVEL, "")))
+    world.create("room")
+    start_ms = world.wall_ms
+    for second in range(300):
+        if second == 50:  # the archive keeps the end of this minute
+            good = world.rig.bytes_of("room")
+            world.rig.one(OpenUpdateOp("v2", 60_000, ["room"]))
+        if second == 70 and failed:
+            world.change("room", AbortUpdateOp(1))
+        elif second == 70:
+            good = world.rig.bytes_of("room")
+            world.rig.apply(ConfirmUpdateOp(1), TakeSnapshotsOp(["room"], label="good"))
+        world.write("room", 0, rng.randbytes(12_000))
+        await world.go_on()
+    refused = await world.at("room", start_ms + 90_000)
+    pinned = await world.archivist.pin("room", refused.extra["before_lvc"])
+    assert digest(pinned.read(0, pinned.size)) == digest(good)
+    world.archivist.stop()
+
+
+@pytest.mark.parametrize("seed", first(2, range(12)))
+async def test_power_fails_while_the_archive_commits(tmp_path, seed):
+    """The end of the commit is missing, or one sector of it. Only its own minute is kept less finely then."""
+    rng, log = random.Random(seed), tmp_path / "archive-wal"
+    world = World(tmp_path, undo_bytes=1 << 20)
+    world.create("room")
+    start_ms, sizes = world.wall_ms, [0]
+
+    async def play() -> None:
+        world.write("room", rng.randrange(9_000), rng.randbytes(600))
+        await world.go_on(2)
+
+    while world.wall_ms < start_ms + 150_000 or sizes[-1] == sizes[-2]:
+        await play()
+        sizes.append(log.stat().st_size)
+    stored, logged, cut_ms = (tmp_path / "archive").read_bytes(), log.read_bytes(), world.wall_ms
+    world.archive.close()
+    cut = rng.randrange(sizes[-2], sizes[-1])
+    (tmp_path / "archive").write_bytes(stored)
+    log.write_bytes(logged[:cut] + (rng.randbytes(512) + logged[cut + 512 :] if seed % 2 else b""))
+    world.open()
+    for _ in range(10):
+        await play()
+    world.change("room", *(Tx("room", [(20_000, bytes([part]) * 400_000)]) for part in range(4)))  # fills the window
+    lost = [at_ms for at_ms in range(start_ms + 5_000, cut_ms + 15_000, 3_000) if not await world.check("room", at_ms)]
+    assert cut_ms - 70_000 < min(lost) <= max(lost) < cut_ms and not world.archive.losses
+    world.archivist.stop()
+
+
+async def test_a_large_disk_that_is_nearly_full_still_has_an_archive(tmp_path):
+    world = World(tmp_path, total_bytes=250 << 30)
+    world.disk.needed_bytes, world.disk.free_bytes = 1 << 30, 8 << 30
+    world.create("room")
+    for _ in range(3):
+        world.write("room", 0, b"gold")
+        await world.go_on()
+    assert await world.check("room", world.wall_ms - 2_000)
+    world.disk.free_bytes = 2 << 30
+    await world.go_on()
+    told = await world.at("room", world.wall_ms - 3_000)
+    assert told.code == "outside_window" and "node n1 has no archive, for lack of disk space" in told.detail
+    world.archivist.stop()
+
+
+async def test_all_recorded_states_in_a_row(tmp_path):
+    rng, world = random.Random(3), World(tmp_path)
+    world.create("room")
+    for _ in range(200):
+        some_change(world, rng, "room")
+        await world.go_on()
+    was = {world.rig.machine.space("room").lvc: world.rig.bytes_of("room")}
+    pinned = await world.archivist.pin("room", (await world.archivist.beside("room", max(was)))[0].lvc)
+    newest, seen = pinned.lvc, 0
+    while backs := await world.archivist.steps_back(pinned):
+        for lvc, content in followed(pinned.read(0, pinned.size), backs).items():
+            one = await world.archivist.pin("room", lvc)
+            assert content == one.read(0, one.size)
+            seen += 1
+        pinned = await world.archivist.pin("room", backs[-1].lvc)
+    assert seen > 150 and pinned.lvc <= 1
+    before, after = await world.archivist.beside("room", newest)
+    assert before.lvc < newest < after.lvc
+    world.archivist.stop()
+
+
+async def test_after_a_crash_the_undo_window_closes_the_gap(tmp_path):
+    world = World(tmp_path, undo_bytes=1 << 20)
+    world.create("room")
+    for turn in range(200):
+        world.write("room", 0, b"turn %d" % turn)
+        await world.go_on()
+    middle_ms = world.wall_ms
+    world.archive.close()  # without what waited
+    world.open()
+    for turn in range(200):
+        world.write("room", 0, b"turn %d again" % turn)
+        await world.go_on()
+    world.rig.apply(
+        *(Tx("room", [(9_000, bytes([part]) * 400_000)]) for part in range(4))
+    )  # the window is of these now
+    assert all([await world.check("room", middle_ms + 1_000 * at) for at in (-190, -100, -61, 2, 100, 199)])
+    world.archivist.stop()
+
+
+async def test_while_nobody_writes_the_clock_of_the_log_stands_still(tmp_path):
+    world = World(tmp_path)
+    world.create("room")
+    world.write("room", 0, b"as it was for long")
+    for _ in range(9):
+        await world.go_on()
+    for turn in range(3):
+        world.write("room", 0, b"turn %d" % turn)
+    for _ in range(3):
+        await world.go_on()
+        world.write("room", 0, b"later")
+    assert all([await world.check("room", world.wall_ms - 1_000 * ago) for ago in range(2, 12)])
+    world.archivist.stop()
+
+
+async def test_an_archive_that_begins_late_does_not_guess_what_was_before(tmp_path):
+    """As that of a node that joined. Undo records as long as these are not read to learn their times."""
+    rng, world = random.Random(8), World(tmp_path, undo_bytes=350_000)
+    world.create("room")
+    start_ms = world.wall_ms
+    for turn in range(12):
+        if turn == 6:
+            world.archivist.stop()
+            world.archive.drop()
+            world.open()
+        world.write("room", 0, rng.randbytes(100_000))
+        await world.go_on(20)
+    kept = [await world.check("room", at_ms) for at_ms in range(start_ms, world.wall_ms, 5_000)]
+    assert not any(kept[1:12]) and all(kept[-20:])
+    world.archivist.stop()
+
+
+@pytest.mark.parametrize("changes", [1, 3])
+@pytest.mark.parametrize("archive", ["has it in memory", "has it on disk", "began later"])
+async def test_an_archive_that_lags_does_not_take_a_changed_space_for_unchanged(tmp_path, archive, changes):
+    """As when 100,000 spaces change at once, and the undo window drops changes before they are recorded."""
+    world = World(tmp_path)
+    world.create("room")
+    world.write("room", 0, b"first")
+    world.write("room", 0, b"good")
+    world.rig.apply(TakeSnapshotsOp(["room"]))
+    await world.go_on()
+    if archive != "has it in memory":
+        world.archivist.stop()
+        if archive == "began later":
+            world.archive.drop()
+        world.open()
+    await world.go_on(10)
+    good_ms = world.wall_ms
+    for turn in range(changes):
+        world.rig.now_ms += 10_000
+        world.write("room", 0, b"bad %d" % turn)
+    world.rig.now_ms += 10_000
+    for _ in range(2):
+        kept = [await world.check("room", at_ms) for at_ms in range(good_ms, world.wall_ms, 2_500)]
+        assert kept[-1] and (kept[0] or archive == "began later" or (archive, changes) == ("has it on disk", 3))
+        await world.go_on()
+    world.archivist.stop()
+
+
+async def test_behind_a_gap_nothing_is_promised(tmp_path):
+    world = World(tmp_path)
+    world.create("room")
+    middle_ms = 0
+    for turn in range(400):
+        world.write("room", 0, b"turn %d" % turn)
+        if turn == 200:
+            middle_ms = world.wall_ms
+            world.archive.close()  # without what waited, which the undo window does not have either
+            world.open()
+        if not 200 < turn < 210:
+            await world.go_on()
+    refused = await world.at("room", middle_ms - 100_000)
+    assert refused.extra["before_lvc"] is None
+    first = await world.archivist.pin("room", refused.extra["after_lvc"])
+    assert first.read(0, 8) in (b"turn 199", b"turn 200", b"turn 209", b"turn 210")
+    assert (await world.archivist.not_kept("room", 50)).extra["after_lvc"] == first.lvc
+    assert (await world.archivist.reach("room"))[1] >= middle_ms - 2_000
+    world.archivist.stop()
+
+
+async def test_more_than_is_compared_at_once_is_replaced(tmp_path, monkeypatch):
+    """As by the import of a large file: what was before it is within reach from the snapshot that it leaves."""
+    monkeypatch.setattr(deltas, "PAGES_MAX", 3)
+    world = World(tmp_path)
+    world.create("room")
+    world.write("room", 0, b"first" * 5_000)
+    world.rig.apply(TakeSnapshotsOp(["room"], label="first"))
+    await world.go_on()
+    for turn in range(30):
+        world.write("room", 4096 * (turn % 7), b"turn %d" % turn)
+        await world.go_on()
+    world.change("room", RollbackOp("room", snapshot="@first"))
+    await world.go_on()
+    for _ in range(10):
+        world.write("room", 0, b"after")
+        await world.go_on()
+    assert all([await world.check("room", world.wall_ms - 1_000 * ago) for ago in (1, 5, 9, 12, 20, 38)])
+    world.archivist.stop()
+
+
+async def test_damage_is_never_returned(tmp_path):
+    rng = random.Random(1)
+    kept = 0
+    for _ in range(12):
+        world = World(tmp_path)
+        world.create("room")
+        for _ in range(130):
+            world.write("room", rng.randrange(20_000), rng.randbytes(50))
+            await world.go_on()
+        world.archivist.stop()
+        content = bytearray((tmp_path / "archive").read_bytes())
+        for _ in range(3):
+            content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
+        (tmp_path / "archive").write_bytes(content)
+        world.open()
+        await world.go_on()
+        for at_ms in range(world.wall_ms - 120_000, world.wall_ms, 10_000):
+            lvc = await world.archivist.lvc_at("room", at_ms)
+            pinned = None if isinstance(lvc, Refusal) else await world.archivist.pin("room", lvc)
+            if pinned is not None and not isinstance(pinned, Refusal):
+                assert digest(pinned.read(0, pinned.size)) in world.could_be("room", at_ms)
+                kept += 1
+        world.archivist.stop()
+        world.archive.drop()
+    assert kept > 12
+
+
+async def test_nothing_that_fails_ends_the_node(tmp_path, monkeypatch):
+    """Jobs that raise do."""
+    monkeypatch.setattr(archivist, "LOOK_MS", 1)
+    monkeypatch.setattr(archivist, "FAILED_S", 0.001)
+    world, tried = World(tmp_path), []
+
+    async def tick() -> None:
+        tried.append(1)
+        raise OSError(f"no good, {len(tried)}")
+
+    world.archivist.tick = tick
+    job = asyncio.ensure_future(world.archivist.run())
+    async with asyncio.timeout(20):
+        while len(tried) < 3:
+            await asyncio.sleep(0.001)
+    assert not job.done() and job.cancel()
+
+
+async def test_a_disk_that_gets_full_has_its_room_back_at_once(tmp_path):
+    world = World(tmp_path)
+    world.create("room")
+    for turn in range(70):
+        world.write("room", 0, b"%d" % turn)
+        await world.go_on()
+    assert world.archive.nbytes and (tmp_path / "archive").exists()
+    world.disk.needed_bytes = world.disk.free_bytes
+    await world.go_on()
+    assert not world.archive.nbytes and not any(tmp_path.iterdir())
+    world.disk.needed_bytes = 0
+    for turn in range(70):
+        world.write("room", 0, b"%d again" % turn)
+        await world.go_on()
+    assert await world.check("room", world.wall_ms - 30_000)
+    world.archivist.stop()
+
+
+@pytest.mark.parametrize("undo_bytes", [1 << 20, 0])
+@pytest.mark.parametrize("wrong_ms", [HOUR_MS, -HOUR_MS])
+async def test_a_clock_that_was_wrong_for_a_while(tmp_path, wrong_ms, undo_bytes):
+    """As that of a machine which has not asked a time server yet: times come twice, and those since count."""
+    world = World(tmp_path, undo_bytes=undo_bytes)
+    world.create("room")
+
+    async def play(turns: int) -> None:
+        for _ in range(turns):
+            world.write("room", 0, str(world.wall_ms).encode())
+            await world.go_on()
+        for back_s in range(turns):
+            at_ms = world.wall_ms - 1_000 * back_s
+            found = await world.at("room", at_ms)
+            assert isinstance(found, bytes) and abs(int(found) - at_ms) <= 1_000, (back_s, found)
+
+    await play(5)
+    world.rig.ahead_ms += wrong_ms
+    await play(40)
+    world.rig.ahead_ms -= wrong_ms
+    await play(20)
+    await world.go_on(2 * HOUR_MS // 1_000)
+    await play(5)
+
+
+def test_a_moment_whose_time_nobody_knows_is_named_by_its_lvc() -> None:
+    refused = nearest("room", 90_000, Place(1, 10_000, 20_000), Place(3, 0, 0))
+    assert isinstance(refused, Refusal) and refused.detail.endswith("1970-01-01T00:00:20Z (lvc:1) and lvc:3")
+
+
+async def test_each_second_keeps_its_last_author(tmp_path):
+    """Also of what the undo window has no more, and after a restart."""
+    ann, bob = Author("ann", "shop 1", "::1"), Author("bob", "shop 2", "::1")
+    world = World(tmp_path)
+    world.rig.one(RaiseLevel(Build(LEVEL, "")))
+    world.create("room")
+    made = {}
+    for number in range(40):
+        author = ann if number % 20 < 7 else bob
+        for who in (bob, author):
+            world.change("room", Tx("room", [(0, b"%d" % number)], ident=Authored(who)))
+        made[world.rig.machine.space("room").lvc] = author
+        await world.go_on()
+    pinned = await world.archivist.pin("room", max(made) - 2)
+    backs = await world.archivist.steps_back(pinned)
+    book, uid = world.rig.machine.registry.authors, world.rig.machine.space("room").uid
+    assert len(backs) > 30
+    assert {back.newer_lvc: book.get(back.author) for back in backs} == {
+        back.newer_lvc: made[back.newer_lvc] for back in backs
+    }
+    assert book.get(await world.archivist.author(uid, backs[-1].newer_lvc)) == made[backs[-1].newer_lvc]
+    reads = Reads(SimpleNamespace(machine=world.rig.machine, archivist=world.archivist), None, None)
+    reads.sliced = lambda slices: asyncio.sleep(0, at_once(slices()))
+    assert await reads.authors("room", 14, 40) == {("bob", "shop 2"): (26, 40)}
+    assert (await reads.authors("room", 14, 54)).keys() == {("bob", "shop 2"), ("ann", "shop 1")}
+    assert await reads.authors("room", 40, 54) == {("ann", "shop 1"): (14, 54)}
+    world.archivist.stop()

@@ -1,0 +1,218 @@
+"""What full disks mean for the cluster: who hands over, what is refused and what clients are told."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lastgood.answers import DiskStatus
+from lastgood_server.cluster.answer import Answer
+from lastgood_server.cluster.consensus.replica import PeerStatus
+from lastgood_server.cluster.consensus.seams import News
+from lastgood_server.cluster.storage.disk_space import RATE_EVERY_S, STEADY_S, DiskWatch
+from lastgood_server.node.apply.disk_reserve import DiskRoom
+
+NEEDED = 100
+
+
+def disk(free: int) -> DiskStatus:
+    return DiskStatus("/data", free, 10_000, NEEDED, full=free < NEEDED)
+
+
+def peer(name: str, free: int | None, **facts: Any) -> PeerStatus:
+    """`free` None: it can't be reached."""
+    news = None if free is None else News(disk(free), 0)
+    return PeerStatus(name, free is not None, name, 7, None, None, news=news, **facts)
+
+
+class Node:
+    """n1, which leads; its disk and its peers are the test's."""
+
+    def __init__(self, free: int, *peers: PeerStatus) -> None:
+        self.room, self.time, self.asked = DiskRoom(free, NEEDED, 0), 0.0, False
+        self.moves: list[str] = []
+        self.purged: list[float] = []
+        self.fatal: list[BaseException] = []
+        reserve = SimpleNamespace(look=lambda: self.room, needed_for=lambda raw, free: len(raw))
+        registry = SimpleNamespace(gone=[], covered={}, covered_bytes=0)
+        self.machine: Any = SimpleNamespace(
+            reserve=reserve, can_accept=lambda raw: len(raw) <= self.room.free, registry=registry
+        )
+        real: Any = SimpleNamespace(total_bytes=lambda folder: 10_000)
+        self.watch = DiskWatch(
+            node_id="n1",
+            machine=self.machine,
+            disk=real,
+            folder="/data",
+            now=lambda: self.time,
+            wall_ms=lambda: 0,
+            on_fatal=self.fatal.append,
+            purge=lambda: self.purged.append(self.time),
+        )
+        self.watch.replica = SimpleNamespace(  # type: ignore[assignment]
+            role="leader",
+            core=SimpleNamespace(full=False),
+            moving=False,
+            peers=lambda: peers,
+            move_leadership=self.move,
+        )
+        self.watch.keeper = SimpleNamespace(wanted=False)  # type: ignore[assignment]
+
+    async def move(self, timeout_s: float, *, to: str) -> bool:
+        self.moves.append(to)
+        return False
+
+    async def look(self) -> None:
+        await self.watch.look(lambda op, args, reply: None)
+
+
+@pytest.mark.parametrize(
+    ("free", "peers", "heir", "refuses"),
+    [
+        (0, [peer("n2", 900), peer("n3", 900)], "n3", False),
+        (0, [peer("n2", 900), peer("n3", 900, installing=True)], None, False),
+        (0, [peer("n2", 0), peer("n3", 900)], None, True),
+        (0, [peer("n2", None), peer("n3", 900)], None, True),
+        (0, [peer("n2", 0), peer("n3", 0)], None, True),
+        (0, [peer("n2", 110), peer("n3", 110)], None, False),
+        (900, [peer("n2", 0), peer("n3", 0)], None, True),
+        (900, [peer("n2", None), peer("n3", 0)], None, True),
+        (900, [peer("n2", 900), peer("n3", 0)], None, False),
+        (900, [peer("n2", 900), peer("n3", None)], None, False),
+        (0, [], None, True),
+        (0, [peer("n2", 0), peer("n3", 900), peer("n4", 900), peer("n5", 900)], "n5", False),
+    ],
+)
+async def test_who_leads_and_whether_writes_are_refused(
+    free: int, peers: list[PeerStatus], heir: str | None, refuses: bool
+) -> None:
+    node = Node(free, *peers)
+    await node.look()
+    assert node.moves == ([heir] if heir else [])
+    assert node.watch.others_are_full is refuses
+
+
+async def test_a_refusal_names_the_node_its_folder_and_what_to_do() -> None:
+    node = Node(900, peer("n2", 5), peer("n3", None))
+    await node.look()
+    refused = node.watch.refusal(b"x")
+    assert refused.code == "storage_full"
+    assert "n2 has 5 bytes free in /data and needs 100; n3 can't be reached" in refused.detail
+    assert "delete" in refused.detail
+
+
+@pytest.mark.parametrize(
+    ("other", "behind", "stuck"), [(None, 9, True), (None, 0, False), (900, 9, False), (0, 9, False)]
+)
+async def test_deletes_are_refused_where_they_would_wait_behind_writes(
+    other: int | None, behind: int, stuck: bool
+) -> None:
+    answered: list[str] = []
+    node = Node(
+        900, peer("n2", 0, disk_full_refusals=behind), peer("n3", other, disk_full_refusals=behind if other == 0 else 0)
+    )
+    node.watch.replica.core.proposals = SimpleNamespace(on_role_lost=lambda: answered.append("unknown"))  # type: ignore[assignment]
+    await node.look()
+    assert node.watch.stuck is stuck
+    assert answered == ["unknown"] * stuck
+    if stuck:
+        assert "start the nodes" in node.watch.refusal(b"x").detail
+
+
+async def test_what_only_others_have_room_for_makes_the_leader_hand_over() -> None:
+    """Its disk is not full, but a large write does not fit. One that fits nowhere moves nothing."""
+    node = Node(500, peer("n2", 900), peer("n3", 900))
+    await node.look()
+    assert node.watch.refusal(bytes(5_000)).code == "storage_full"
+    await node.look()
+    assert node.moves == []
+    assert node.watch.refusal(bytes(600)).code == "no_leader", "nothing is wrong with it a moment later"
+    await node.look()
+    assert node.moves == ["n3"]
+    assert node.watch.refusal(bytes(600)).code == "storage_full", "nobody took over"
+
+
+async def test_what_was_deleted_goes_first_when_a_write_has_no_room() -> None:
+    """Also where the disk has room for smaller ones, so that it does not count as full."""
+    node = Node(500, peer("n2", 400), peer("n3", 400))
+    node.machine.registry.gone.append("a deleted space")
+    await node.look()
+    assert node.purged == []
+    node.machine.registry.covered["a deleted space"] = 17, 1
+    assert node.watch.refusal(bytes(600)).code == "storage_full"
+    await node.look()
+    assert node.purged == [], "an update may bring it back"
+    node.machine.registry.covered.clear()
+    assert node.watch.refusal(bytes(600)).code == "storage_full"
+    await node.look()
+    assert len(node.purged) == 1
+    await node.look()
+    assert len(node.purged) == 1, "nothing was refused since"
+
+
+async def test_a_disk_counts_as_full_until_it_has_had_room_for_a_while() -> None:
+    node = Node(0)
+    await node.look()
+    node.room = DiskRoom(5_000, NEEDED, 0)
+    node.time = STEADY_S / 2
+    await node.look()
+    assert node.watch.own.full
+    node.time = STEADY_S
+    await node.look()
+    assert not node.watch.own.full
+
+
+async def test_when_it_is_full_at_the_present_rate() -> None:
+    node = Node(10_000 + NEEDED)
+    for step in range(1, 11):
+        node.time = step * RATE_EVERY_S
+        node.room = DiskRoom(10_000 + NEEDED - 500 * step, NEEDED, 0)
+        await node.look()
+    assert node.watch.own.full_in_s == 100
+    node.room = DiskRoom(NEEDED, NEEDED, 10_000)
+    await node.look()
+    assert node.watch.own.full_in_s is None, "slots of deleted pages are room too"
+
+
+async def test_some_minutes_do_not_tell_a_day() -> None:
+    node = Node(1_000_000 + NEEDED)
+    told = []
+    for step in range(1, 301):  # 50 minutes; it would be full after seven hours
+        node.time = step * RATE_EVERY_S
+        node.room = DiskRoom(1_000_000 + NEEDED - 400 * step, NEEDED, 0)
+        await node.look()
+        told.append(node.watch.own.full_in_s)
+    assert told[:220] == [None] * 220 and told[-1] == (1_000_000 - 400 * 300) * RATE_EVERY_S / 400
+
+
+@pytest.mark.parametrize(("others", "in_service"), [([0, 0], True), ([0, 900], False)])
+async def test_a_full_node_stays_in_service_where_nobody_has_room(others: list[int], in_service: bool) -> None:
+    node = Node(0)
+    rows = [{"id": "n1", "reachable": True, "disk": disk(0)}]
+    rows += [{"id": f"n{at}", "reachable": True, "disk": disk(free)} for at, free in enumerate(others, 2)]
+    facts = {"cluster_id": "c", "leader": "n1", "term": 1, "commit_index": 1, "applied_index": 1}
+    await node.watch.look(lambda op, args, reply: reply(Answer(200, {**facts, "nodes": rows})))
+    assert node.watch.others_have_room is not in_service
+
+
+def test_a_node_whose_folder_has_gone_ends() -> None:
+    """As a leader it kept its place, and no write was ever answered."""
+    node, gone = Node(900), FileNotFoundError("/data/heap")
+
+    def can_accept(raw: bytes) -> bool:
+        raise gone
+
+    node.machine.can_accept = can_accept
+    assert not node.watch.can_accept(b"")
+    assert node.fatal == [gone]
+
+
+def test_where_there_is_plenty_commands_are_not_judged_one_by_one() -> None:
+    node = Node(900)
+    node.machine.can_accept = lambda raw: False
+    assert not node.watch.can_accept(b"1")
+    node.room = node.room._replace(plenty=100)
+    node.watch.own = node.watch._read_disk()
+    assert [node.watch.can_accept(bytes(40)) for _ in range(3)] == [True, True, False]

@@ -1,0 +1,58 @@
+"""A checkpoint takes little of one tick of the loop, also on a full disk, where it is tried again and again."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import lastgood_server.node.state.freeze
+import lastgood_server.node.state.freeze_ahead
+from lastgood_server.cluster.storage.node_storage import CHANGED_MAX, CheckpointKeeper
+from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from tests.unit.node.durable import DurableNode
+
+SPACES = 400
+
+
+async def test_the_whole_state_after_a_full_disk_is_imaged_ahead_too(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    here = DurableNode(str(tmp_path / "n"), [])
+    here.apply(*(CreateSpaceOp(f"s{n}") for n in range(SPACES)), now_ms=1)
+    here.apply(*(Tx(f"s{n}", [(0, memoryview(b"x"))]) for n in range(SPACES)), now_ms=2)
+    here.checkpoint()
+    images: list[int] = []
+    image = lastgood_server.node.state.freeze._window_image
+    monkeypatch.setattr(
+        lastgood_server.node.state.freeze, "_window_image", lambda *rest: images.append(1) or image(*rest)
+    )
+    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", 8)
+
+    def full(tables: Any) -> None:
+        raise NoRoom("full")
+
+    monkeypatch.setattr(here.storage.store, "write", full)
+    keeper = CheckpointKeeper.__new__(CheckpointKeeper)
+    keeper._machine, keeper.checkpointer = here.machine, here.checkpointer
+    monkeypatch.setattr(keeper, "_is_due", lambda: True)
+    for attempt in range(3):
+        here.apply(Tx("s1", [(0, memoryview(b"y"))]), now_ms=3)
+        assert await keeper._prepare()
+        images.clear()
+        assert here.checkpointer.start()
+        assert len(images) <= 16, f"attempt {attempt}"
+        here.work()
+
+
+def test_a_checkpoint_is_due_when_many_spaces_have_changed() -> None:
+    """However few bytes that were: after a crash each of them is looked up again."""
+    registry = SimpleNamespace(changed=set(range(CHANGED_MAX - 1)))
+    machine = SimpleNamespace(registry=registry, busy=False, applied_index=9, applied_bytes=9)
+    replica = SimpleNamespace(installing=False, is_open=True)
+    config = SimpleNamespace(checkpoint_bytes=1 << 20, checkpoint_interval_ms=30_000)
+    keeper = CheckpointKeeper(config, machine, replica, SimpleNamespace(), lambda: 0.0)
+    keeper.checkpointer = SimpleNamespace(running=False, base=None, anew=False)
+    assert not keeper._is_due()
+    registry.changed.add(CHANGED_MAX)
+    assert keeper._is_due()

@@ -1,0 +1,39 @@
+"""The mark of a folder whose state is void: a restart must not begin with that state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from lastgood_server.cluster.storage.lost_state import DIVERGED, LostState, invalid_reason
+from lastgood_server.wal.disk import RealDisk
+
+
+def test_the_clean_up_after_one_loss_leaves_the_mark_of_the_next(tmp_path: Path) -> None:
+    jobs: list[Callable[[], object]] = []
+    replica: Any = SimpleNamespace(
+        core=SimpleNamespace(),
+        state_invalid=False,
+        applied_index=5,
+        on_state_fetched=None,
+        copy_state_again=lambda: None,
+    )
+    lost = LostState(
+        replica=replica,
+        metrics=SimpleNamespace(add=lambda name: None),  # type: ignore[arg-type]
+        disk=RealDisk(),
+        folder=str(tmp_path),
+        submit=jobs.append,
+        at_start=None,
+    )
+    lost.lose(DIVERGED, "first")
+    replica.on_state_fetched()  # the clean-up waits for a worker
+    lost.lose(DIVERGED, "second")
+    for job in jobs:
+        job()
+    assert invalid_reason(RealDisk(), str(tmp_path)) == "second"
+    replica.on_state_fetched()
+    jobs[-1]()
+    assert invalid_reason(RealDisk(), str(tmp_path)) is None

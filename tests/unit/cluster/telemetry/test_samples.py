@@ -1,0 +1,46 @@
+"""What a node remembers of itself for whoever looks later."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from lastgood.requests import ListSamples
+from lastgood_server.cluster.service import views
+from lastgood_server.cluster.service.feed import EventFeed
+from lastgood_server.cluster.service.views import KEPT, SAMPLE_S, Samples
+from lastgood_server.cluster.telemetry.metrics import Metrics
+
+
+def test_an_hour_is_kept_and_each_sample_is_about_its_own_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(views, "private_bytes", lambda: 7)
+    now_s = [0.0]
+    metrics = Metrics()
+    book = SimpleNamespace(added=1_000)  # what was there at the start
+    host = SimpleNamespace(
+        metrics=metrics,
+        machine=SimpleNamespace(registry=SimpleNamespace(book=book)),
+        caught_up=False,
+        feed=EventFeed(node_id="n1", wall_ms=lambda: round(now_s[0] * 1000)),
+        replica=SimpleNamespace(now=lambda: now_s[0]),
+        transfers=SimpleNamespace(backed_up_ms={"": 0, "room-": 5_000}),
+    )
+    samples = Samples(host)
+    answers = []
+    for number in range(KEPT + 10):
+        now_s[0] += SAMPLE_S / 2
+        samples.take_due()
+        now_s[0] += SAMPLE_S / 2
+        if number == KEPT:
+            metrics.snapshot_done(0.03, ok=True)
+        book.added += 3
+        host.caught_up = number > 20
+        samples.take_due()
+    samples.list_samples(ListSamples(), answers.append)
+    body = answers[0].body
+    assert len(body.samples) == KEPT + 1, "and how it is now"
+    assert [one.snapshot_s for one in body.samples if one.snapshot_s is not None] == [0.05]
+    assert (body.snapshots, body.snapshot_s, body.samples[-1].memory_bytes) == (1, 0.05, 7)
+    assert {one.changes for one in body.samples[-300:-1]} == {3}
+    assert [(one.prefix, one.at) for one in body.backups] == [("room-", "1970-01-01T00:00:05.000Z")]

@@ -1,0 +1,63 @@
+"""A receiver on a disk whose power can be cut."""
+
+from __future__ import annotations
+
+from lastgood_server.cluster.transfer.frames import (
+    FrameKind,
+    PageCodec,
+    decode_chunk_asks,
+    decode_leaf_asks,
+    decode_page_asks,
+    encode_marks,
+)
+from lastgood_server.cluster.transfer.manifest import encode_leaf
+from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
+from lastgood_server.node.pages.heap import HeapSet
+
+OPTIONS = {"address_bytes": 1 << 26, "extent_bytes": 1 << 18}
+
+
+class Receiver:
+    """A `TransferStore` on a disk that can lose power, without sockets or threads."""
+
+    def __init__(self, disk, world):
+        self.disk = disk
+        disk.makedirs("/n")
+        self.heaps = HeapSet(disk, "/n", **OPTIONS)
+        self.store = TransferStore(heaps=self.heaps, progress=ProgressFile(disk, "/n"), on_loop=lambda work: work())
+        self.local = world.local(self.heaps)
+        self.asked = []
+
+    def run(self, held, chance=None):
+        """All of a transfer in order; durable at moments that `chance` picks, and at the end."""
+        store = self.store
+        store.open()
+        waiting = list(store.compare(held.manifest, self.local))
+        while waiting:
+            ask = waiting.pop(0)
+            body = store.body_of(ask)
+            if ask.kind is FrameKind.GET_LEAVES:
+                rows = decode_leaf_asks(body).tolist()
+                sent = b"".join(encode_leaf(leaf_id, held.entries(leaf_id), since=since) for leaf_id, since in rows)
+                waiting += store.take_leaves(ask, sent)
+            else:
+                raw = b"".join(held.chunks.read(number) for number in decode_chunk_asks(body).tolist())
+                store.take_chunks(ask, raw, PageCodec.RAW)
+        for ask in store.plan():
+            size, digests = decode_page_asks(store.body_of(ask))
+            self.asked += digests.tolist()
+            slots = held.pages.slots(size, digests)
+            body = b"".join(held.pages.views(size, slots)) + encode_marks(slots != 0)
+            assert store.take_pages(ask, memoryview(body), PageCodec.RAW) == (len(slots) * size, ())
+            if chance is not None and chance.random() < 0.4:
+                store.sync()
+        store.sync()
+
+    def image(self, manifest):
+        found = {}
+        heap = self.heaps.get(4096)
+        for leaf_id, row in enumerate(manifest.leaves):
+            entries, slots = self.store.leaves([leaf_id])[0]
+            pages = [bytes(heap.page(slot)) if slot else None for slot in slots.tolist()]
+            found[int(row["leaf_no"])] = pages, entries.versions.tolist(), entries.marks.tolist()
+        return found

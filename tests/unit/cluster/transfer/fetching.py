@@ -1,0 +1,9 @@
+"""Fetches a state over real sockets."""
+
+from __future__ import annotations
+
+
+def fetch(node, client):
+    manifest = client.run()
+    client.finished("done")
+    return node.image(manifest)

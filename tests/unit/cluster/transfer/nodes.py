@@ -1,0 +1,73 @@
+"""The two nodes of a copy, without sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+
+from lastgood_server.cluster.consensus.seams import Base
+from lastgood_server.cluster.transfer.fetcher import Fetcher
+from lastgood_server.cluster.transfer.registry import TransferRegistry
+from lastgood_server.cluster.transfer.source import StateSource, spool_in
+from lastgood_server.cluster.transfer.wire import PeerAddress, TokenBucket, TransferContext
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.wal.frame import HEAD_BYTES
+from tests.unit.cluster.transfer.conftest import PATIENT
+from tests.unit.node.durable import LIMITS, DurableNode, everything, no_fault
+
+
+def same(found, expected):
+    left, right = everything(found), everything(expected)
+    for part in left:
+        assert left[part] == right[part], part
+
+
+WIDE = StateLimits(undo_bytes_total=1 << 30, undo_records_max=10_000)  # windows as large as their policies say
+
+
+def new_registry():
+    return TransferRegistry(now=time.monotonic, wall_ms=lambda: 0, emit=lambda kind, facts: None)
+
+
+class Sender:
+    """Serves a DurableNode, whose thread is the loop's."""
+
+    def __init__(self, node, calls, world):
+        self.source = StateSource(
+            machine=node.machine, on_loop=calls, term_at=lambda index: 1, open_spool=spool_in(str(world.folder))
+        )
+        self.server = world.serve(self.source)
+        self.registry = self.server.registry
+        self.peer = PeerAddress("n1", *self.server.address)
+
+
+class Receiver:
+    def __init__(self, folder, calls, log=None, fault=no_fault, limits=LIMITS, rate=0):
+        self.node = DurableNode(str(folder), log if log is not None else [], fault=fault, limits=limits)
+        self.registry = new_registry()
+        self.peers = []
+        self.fetcher = Fetcher(
+            machine=self.node.machine,
+            checkpointer=self.node.checkpointer,
+            heaps=self.node.heaps,
+            disk=self.node.disk,
+            folder=str(folder),
+            calls=calls,
+            peers=lambda: self.peers,
+            registry=self.registry,
+            link=TransferContext("c", "n2", TokenBucket(rate, time.monotonic), time.monotonic, PATIENT),
+            new_id=lambda: f"t{random.randrange(1 << 30)}",
+        )
+
+    async def install(self, sender, index):
+        self.peers = [sender.peer]
+        base = await asyncio.wait_for(self.fetcher.fetch(Base(index, 1, index - 1, 1, b""), "n1"), 60)
+        self.node.log.clear()
+        return base
+
+
+def assert_only_windows_live(node):
+    """Nothing of an install that came to nothing is kept in the undo log."""
+    blobs = node.machine.registry.book.blobs.values()
+    assert node.storage.undo.live_bytes == sum(HEAD_BYTES + size for blob in blobs for _, size in blob.pieces)

@@ -1,0 +1,382 @@
+"""Installs between real state machines on real storage, over real sockets: the receiver becomes the sender's equal."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import msgspec
+import numpy as np
+import pytest
+
+from lastgood_server.cluster.transfer.frames import Damaged
+from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES, TABLE_ROW, SpaceWire, StateWire, encode_state
+from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, Tx
+from lastgood_server.node.log.levels import LEVEL, Build, NewerLevel
+from lastgood_server.node.rollback.undo_records import slots_to_undo
+from lastgood_server.wal.checks import Corrupt
+from tests.effort import first, some
+from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
+from tests.unit.node.durable import DurableNode, Story
+
+
+def play(story, node, steps):
+    for _ in range(steps):
+        story.step(node)
+
+
+@pytest.mark.parametrize("seed", first(1, range(4)))
+async def test_an_empty_node_becomes_the_senders_equal_and_stays_so(world, tmp_path, calls, seed):
+    story = Story(seed)
+    first = DurableNode(str(tmp_path / "first"), [])
+    play(story, first, 80)
+    sender = Sender(first, calls, world)
+    receiver = Receiver(tmp_path / "second", calls)
+    base = await receiver.install(sender, 10)
+    assert base.index == 80 and base.digest
+    same(receiver.node, first)
+    await goes_on_alike(tmp_path, story, first, receiver.node)
+
+
+async def test_going_back_needs_as_much_room_after_an_install(world, tmp_path, calls):
+    """Equal pages share a slot then. A wiped space was taken for a single page, so the way back was let through without
+    room for it, and ended every node."""
+    first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
+    first.apply(CreateSpaceOp("a"), now_ms=1)
+    for fill in [random.randbytes, lambda nbytes: b"x" * nbytes]:
+        first.apply(*[Tx("a", [(page * 4096, memoryview(fill(4096)))]) for page in range(50)], now_ms=1)
+    sender, receiver = Sender(first, calls, world), Receiver(tmp_path / "second", calls, limits=WIDE)
+    await receiver.install(sender, 1)
+    space = receiver.node.machine.registry.by_name["a"]
+    space.heap.collect()
+    used, needed = space.heap.used_slots, slots_to_undo(space, 50)  # before they are taken
+    *_, _held = receiver.node.machine.past_slices("a", 50)
+    space.heap.collect()
+    assert used < 50 <= space.heap.used_slots - used <= needed <= 51
+    assert receiver.node.machine.registry.restored_bytes == 50 * 4096
+
+
+async def test_the_state_of_a_newer_cluster_is_not_taken_in(world, tmp_path, calls):
+    """A build that can't go on with it would keep it as one of its own level."""
+    first = DurableNode(str(tmp_path / "first"), [])
+    first.apply(CreateSpaceOp("a"), now_ms=1)
+    first.apply(RaiseLevel(Build(LEVEL + 1, "9.0")), now_ms=1)
+    sender, receiver = Sender(first, calls, world), Receiver(tmp_path / "second", calls)
+    receiver.node.apply(CreateSpaceOp("own"), now_ms=1)
+    with pytest.raises(NewerLevel, match=f"level is {LEVEL + 1}, this build can do {LEVEL}"):
+        await receiver.install(sender, 2)
+    assert list(receiver.node.machine.registry.by_name) == ["own"] and receiver.node.storage.base is None
+
+
+async def goes_on_alike(tmp_path, story, first, second):
+    """The same entries give the same, also after a restart from the checkpoint that the install made."""
+    second.log[:] = list(first.log)
+    for _ in range(30):
+        story.step(first)
+        second.log.append(first.log[-1])
+        second._apply(len(second.log), second.log[-1])
+    same(second, first)
+    folder = second.storage.store.path.rsplit("/", 2)[0]
+    second.close()
+    again = DurableNode(folder, list(first.log))
+    assert again.replayed == 30
+    same(again, first)
+
+
+@pytest.mark.parametrize("seed", first(1, range(4, 8)))
+async def test_a_node_that_lags_gets_what_it_lacks(world, tmp_path, calls, seed):
+    story = Story(seed)
+    first = DurableNode(str(tmp_path / "first"), [])
+    play(story, first, 60)
+    receiver = Receiver(tmp_path / "second", calls, list(first.log))
+    same(receiver.node, first)
+    receiver.node.checkpoint()
+    play(story, first, 30)
+    sender = Sender(first, calls, world)
+    await receiver.install(sender, 90)
+    same(receiver.node, first)
+    await goes_on_alike(tmp_path, story, first, receiver.node)
+
+
+@pytest.mark.parametrize("undo_bytes", [4096, 64 << 20])
+async def test_a_delta_of_a_space_that_lags_costs_hardly_more_than_what_changed(world, tmp_path, calls, undo_bytes):
+    """Whatever the window holds: before-images of pages that the receiver has travel as digests."""
+    rng = random.Random(3)
+    first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
+    first.apply(CreateSpaceOp("s", policy={"undo_bytes": undo_bytes}), now_ms=1)
+    for at in range(16):
+        first.apply(Tx("s", [(at << 20, memoryview(rng.randbytes(1 << 20)))]), now_ms=2)
+    for at in range(4):
+        first.apply(Tx("s", [(at << 20, memoryview(rng.randbytes(1 << 20)))]), now_ms=2)
+    receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
+    pages = rng.sample(range(4096), 614)
+    for page in pages:
+        first.apply(Tx("s", [(page * 4096, memoryview(rng.randbytes(4096)))]), now_ms=3)
+    sender = Sender(first, calls, world)
+    await receiver.install(sender, 10)
+    same(receiver.node, first)
+    (row,) = receiver.registry.rows()
+    sent = sender.registry.counters.sent_bytes
+    # With a window: 201 bytes a record, and the one chunk that holds old records and new ones.
+    most = 614 * 4096 + (0 if undo_bytes == 4096 else 614 * 201 + CHUNK_BYTES)
+    assert 614 * 4096 <= row.total_bytes == row.done_bytes <= most + 4_096
+    assert sent <= 1.02 * most + 40_000
+
+
+async def test_undo_records_that_are_here_do_not_travel_again(world, tmp_path, calls):
+    """A window of eight mebibytes, to which a few records have come: those travel, with digests for the pages."""
+    rng = random.Random(4)
+    first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
+    first.apply(CreateSpaceOp("s", policy={"undo_bytes": 8 << 20}), now_ms=1)
+    for _ in range(3):
+        for at in range(1024):
+            first.apply(Tx("s", [(at * 4096, memoryview(rng.randbytes(4096)))]), now_ms=2)
+    receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
+    for page in rng.sample(range(1024), 40):
+        first.apply(Tx("s", [(page * 4096, memoryview(rng.randbytes(4096)))]), now_ms=3)
+    sender = Sender(first, calls, world)
+    await receiver.install(sender, 10)
+    same(receiver.node, first)
+    assert sender.registry.counters.sent_bytes <= 40 * 4096 + 100_000
+
+
+async def test_an_undo_log_that_cannot_be_read_is_asked_of_the_sender(world, tmp_path, calls):
+    rng = random.Random(4)
+    first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
+    first.apply(CreateSpaceOp("s", policy={"undo_bytes": 8 << 20}), now_ms=1)
+    for _ in range(2):
+        for at in range(256):
+            first.apply(Tx("s", [(at * 4096, memoryview(rng.randbytes(4096)))]), now_ms=2)
+    receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
+    first.apply(Tx("s", [(0, b"x")]), now_ms=3)
+    sender = Sender(first, calls, world)
+    log = receiver.node.machine.registry.book.log
+    reads = []
+
+    def read(position):
+        reads.append(position)
+        raise Corrupt("undo", 0, expected="a record", found="damage")
+
+    log.read, intact = read, log.read
+    task = asyncio.create_task(receiver.install(sender, 10))
+    while not reads:
+        await asyncio.sleep(0)
+    log.read = intact
+    await task
+    same(receiver.node, first)
+
+
+async def test_writes_go_on_at_the_sender_while_it_serves(world, tmp_path, calls):
+    rng = random.Random(3)
+    first = DurableNode(str(tmp_path / "first"), [])
+    first.apply(CreateSpaceOp("s", policy={"undo_bytes": 4096}), now_ms=1)
+    for at in range(8):
+        first.apply(Tx("s", [(at << 20, memoryview(rng.randbytes(1 << 20)))]), now_ms=2)
+    sender = Sender(first, calls, world)
+    receiver = Receiver(tmp_path / "second", calls)
+    log = list(first.log)
+    install = asyncio.create_task(receiver.install(sender, 5))
+    while not install.done():
+        first.apply(Tx("s", [(rng.randrange(8 << 20), memoryview(rng.randbytes(100)))]), now_ms=3)
+        if len(first.log) % 50 == 0:
+            first.checkpoint()
+        await asyncio.sleep(0)
+    base = await install
+    twin = DurableNode(str(tmp_path / "twin"), [*log, *first.log[len(log) : base.index]])
+    same(receiver.node, twin)
+
+
+async def test_writes_faster_than_the_link_cost_one_full_pass_and_what_got_dirty(world, tmp_path, calls):
+    """Installs follow one another, each from a log that is gone by then: the first one is whole, the others are what
+    has changed meanwhile. When the writes stop, the next one is the last."""
+    rng = random.Random(7)
+    first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
+    first.apply(CreateSpaceOp("s", policy={"undo_bytes": 4096}), now_ms=1)
+    for at in range(8):
+        first.apply(Tx("s", [(at << 20, memoryview(rng.randbytes(1 << 20)))]), now_ms=2)
+    sender = Sender(first, calls, world)
+    receiver = Receiver(tmp_path / "second", calls, limits=WIDE, rate=24_000_000)
+    written, passes, index = 0, [], 5
+    for number in range(4):
+        install = asyncio.create_task(receiver.install(sender, index))
+        before = sender.registry.counters.sent_bytes
+        while not install.done():
+            sent = sender.registry.counters.sent_bytes - before
+            if number < 3 and written < 0.3 * (sum(passes) + sent):  # as fast as what comes, whatever that is
+                page = rng.randrange(2048)
+                first.apply(Tx("s", [(page * 4096, memoryview(rng.randbytes(4096)))]), now_ms=3)
+                written += 4096
+            await asyncio.sleep(0)
+        await install
+        passes.append(sender.registry.counters.sent_bytes - before)
+        index = first.machine.applied_index
+    same(receiver.node, first)
+    assert 8 << 20 <= passes[0] <= 1.1 * (8 << 20)
+    assert max(passes[1:]) < 4 << 20
+    assert sum(passes) <= (8 << 20) + 1.1 * written + 200_000
+
+
+async def test_an_install_that_the_log_overtook_changes_nothing(world, tmp_path, calls):
+    story = Story(11)
+    first = DurableNode(str(tmp_path / "first"), [])
+    play(story, first, 40)
+    sender = Sender(first, calls, world)
+    receiver = Receiver(tmp_path / "second", calls)
+    task = asyncio.create_task(receiver.install(sender, 10))
+    while sender.registry.counters.sent_bytes == 0:
+        await asyncio.sleep(0)
+    for index, raw in enumerate(first.log):
+        receiver.node._apply(index + 1, raw)
+    await task
+    same(receiver.node, first)
+    assert not receiver.fetcher._store.exists
+    assert_only_windows_live(receiver.node)
+
+
+async def test_a_state_that_is_not_what_it_says_leaves_nothing_behind(world, tmp_path, calls, monkeypatch):
+    first = DurableNode(str(tmp_path / "first"), [])
+    play(Story(13), first, 40)
+    sender = Sender(first, calls, world)
+    receiver = Receiver(tmp_path / "second", calls)
+    install, looked = receiver.fetcher._install, []
+
+    def once_other(manifest):
+        if not looked:
+            looked.append(manifest)
+            with pytest.raises(Damaged, match="named"):
+                install(msgspec.structs.replace(manifest, content=bytes(16)))
+            looked.append(receiver.node.storage.undo.live_bytes)
+        return install(manifest)
+
+    receiver.fetcher._install = once_other
+    await receiver.install(sender, 10)
+    assert looked[1] == 0
+    same(receiver.node, first)
+    assert_only_windows_live(receiver.node)
+
+
+def one_byte_less(wire):
+    """The last undo record of some space is said to be shorter than it is."""
+    spaces = [msgspec.msgpack.decode(raw, type=SpaceWire) for raw in wire.spaces]
+    at = next(at for at, space in enumerate(spaces) if space.window.count)
+    window = spaces[at].window
+    lengths = np.frombuffer(window.lengths, "<u4").copy()
+    lengths[-1] -= 1
+    window = msgspec.structs.replace(window, lengths=lengths.tobytes())
+    wire.spaces[at] = msgspec.Raw(msgspec.msgpack.encode(msgspec.structs.replace(spaces[at], window=window)))
+
+
+def a_leaf_too_many(wire):
+    """A page table names a leaf that the manifest lacks."""
+    spaces = [msgspec.msgpack.decode(raw, type=SpaceWire) for raw in wire.spaces]
+    at = next(at for at, space in enumerate(spaces) if space.table)
+    table = np.frombuffer(spaces[at].table, TABLE_ROW).copy()
+    table["leaf_id"][0] = 1 << 20
+    wire.spaces[at] = msgspec.Raw(msgspec.msgpack.encode(msgspec.structs.replace(spaces[at], table=table.tobytes())))
+
+
+@pytest.mark.parametrize("change", [one_byte_less, a_leaf_too_many])
+async def test_a_state_that_does_not_fit_together_is_refused(world, tmp_path, calls, monkeypatch, change):
+    """Whatever a peer says, it does not end this node. Another one, or its next state, is taken."""
+    first = DurableNode(str(tmp_path / "first"), [])
+    play(Story(13), first, 40)
+    sender, receiver, wrong = Sender(first, calls, world), Receiver(tmp_path / "second", calls), []
+
+    def encode(frozen, book):
+        raw = encode_state(frozen, book)
+        if wrong:
+            return raw
+        wrong.append(frozen)
+        wire = msgspec.msgpack.decode(raw, type=StateWire)
+        change(wire)
+        return msgspec.msgpack.encode(wire)
+
+    monkeypatch.setattr("lastgood_server.cluster.transfer.source.encode_state", encode)
+    await receiver.install(sender, 10)
+    assert wrong and receiver.registry.counters.snap_save_failures == 1
+    same(receiver.node, first)
+    assert_only_windows_live(receiver.node)
+
+
+class Tight:
+    """A disk that says what is free by a list, the last value for ever."""
+
+    def __init__(self, disk, free):
+        self._disk, self._free, self.asked = disk, free, 0
+
+    def free_bytes(self, folder):
+        self.asked += 1
+        return self._free.pop(0) if len(self._free) > 1 else self._free[0]
+
+    def __getattr__(self, name):
+        return getattr(self._disk, name)
+
+
+async def test_the_undo_records_need_hardly_more_room_than_they_are_large(world, tmp_path, calls):
+    rng = random.Random(5)
+    first = DurableNode(str(tmp_path / "first"), [])
+    first.apply(CreateSpaceOp("s", policy={"undo_bytes": 60_000}), now_ms=1)
+    for _ in range(12):
+        first.apply(Tx("s", [(0, memoryview(rng.randbytes(4096)))]), now_ms=2)
+    sender = Sender(first, calls, world)
+    receiver = Receiver(tmp_path / "second", calls)
+    segment_bytes = receiver.node.storage.undo.config.segment_bytes
+    records_bytes = 11 * 4096  # what all writes but the first found
+    enough = records_bytes + records_bytes // 4 + segment_bytes
+    receiver.fetcher._disk = tight = Tight(receiver.node.disk, [records_bytes // 2, enough])
+    await receiver.install(sender, 13)
+    assert tight.asked == 2  # too little at first, then enough
+    same(receiver.node, first)
+
+
+async def test_what_an_unfinished_install_left_is_let_go_when_the_log_was_enough(tmp_path, calls):
+    first = DurableNode(str(tmp_path / "first"), [])
+    play(Story(12), first, 40)
+    receiver = Receiver(tmp_path / "second", calls)
+    receiver.fetcher._store.open()
+    receiver.fetcher._store.name("t")
+    receiver.node.close()
+    again = Receiver(tmp_path / "second", calls, list(first.log))
+    assert again.fetcher._store.exists
+    again.fetcher.drop_leftovers()
+    assert not again.fetcher._store.exists
+    same(again.node, first)
+
+
+STEPS = ["frozen", "hashed", "heaps synced", "undo synced", "written leaf", "written space", "before commit",
+         "committed", "released"]  # fmt: skip
+
+
+class Cut(BaseException):
+    """The process is killed here."""
+
+
+@pytest.mark.parametrize("step", some(STEPS))
+async def test_a_kill_at_any_step_of_the_commit_leaves_the_old_state_or_the_new(world, tmp_path, calls, step):
+    story = Story(21)
+    first = DurableNode(str(tmp_path / "first"), [])
+    play(story, first, 60)
+    old_log = list(first.log)
+    armed = []
+
+    def fault(name):
+        if armed and name == step:
+            raise Cut
+
+    receiver = Receiver(tmp_path / "second", calls, list(old_log), fault)
+    assert receiver.node.checkpoint()
+    play(story, first, 30)
+    sender = Sender(first, calls, world)
+    armed.append(True)
+    with pytest.raises(Cut):
+        await receiver.install(sender, 90)
+    receiver.node.close()
+    new = step in ("committed", "released")
+    again = Receiver(tmp_path / "second", calls, list(first.log) if new else list(old_log))
+    assert again.node.replayed == 0
+    same(again.node, first if new else DurableNode(str(tmp_path / "old"), list(old_log)))
+    if not new:
+        await again.install(sender, 90)
+        same(again.node, first)
+        assert sender.registry.rows()[0].done_bytes == 0, "a verified page was asked for twice"
+    await goes_on_alike(tmp_path, story, first, again.node)

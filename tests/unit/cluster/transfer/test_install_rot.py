@@ -1,0 +1,58 @@
+"""Installs on a disk that rots: what is damaged here comes from the sender, too."""
+
+from __future__ import annotations
+
+import random
+
+from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
+from tests.unit.node.durable import DurableNode
+
+
+async def lagging_by_a_page(tmp_path, calls):
+    """A sender, and a receiver that has all of its pages but page 7, and their digests."""
+    rng = random.Random(3)
+    first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
+    first.apply(CreateSpaceOp("s", policy={"undo_bytes": 8 << 20}), now_ms=1)
+    first.apply(Tx("s", [(0, memoryview(rng.randbytes(256 * 4096)))]), now_ms=2)
+    receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
+    receiver.node.checkpoint()
+    first.apply(Tx("s", [(7 * 4096, memoryview(rng.randbytes(4096)))]), now_ms=3)
+    return first, receiver
+
+
+def rot(node, page):
+    """Its bytes change after they were last compared. Returns heap and slot."""
+    heap = node.heaps.get(4096)
+    slot = node.machine.registry.by_name["s"].table.leaves[0].slot_of[page]
+    heap.view[slot * 4096] ^= 1
+    return heap, slot
+
+
+async def test_a_rotten_page_that_undo_records_refer_to_comes_from_the_sender(world, tmp_path, calls):
+    """Once it ended the node."""
+    first, receiver = await lagging_by_a_page(tmp_path, calls)
+    heap, slot = rot(receiver.node, 7)
+    sender = Sender(first, calls, world)
+    await receiver.install(sender, 3)
+    assert slot in heap.rotten
+    same(receiver.node, first)
+
+
+async def test_a_page_that_rots_while_the_rest_comes_is_asked_for(world, tmp_path, calls):
+    """Found by the scrub, hours after the plan counted on it. Once it ended the node."""
+    first, receiver = await lagging_by_a_page(tmp_path, calls)
+    install, looked = receiver.fetcher._install, []
+
+    def rots_first(manifest):
+        if not looked:
+            heap, slot = rot(receiver.node, 8)
+            looked.append(heap.reread(slot))
+        return install(manifest)
+
+    receiver.fetcher._install = rots_first
+    sender = Sender(first, calls, world)
+    await receiver.install(sender, 3)
+    assert looked == [False]
+    same(receiver.node, first)
+    assert_only_windows_live(receiver.node)

@@ -1,0 +1,197 @@
+"""The power goes while a transfer lands: what is durable is believed and not asked for again, the rest is no harm."""
+
+from __future__ import annotations
+
+import errno
+import random
+
+import numpy as np
+import pytest
+
+from lastgood_server.chaos.sim.disk import PowerCut, SimDisk, SimFile
+from tests.effort import some
+from tests.unit.cluster.transfer.durable_receiver import Receiver
+
+
+@pytest.fixture
+def held(world):
+    source = world.source()
+    for leaf_no in range(6):
+        source.write(leaf_no, range(leaf_no, 256, 3), 1 + leaf_no)
+    return source, source.publish(meta=b"m" * 3000)
+
+
+@pytest.mark.parametrize("cut", some(range(60)))
+def test_the_power_goes_while_the_progress_file_is_written_anew(held, world, cut):
+    """Before any effect of it: what was durable is there after, in the old file or in the new one."""
+    source, checkpoint = held
+    disk = SimDisk(cut)
+    first = Receiver(disk, world)
+    first.run(checkpoint)
+    source.write(2, range(7), 50)
+    newer = source.publish(index=20, meta=b"n" * 3000)
+    first.store._stale_bytes_max = 100
+    disk.cut_after = cut
+    try:
+        first.store.compare(newer.manifest, first.local)
+    except PowerCut:
+        pass
+    disk.cut_after = None
+    disk.restart()
+    again = Receiver(disk, world)
+    again.run(newer)
+    assert again.image(newer.manifest) == world.image_of(source)
+    assert len(again.asked) <= 7, "a durable page was asked for twice"
+    assert again.store.chunk(0) == b"n" * 3000
+
+
+def test_pages_that_the_disk_refused_are_written_again(held, world):
+    """The system tells of a failed write once, and takes the pages in its memory for written from then on."""
+    source, checkpoint = held
+    disk = SimDisk(1)
+    first = Receiver(disk, world)
+    disk.fail_sync = lambda path: "pages" in path
+    with pytest.raises(OSError, match="Input/output"):
+        first.run(checkpoint)
+    disk.fail_sync = None
+    disk.kill()
+    second = Receiver(disk, world)
+    second.run(checkpoint)
+    assert second.asked == [], "the second process finds all of them in memory"
+    disk.power_cut()
+    disk.restart(keep=0, torn=0)
+    third = Receiver(disk, world)
+    third.run(checkpoint)
+    assert third.asked == []
+    assert third.image(checkpoint.manifest) == world.image_of(source)
+
+
+def effects_of_a_whole_run(held, world):
+    disk = SimDisk(1)
+    effects = []
+    disk.effect = lambda *what: effects.append(what)
+    Receiver(disk, world).run(held, random.Random(1))
+    return len(effects)
+
+
+@pytest.mark.parametrize("part", range(4))
+def test_the_power_goes_before_any_effect(held, world, part):
+    source, checkpoint = held
+    image = world.image_of(source)
+    total = sum(1 for pages, _, _ in image.values() for page in pages if page)
+    saved = 0
+    for cut in range(part, effects_of_a_whole_run(checkpoint, world), 4):
+        disk = SimDisk(cut)
+        first = Receiver(disk, world)
+        disk.cut_after = cut
+        durable = 0
+        try:
+            first.run(checkpoint, random.Random(1))
+        except PowerCut:
+            pool = first.store._pools.get(4096)
+            durable = int(np.count_nonzero(pool.durable)) if pool is not None else 0
+        disk.cut_after = None
+        disk.restart()
+        again = Receiver(disk, world)
+        again.run(checkpoint)
+        assert again.image(checkpoint.manifest) == image
+        assert again.store.chunk(0) == b"m" * 3000
+        assert len(again.asked) <= total - durable, "a durable page was asked for twice"
+        saved += total - len(again.asked)
+    assert saved > 0
+
+
+def test_what_the_next_process_takes_for_durable_survives_the_power(held, world):
+    """Seeds 1705 and 2649 of whole clusters: killed before the sync of the progress file, then read from the cache."""
+    _, checkpoint = held
+    total = sum(1 for pages, _, _ in world.image_of(held[0]).values() for page in pages if page)
+    believed = 0
+    for cut in range(0, effects_of_a_whole_run(checkpoint, world), 3):
+        disk = SimDisk(cut)
+        first = Receiver(disk, world)
+        disk.cut_after = cut
+        try:
+            first.run(checkpoint, random.Random(1))
+        except PowerCut:
+            disk.kill()  # the process went there, not the machine
+        second = Receiver(disk, world)
+        second.store.open()
+        pool = second.store._pools.get(4096)
+        durable = int(np.count_nonzero(pool.durable)) if pool is not None else 0
+        disk.power_cut()
+        disk.restart(keep=0, torn=0)
+        third = Receiver(disk, world)
+        third.run(checkpoint)
+        assert len(third.asked) <= total - durable
+        believed += durable
+    assert believed > 0
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_slots_that_were_given_back_are_not_taken_for_what_was_in_them(held, world, monkeypatch, seed):
+    """Other pages had gone there when the power went. Once those were durable and the record about them was not."""
+    source, checkpoint = held
+    image = world.image_of(source)
+    disk = SimDisk(seed)
+    Receiver(disk, world).run(checkpoint)
+    for leaf_no in range(6):
+        source.write(leaf_no, range(leaf_no, 256, 3), 50)
+    disk.kill()
+    second = Receiver(disk, world)
+    second.store._stale_bytes_max = 0
+    syncs = iter([second.store.sync])  # before slots are given back; at the next one the power has gone
+    monkeypatch.setattr(second.store, "sync", lambda: next(syncs)())
+    with pytest.raises(StopIteration):
+        second.run(source.publish(index=20))
+    disk.power_cut()
+    disk.restart(keep=0.2, torn=0)
+    third = Receiver(disk, world)
+    third.run(checkpoint)
+    assert third.image(checkpoint.manifest) == image
+
+
+def test_received_pages_that_rotted_in_the_file_are_found_when_first_used(held, world):
+    from lastgood_server.node.pages.heap import RottenSlot
+
+    _, checkpoint = held
+    disk = SimDisk(3)
+    Receiver(disk, world).run(checkpoint)
+    disk.restart()
+    again = Receiver(disk, world)
+    again.store.open()
+    slot = int(again.store._pools[4096].slots[5])
+    disk.flip("/n/pages-4096", slot * 4096 + 100)
+    fresh = Receiver(disk, world)
+    fresh.run(checkpoint)
+    with pytest.raises(RottenSlot):
+        fresh.image(checkpoint.manifest)
+
+
+def test_pages_whose_write_back_failed_are_not_called_durable(held, world, monkeypatch):
+    """The kernel reports such an error once: the sync after it succeeds, and the pages are not there."""
+    _, checkpoint = held
+    receiver = Receiver(SimDisk(1), world)
+
+    def fails(file, offset, nbytes, wait):
+        raise OSError(errno.EIO, "planted", file.path)
+
+    with monkeypatch.context() as broken, pytest.raises(OSError, match="planted"):
+        broken.setattr(SimFile, "write_back", fails)
+        receiver.run(checkpoint)
+    receiver.disk.power_cut()
+    receiver.disk.restart()
+    again = Receiver(receiver.disk, world)
+    again.run(checkpoint)
+    assert again.asked == receiver.asked, "a page that never reached the disk was taken for durable"
+
+
+def test_pages_whose_sync_failed_are_not_called_durable_by_the_next_sync(held, world):
+    _, checkpoint = held
+    receiver = Receiver(SimDisk(1), world)
+    receiver.disk.fail_sync = lambda path: "pages" in path
+    with pytest.raises(OSError, match="error"):
+        receiver.run(checkpoint)
+    receiver.disk.fail_sync = None
+    receiver.store.fresh.write_back()
+    receiver.store.sync()
+    assert not receiver.store._pools[4096].durable.any()

@@ -1,0 +1,121 @@
+"""A state is made for others while this node lives on: it writes, and its state may turn out void."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from lastgood_server.cluster.transfer.source import StateSource, spool_in
+from lastgood_server.cluster.transfer.wire import LoopCalls
+from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, same
+from tests.unit.node.durable import DurableNode
+
+
+@pytest.fixture
+def here(tmp_path) -> DurableNode:
+    made = DurableNode(str(tmp_path / "n"), [])
+    made.apply(CreateSpaceOp("a"), now_ms=1)
+    return made
+
+
+def source_of(here: DurableNode, tmp_path, on_loop: Callable[[Callable[[], Any]], Any]) -> StateSource:
+    return StateSource(
+        machine=here.machine, on_loop=on_loop, term_at=lambda index: 1, open_spool=spool_in(str(tmp_path))
+    )
+
+
+def test_undo_records_stay_while_a_state_that_names_them_is_encoded(here: DurableNode, tmp_path) -> None:
+    """The window turns over and a checkpoint is made between the freeze and the first look at the records."""
+
+    def write_on() -> None:
+        for _ in range(10):
+            here.apply(Tx("a", [(0, memoryview(bytes(8_000)))]), now_ms=2)
+        here.checkpoint()
+
+    frozen, freezes = False, 0
+
+    def on_loop(work: Callable[[], Any]) -> Any:
+        nonlocal frozen, freezes
+        if frozen:
+            frozen = False
+            write_on()
+        found = work()
+        if isinstance(found, tuple):
+            frozen = True
+            freezes += 1
+        return found
+
+    write_on()
+    assert source_of(here, tmp_path, on_loop).choose(1) is not None
+    assert freezes == 1
+    undo = here.storage.undo
+    assert undo.readers == 0
+    kept = len(undo._segments)
+    here.checkpointer.drop_undo()
+    assert len(undo._segments) < kept
+
+
+async def test_a_large_transaction_is_read_and_written_in_several_ticks_of_the_loop(world, tmp_path, monkeypatch):
+    """Its before-images are one blob, of up to 256 MiB: in one turn that took most of a second, on the leader too."""
+    monkeypatch.setattr("lastgood_server.cluster.transfer.manifest.TICK_BYTES", 10_000)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.manifest.PIECE_BYTES_MAX", 10_000)
+    monkeypatch.setattr("lastgood_server.node.undo.window.CHUNK_BYTES", 10_000)
+    first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
+    first.apply(CreateSpaceOp("a"), now_ms=1)
+    for fill in (b"a", b"b"):
+        first.apply(Tx("a", [(0, memoryview(fill * 100_000))]), now_ms=2)
+    read, written = [0], [0]
+
+    def counted(log, name, turns, nbytes_of):
+        call = getattr(log, name)
+
+        def count(value):
+            found = call(value)
+            turns[-1] += nbytes_of(value, found)
+            return found
+
+        monkeypatch.setattr(log, name, count)
+
+    class Calls(LoopCalls):
+        def __call__(self, work):
+            def turn():
+                read.append(0)
+                written.append(0)
+                return work()
+
+            return super().__call__(turn)
+
+    calls = Calls(asyncio.get_running_loop())
+    counted(first.storage.undo, "read", read, lambda position, record: len(record))
+    sender, receiver = Sender(first, calls, world), Receiver(tmp_path / "second", calls, limits=WIDE)
+    counted(receiver.node.storage.undo, "append", written, lambda record, position: len(record))
+    await receiver.install(sender, 3)
+    assert 5_000 < max(read) <= 10_000 and 5_000 < max(written) <= 10_000
+    same(receiver.node, first)
+    calls.close()
+
+
+def test_a_state_that_turns_out_void_is_forgotten_at_once_and_never_served(here: DurableNode, tmp_path) -> None:
+    """On the loop, for which whoever makes a state may be waiting."""
+    source: StateSource | None = None
+    forgotten = threading.Event()
+
+    def on_loop(work: Callable[[], Any]) -> Any:
+        if source is not None and not forgotten.is_set():
+            loop = threading.Thread(target=lambda: (source.forget(), forgotten.set()), daemon=True)
+            loop.start()
+            loop.join(10)
+        return work()
+
+    source = source_of(here, tmp_path, on_loop)
+    assert source.choose(1) is None
+    assert forgotten.is_set(), "the loop waits for the lock, and its holder for the loop"
+    again = source.choose(1)
+    assert again is not None and source.choose(1) is again
+    source.forget()
+    assert source.choose(1) is not again

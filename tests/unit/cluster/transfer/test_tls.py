@@ -1,0 +1,175 @@
+"""Transfers under mutual TLS: who is not the node that it says it is gets nothing, and gives nothing."""
+
+from __future__ import annotations
+
+import gc
+import socket
+import threading
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from lastgood_server.cluster.security.tls import contexts
+from lastgood_server.cluster.transfer import bulk_server
+from lastgood_server.cluster.transfer.bulk_client import BulkClient, TransferStopped
+from lastgood_server.cluster.transfer.wire import PeerAddress, TokenBucket, TransferContext
+from lastgood_server.tools import certs
+from tests.unit.cluster.transfer.conftest import PATIENT
+
+# The world's nodes never close their files, so the collector does.
+pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning")
+
+
+@pytest.fixture(autouse=True)
+def files_are_closed():
+    yield
+    gc.collect()
+
+
+@pytest.fixture
+def pki(tmp_path):
+    certs.make(tmp_path / "pki", {"n1": (), "me": ()}, now=certs.utc_now())
+    certs.make(tmp_path / "others", {"n1": (), "me": ()}, now=certs.utc_now())
+    return tmp_path
+
+
+def tls_of(pki, node_id, folder="pki"):
+    at = pki / folder
+    return contexts(cert=f"{at}/{node_id}.pem", key=f"{at}/{node_id}.key", ca=f"{pki}/pki/ca.pem")
+
+
+def client_of(node, held, world, server, tls, *, name="me", peer="n1"):
+    return BulkClient(
+        want=world.base_of(held),
+        transfer="t",
+        peers=lambda: [PeerAddress(peer, *server.address)],
+        store=node.store,
+        freeze_local=node.freeze_local,
+        registry=node.registry,
+        link=TransferContext("c", name, TokenBucket(0, time.monotonic), time.monotonic, PATIENT, tls),
+    )
+
+
+@pytest.fixture
+def served(world, pki):
+    source = world.source().fill(4)
+    return source, source.publish(meta=b"m" * 300_000), world.serve(source, tls=tls_of(pki, "n1")[0])
+
+
+def test_pages_come_under_mutual_tls(world, pki, served):
+    source, held, server = served
+    node = world.node().open()
+    assert node.image(client_of(node, held, world, server, tls_of(pki, "me")[1]).run()) == world.image_of(source)
+
+
+@pytest.mark.parametrize(
+    ("name", "peer", "said"),
+    [
+        ("n1", "n1", "the certificate names me, not n1"),
+        ("me", "n2", "the certificate names n1, not n2"),
+    ],
+    ids=["speaks as another", "reaches another"],
+)
+def test_another_name_than_that_of_the_certificate_gets_nothing(world, pki, served, name, peer, said):
+    _, held, server = served
+    reasons = []
+    stranger = world.node("stranger").open()
+    client = client_of(stranger, held, world, server, tls_of(pki, "me")[1], name=name, peer=peer)
+    count = client.interrupted
+
+    def interrupted(peer, reason):
+        reasons.append(reason)
+        count(peer, reason)
+
+    client.interrupted = interrupted
+
+    def run_in_vain():
+        with pytest.raises(TransferStopped):
+            client.run()
+
+    thread = threading.Thread(target=run_in_vain)
+    thread.start()
+    deadline = time.monotonic() + 60
+    while (len(reasons) < 2 or said not in " ".join(reasons)) and time.monotonic() < deadline:
+        thread.join(0.02)
+    client.close()
+    thread.join(60)
+    assert len(reasons) >= 2 and said in " ".join(reasons)
+    assert stranger.registry.rows()[0].done_bytes == 0 and client.core.manifest is None
+    assert stranger.registry.counters.received_bytes == 0
+
+
+def test_those_who_say_nothing_keep_no_member_out(world, pki, served, monkeypatch):
+    """64 silent connections were enough to keep installs away for as long as somebody held them."""
+    monkeypatch.setattr(bulk_server, "HELLO_S", 0.05)
+    monkeypatch.setattr(bulk_server, "SEND_MS", 60_000)
+    source, held, server = served
+    with ExitStack() as silent:
+        for _ in range(bulk_server.GREETING_MAX):
+            silent.enter_context(socket.create_connection(server.address))
+        time.sleep(0.2)
+        node = world.node().open()
+        assert node.image(client_of(node, held, world, server, tls_of(pki, "me")[1]).run()) == world.image_of(source)
+
+
+def test_a_handshake_that_fails_is_told(pki, served):
+    _, _, server = served
+    told = threading.Event()
+    server._on_handshake_failed = lambda error: told.set()
+    with socket.create_connection(server.address) as stranger:
+        stranger.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        assert told.wait(60)
+
+
+def test_one_thread_may_read_while_another_sends(world, pki):
+    """OpenSSL bears no two threads in one connection; the wire takes turns. A dropped turn breaks records."""
+    import os
+
+    from lastgood_server.cluster.transfer.wire import BulkSocket
+
+    left, right = socket.socketpair(socket.AF_UNIX), None
+    listener = socket.create_server(("127.0.0.1", 0))
+    right = socket.create_connection(listener.getsockname())
+    accepted, _ = listener.accept()
+    made = []
+    thread = threading.Thread(target=lambda: made.append(tls_of(pki, "n1")[0].wrap_socket(accepted, server_side=True)))
+    thread.start()
+    client = BulkSocket(tls_of(pki, "me")[1].wrap_socket(right), silence_ms=5000, send_ms=5000)
+    thread.join()
+    server = BulkSocket(made[0], silence_ms=5000, send_ms=5000)
+    payload = os.urandom(6 << 20)
+    got = {}
+
+    def pull(name, wire):
+        got[name] = bytes(wire.receive(len(payload)))
+
+    def push(wire):
+        for at in range(0, len(payload), 100_000):
+            wire.send(payload[at : at + 100_000])
+
+    threads = [threading.Thread(target=pull, args=(name, wire)) for name, wire in (("c", client), ("s", server))]
+    threads += [threading.Thread(target=push, args=(wire,)) for wire in (client, server)]
+    for each in threads:
+        each.start()
+    for each in threads:
+        each.join(30)
+    assert got == {"c": payload, "s": payload}
+    # What is closed by another thread ends the one that waits, and never reads on without decrypting.
+    waiting = threading.Thread(target=lambda: got.update(end=reason_of(client)))
+    waiting.start()
+    client.close()
+    waiting.join(60)
+    assert "OSError" in got["end"]
+    for wire in (client, server):
+        wire.release()
+    for sock in (listener, *left):
+        sock.close()
+
+
+def reason_of(wire):
+    try:
+        wire.receive(1)
+    except OSError as error:
+        return f"OSError {error}"
+    return "bytes"

@@ -1,0 +1,184 @@
+"""deploy/kubernetes: each overlay builds, is what Kubernetes takes, and nodes can start with its settings."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from datetime import UTC, datetime, timedelta
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from lastgood_server.cluster.config import load_config
+from lastgood_server.tools.certs import make, utc_now
+from tests.root.pods import environment_of
+
+ROOT = Path(__file__).parents[3]
+FOLDER = ROOT / "deploy/kubernetes"
+NODES = {"one": 1, "three": 3, "five": 5, "secured": 3}
+
+
+@cache
+def build(name: str, folder: Path = FOLDER) -> dict[str, Any]:
+    """The objects of an overlay by kind and name, without the digest that kustomize puts behind a ConfigMap's."""
+    if shutil.which("kubectl") is None:
+        pytest.skip("kubectl is not installed (Debian: kubernetes-client)")
+    done = subprocess.run(["kubectl", "kustomize", folder / name], capture_output=True, text=True, check=False)
+    if "unknown field" in done.stderr:
+        pytest.skip(f"kubectl is older than 1.21: {done.stderr.strip()[:100]}")
+    assert done.returncode == 0, done.stderr
+    found = [one for one in yaml.safe_load_all(done.stdout) if one]
+    return {f"{one['kind']}/{re.sub(r'-[a-z0-9]{10}$', '', one['metadata']['name'])}": one for one in found}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The same with the secrets that prepare.sh would make."""
+    copied = tmp_path_factory.mktemp("manifests") / "kubernetes"
+    shutil.copytree(FOLDER, copied, ignore=shutil.ignore_patterns("secrets"))
+    secrets = copied / "secured/secrets"
+    make(secrets, {f"lastgood-{number}": ["lastgood"] for number in range(3)}, now=utc_now())
+    for name in ("tokens", "admin.token"):
+        (secrets / name).write_text("")
+    return copied
+
+
+@pytest.mark.parametrize("name", NODES)
+def test_kubernetes_takes_it(name: str, folder: Path) -> None:
+    validate = pytest.importorskip("kubernetes_validate").validate
+    for version in ("1.27", "1.37"):
+        for one in build(name, folder).values():
+            validate(one, version, strict=True)
+
+
+@pytest.mark.parametrize("name", NODES)
+def test_each_node_can_start_with_it(name: str, folder: Path, tmp_path: Path) -> None:
+    objects = build(name, folder)
+    (tmp_path / "node.toml").write_text(objects["ConfigMap/lastgood"]["data"]["node.toml"])
+    spec = objects["StatefulSet/lastgood"]["spec"]
+    assert spec["replicas"] == NODES[name]
+    for number in range(NODES[name]):
+        given = environment_of(spec, f"lastgood-{number}", "games")
+        config = load_config(str(tmp_path / "node.toml"), given)
+        assert config.advertised.id == config.id == f"lastgood-{number}"
+        assert config.advertised.raft == f"lastgood-{number}.lastgood-nodes:7811"
+        assert len(config.peers) == NODES[name] and "lastgood.games.svc" in config.allowed_hosts
+        assert config.insecure == (name != "secured")
+
+
+def test_a_secured_node_finds_its_files(folder: Path) -> None:
+    objects = build("secured", folder)
+    pod = objects["StatefulSet/lastgood"]["spec"]["template"]["spec"]
+    (mount,) = (one["mountPath"] for one in pod["containers"][0]["volumeMounts"] if one["name"] == "secrets")
+    there = {f"{mount}/{name}" for name in objects["Secret/lastgood"]["data"]}
+    given = environment_of(objects["StatefulSet/lastgood"]["spec"], "lastgood-2", "games")
+    named = {value for value in given.values() if value.startswith(f"{mount}/")}
+    named |= set(re.findall(rf"{mount}/[\w.-]+", objects["ConfigMap/lastgood"]["data"]["node.toml"]))
+    assert len(named) == 5 and named <= there
+    for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
+        assert pod["containers"][0][probe]["httpGet"]["scheme"] == "HTTPS"
+
+
+@pytest.mark.parametrize("name", NODES)
+def test_it_asks_for_no_rights(name: str, folder: Path) -> None:
+    pod = build(name, folder)["StatefulSet/lastgood"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert pod["securityContext"]["runAsNonRoot"] and not pod["automountServiceAccountToken"]
+    assert pod["securityContext"]["runAsUser"] == int(re.findall(r"USER (\d+)", (ROOT / "Dockerfile").read_text())[0])
+    assert container["securityContext"] == {
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"]},
+    }
+
+
+@pytest.mark.parametrize("name", NODES)
+def test_nodes_reach_names_and_the_collector_of_the_manual(name: str, folder: Path) -> None:
+    egress = build(name, folder)["NetworkPolicy/lastgood"]["spec"]["egress"]
+    anywhere = {
+        (port["port"], port.get("protocol", "TCP")) for one in egress if "to" not in one for port in one["ports"]
+    }
+    (collector,) = re.findall(r'trace_to = "http://\w+:(\d+)', (ROOT / "docs/operations.md").read_text())
+    names = {(port, protocol) for port in (53, 5353) for protocol in ("UDP", "TCP")}
+    assert anywhere == names | {(int(collector), "TCP")}
+
+
+@pytest.mark.parametrize("name", NODES)
+def test_a_platform_that_gives_the_user_meets_no_fixed_one(name: str, folder: Path, tmp_path: Path) -> None:
+    """OpenShift refuses pods whose user or group is outside the range of their namespace."""
+    shutil.copytree(folder, tmp_path / "kubernetes")
+    own = tmp_path / "own"
+    own.mkdir()
+    listed = {"resources": [f"../kubernetes/{name}"], "components": ["../kubernetes/openshift"]}
+    (own / "kustomization.yaml").write_text(yaml.safe_dump(listed))
+    pod = build("own", tmp_path)["StatefulSet/lastgood"]["spec"]["template"]["spec"]
+    assert pod["securityContext"].keys() == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
+
+
+def scanned(finished: datetime, severities: list[str]) -> dict[str, Any]:
+    """An attestation as `trivy --format cosign-vuln` and `cosign attest` make it. Packages without a fault have no such
+    member."""
+    rows = [{"Target": "debian"}, {"Target": "python", "Vulnerabilities": [{"Severity": one} for one in severities]}]
+    metadata = {"scanFinishedOn": finished.isoformat()}
+    return {"predicate": {"scanner": {"result": {"Results": rows}}, "metadata": metadata}}
+
+
+NOW = datetime(2026, 12, 22, tzinfo=UTC)
+GOOD = {"signatures": 1, "attestations": {"bom": 1, "scan": 1}, "scan": scanned(NOW - timedelta(days=6), ["LOW"])}
+
+
+@pytest.mark.parametrize(
+    ("changed", "refused"),
+    [
+        ({}, None),
+        ({"scan": scanned(NOW, [])}, None),
+        ({"scan": scanned(NOW, ["MEDIUM", "HIGH"])}, "severity high or critical"),
+        ({"scan": scanned(NOW, ["CRITICAL"])}, "severity high or critical"),
+        ({"scan": scanned(NOW - timedelta(days=8), [])}, "older than a week"),
+        ({"signatures": 0}, "no valid signature"),
+        ({"attestations": {"bom": 0, "scan": 1}}, "no signed bill of materials"),
+        ({"attestations": {"bom": 1, "scan": 0}}, "no signed scan"),
+    ],
+)
+@pytest.mark.parametrize("place", ["containers", "initContainers"])
+def test_the_policy_admits_only_images_that_were_checked(
+    changed: dict[str, Any], refused: str | None, place: str
+) -> None:
+    """Its expressions, with functions in place of those that Kyverno adds to CEL."""
+    cel = pytest.importorskip("cel_expr_python.cel")
+    image = GOOD | changed
+    kind, text, whole = cel.Type, cel.Type.STRING, cel.Type.INT
+    texts, anything = kind.Map(text, text), kind.Map(text, kind.DYN)
+    added = {
+        "verifyImageSignatures": ([text, kind.List(kind.DYN)], whole, lambda _, by: image["signatures"]),
+        "verifyAttestationSignatures": (
+            [text, text, kind.List(kind.DYN)],
+            whole,
+            lambda _, name, by: image["attestations"][name],
+        ),
+        "extractPayload": ([text, text], kind.DYN, lambda _, name: image[name]),
+        "time.now": ([], kind.TIMESTAMP, lambda: NOW),
+    }
+    functions = [
+        cel.FunctionDecl(name, [cel.Overload(name, returned, taken, False, does)])
+        for name, (taken, returned, does) in added.items()
+    ]
+    variables = {"images": kind.Map(text, kind.List(text)), "attestors": anything, "attestations": texts}
+    env = cel.NewEnv(variables=variables, functions=functions)
+    spec = yaml.safe_load((FOLDER / "policy/images.yaml").read_text())["spec"]
+    data = {
+        "images": {"containers": [], "initContainers": []} | {place: ["lastgood:0.4.0"]},
+        "attestors": {one["name"]: one["name"] for one in spec["attestors"]},
+        "attestations": {one["name"]: one["name"] for one in spec["attestations"]},
+    }
+    failed = [
+        rule["message"]
+        for rule in spec["validations"]
+        if env.compile(rule["expression"]).eval(data=data).plain_value() is not True
+    ]
+    assert len(failed) == (refused is not None)
+    assert refused is None or refused in failed[0]

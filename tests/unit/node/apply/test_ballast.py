@@ -1,0 +1,62 @@
+"""Room that is kept for the checkpoint, and given in part to an entry that has to be applied on a full disk."""
+
+from __future__ import annotations
+
+import errno
+from typing import Any
+
+from lastgood_server.chaos.sim.disk import SimDisk
+from lastgood_server.node.checkpoint.recovery import open_storage
+from lastgood_server.node.checkpoint.store import Ballast
+from lastgood_server.node.pages.heap import HeapSet
+from lastgood_server.wal.disk import RealDisk
+from lastgood_server.wal.undo_log import SHORT_BYTES, UndoConfig
+
+
+class Tight(RealDisk):
+    """Allocates nothing more once `full`."""
+
+    full = False
+
+    def open(self, path: str, **options: Any) -> Any:
+        file: Any = super().open(path, **options)
+        if self.full:
+
+            def refuse(nbytes: int) -> None:
+                raise OSError(errno.ENOSPC, "no space")
+
+            file.fallocate = refuse
+        return file
+
+
+def test_it_gives_what_is_asked_and_keeps_the_rest_while_the_disk_is_full(tmp_path: Any) -> None:
+    disk = Tight()
+    ballast = Ballast(disk, str(tmp_path / "ballast"), 100_000)
+    assert not ballast.give(1), "nothing is held yet"
+    assert ballast.hold() and ballast.held_bytes == 100_000
+    assert ballast.give(30_000) and ballast.held_bytes == 70_000
+    assert not ballast.give(70_001) and ballast.held_bytes == 70_000
+    disk.full = True
+    assert not ballast.hold() and ballast.held_bytes == 70_000, "what is left stays for the checkpoint"
+    disk.full = False
+    assert ballast.hold() and ballast.held_bytes == 100_000
+
+
+def test_an_undo_record_that_finds_the_disk_full_gets_its_room_from_the_ballast(tmp_path: Any) -> None:
+    """The entry is committed: a node that could not write its undo record would have to end."""
+    disk = SimDisk()
+    disk.makedirs("/n/heap")
+    heaps = HeapSet(disk, "/n/heap")
+    opened = open_storage(
+        disk, "/n", heaps, undo_config=UndoConfig(segment_bytes=1 << 20), ballast_bytes=1 << 20,
+        checkpoint_folder=str(tmp_path),
+    )  # fmt: skip
+    undo, ballast = opened.undo, opened.ballast
+    undo.append(b"x" * 1_000_000)
+    disk.capacity_bytes = disk.used_bytes()
+    positions = [undo.append(bytes([number]) * 200_000) for number in range(3)]
+    assert ballast.held_bytes == (1 << 20) - 3 * SHORT_BYTES
+    undo.sync()
+    assert [undo.read(position) for position in positions] == [bytes([number]) * 200_000 for number in range(3)]
+    disk.capacity_bytes = None
+    assert ballast.hold() and ballast.held_bytes == 1 << 20

@@ -1,0 +1,103 @@
+"""A cluster made anew from a survivor: what is stored stays, and no number of the old cluster comes again."""
+
+from __future__ import annotations
+
+from lastgood_server.node.log.commands import (
+    Configure,
+    CreateSpaceOp,
+    InitCluster,
+    OpenSessionOp,
+    RaiseLevel,
+    RefoundOp,
+    RollbackOp,
+    Seat,
+    TakeSnapshotsOp,
+    Tx,
+)
+from lastgood_server.node.log.levels import LINEAGE, Build
+from lastgood_server.node.log.members import Configuration, MemberRecord
+from lastgood_server.node.log.results import NoResult, Refusal, RollbackDone, SessionDone, SnapshotsDone, TxDone
+from lastgood_server.node.tables.lineage import ANCESTORS_MAX, JUMP
+from tests.unit.node.durable import DurableNode
+from tests.unit.node.rig import Rig
+
+
+def write(data: bytes, **conditions: object) -> Tx:
+    return Tx("a", [(0, memoryview(data))], **conditions)  # type: ignore[arg-type]
+
+
+def test_what_is_stored_stays_and_every_number_is_new() -> None:
+    rig = Rig()
+    rig.one(CreateSpaceOp("a"))
+    session = rig.one(OpenSessionOp())
+    assert isinstance(session, SessionDone)
+    before = rig.one(write(b"one", ident=Seat(session.session, 1, 1)))
+    assert isinstance(before, TxDone)
+    kept = rig.one(TakeSnapshotsOp(spaces=["a"], label="good"))
+    assert isinstance(kept, SnapshotsDone)
+    rig.one(write(b"two"))
+    assert rig.one(RefoundOp("new")) == NoResult()
+    assert rig.bytes_of("a") == b"two"
+
+    late = rig.one(write(b"old", ident=Seat(session.session, 2, 1)))
+    assert isinstance(late, Refusal) and late.code == "gone"
+    stale = rig.one(write(b"old", epoch=before.epoch))
+    assert isinstance(stale, Refusal) and stale.code == "stale_epoch"
+    after = rig.one(write(b"new"))
+    assert isinstance(after, TxDone)
+    assert min(after.lvc, after.epoch, after.log_seq) > JUMP
+    again = rig.one(OpenSessionOp())
+    assert isinstance(again, SessionDone) and again.session > JUMP
+    back = rig.one(RollbackOp("a", snapshot="@good"))
+    assert isinstance(back, RollbackDone) and back.epoch > after.epoch
+    assert rig.bytes_of("a") == b"one"
+
+
+FIRST = InitCluster("games", {"n1": "a", "n2": "b", "n3": "c"})
+
+
+def test_clusters_of_one_name_have_keys_of_their_own() -> None:
+    keys = []
+    for incarnations in ({"n1": "a"}, {"n1": "b"}):
+        rig = Rig()
+        assert rig.machine.registry.cluster_key is None
+        rig.one(InitCluster("lastgood", incarnations))
+        keys.append(rig.machine.registry.cluster_key)
+    assert None not in keys and len(set(keys)) == 2
+
+
+def test_a_successor_knows_its_ancestors_and_their_members(tmp_path) -> None:
+    """Also after a restart from a checkpoint, and when an interrupted recovery was repeated."""
+    node = DurableNode(str(tmp_path), [])
+    node.apply(FIRST, now_ms=0)
+    node.apply(RaiseLevel(Build(LINEAGE, "0.4.0")), now_ms=0)
+    keys = [node.machine.registry.cluster_key]
+    for key in ("half", "whole"):
+        node.apply(RefoundOp(f"games-{key}", key), now_ms=0)
+        keys.append(key)
+    node.apply(Configure(Configuration(1, (MemberRecord("n3", "c"),))), now_ms=0)
+    node.checkpoint()
+    log = node.log
+    node.close()
+    node = DurableNode(str(tmp_path), log)
+    registry = node.machine.registry
+    assert node.replayed == 0 and registry.cluster_key == "whole"
+    assert [one.key for one in registry.lineage.ancestors] == keys[:2]
+    members = registry.configuration.incarnations.values()
+    assert [registry.lineage.replaced(one, members) is not None for one in ("a", "b", "c", "d", "")] == [
+        *(True, True),  # lost machines that boot with their old data
+        *(False, False, False),  # the survivor, a stranger, and a folder of which nothing is known
+    ]
+    for number in range(ANCESTORS_MAX):
+        node.apply(RefoundOp(f"again-{number}", f"key-{number}"), now_ms=0)
+    assert len(registry.lineage.ancestors) == ANCESTORS_MAX
+    node.close()
+
+
+def test_below_its_level_a_successor_is_another_cluster_and_no_more() -> None:
+    rig = Rig()
+    rig.one(FIRST)
+    before = rig.machine.registry.cluster_key
+    rig.one(RefoundOp("games-2"))
+    registry = rig.machine.registry
+    assert registry.cluster_key not in (before, None) and registry.lineage.ancestors == ()

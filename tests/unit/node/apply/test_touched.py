@@ -1,0 +1,81 @@
+"""Whoever waits for a space hears of each entry that may have changed it, and of few others."""
+
+from __future__ import annotations
+
+import pytest
+
+from lastgood_server.node.log.commands import (
+    AbortUpdateOp,
+    ConfirmUpdateOp,
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    KvOp,
+    KvStep,
+    OpenUpdateOp,
+    OwnedAdoptOp,
+    OwnedTx,
+    RaiseLevel,
+    RestoreSpaceOp,
+    RollbackOp,
+    RollbackSpacesOp,
+    TakeOverOp,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+)
+from lastgood_server.node.log.levels import LEVEL, Build
+from tests.unit.node.rig import Rig
+
+WRITE = [(0, memoryview(b"x"))]
+STEPS = (
+    (TakeSnapshotsOp(["a", "b"], label="good"), set()),
+    (Tx("a", WRITE), {"a"}),
+    (KvOp([KvStep("set", "a", b"1")]), set()),
+    (Tick(), set()),
+    (RollbackOp("a", "@good"), {"a"}),
+    (TakeOverOp("b"), {"b"}),
+    (OwnedTx("b", WRITE, owner=99), {"b"}),
+    (OwnedAdoptOp("b", "a", "1", owner=99), {"b"}),
+    (OpenUpdateOp("v2", 500, ["a", "b"]), {"a", "b"}),
+    (ConfirmUpdateOp(1), {"a", "b"}),
+    (OpenUpdateOp("v3", 500, ["a"]), {"a"}),
+    (AbortUpdateOp(2), {"a"}),
+    (OpenUpdateOp("v4", 500, prefix="a"), None),
+    (ConfirmUpdateOp(3), None),
+    (DeleteSpaceOp("a"), {"a"}),
+    (RestoreSpaceOp("a"), {"a"}),
+    (RollbackSpacesOp("@good", "a"), None),
+)
+
+
+def test_each_operation() -> None:
+    rig = Rig()
+    rig.one(RaiseLevel(Build(LEVEL, "0.4.0")))
+    rig.apply(CreateSpaceOp("a"), CreateSpaceOp("b"))
+    told: list[set[str] | None] = []
+    rig.machine.on_spaces(told.append)
+    for operation, names in STEPS:
+        rig.one(operation)
+        assert told.pop() == names, operation
+        assert told == []
+
+
+def test_a_deadline_is_heard_of() -> None:
+    rig = Rig()
+    rig.apply(CreateSpaceOp("a"), OpenUpdateOp("v2", 500, ["a"]))
+    told: list[set[str] | None] = []
+    rig.machine.on_spaces(told.append)
+    rig.now_ms += 1_000
+    rig.one(Tick())
+    assert told == [None] and rig.machine.space("a").state == "active"
+
+
+@pytest.mark.parametrize("entries", [1, 3])
+def test_one_entry_tells_of_all_its_spaces(entries: int) -> None:
+    rig = Rig()
+    rig.apply(CreateSpaceOp("a"), CreateSpaceOp("b"))
+    told: list[set[str] | None] = []
+    rig.machine.on_spaces(told.append)
+    for _ in range(entries):
+        rig.apply(Tx("a", WRITE), Tx("b", WRITE), Tx("a", WRITE))
+    assert told == [{"a", "b"}] * entries

@@ -1,0 +1,216 @@
+"""Rows of the checkpoint are those of docs/format.md. File: tests/golden/node/checkpoint-rows.txt."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from struct import unpack_from
+from zlib import crc32
+
+import msgspec
+import pytest
+from blake3 import blake3
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from lastgood_server.node.checkpoint.rows import (
+    LEAF,
+    LZ4_BLOCK,
+    RAW_BLOCK,
+    SPACE,
+    TABLES,
+    are_sealed,
+    pack_leaf,
+    seal,
+    unpack_leaf,
+    unseal,
+)
+from lastgood_server.node.log.commands import (
+    AbortUpdateOp,
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    Key,
+    KvOp,
+    KvStep,
+    OpenSessionOp,
+    OpenUpdateOp,
+    RaiseLevel,
+    RestoreSpaceOp,
+    RollbackOp,
+    Seat,
+    StagePart,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+)
+from lastgood_server.node.log.levels import NAMES, PACKED, Build
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.pages.heap import HeapSet
+from lastgood_server.node.pages.page_table import FROZEN, Leaf
+from lastgood_server.node.state.roots import hash_leaf
+from lastgood_server.wal.checks import Corrupt
+from lastgood_server.wal.disk import RealDisk
+from tests.unit.node.durable import DurableNode
+from tests.unit.node.rig import HEAP_OPTIONS
+
+GOLDEN = Path(__file__).parents[3] / "golden" / "node" / "checkpoint-rows.txt"
+
+
+def every_kind_of_row(folder: Path) -> DurableNode:
+    node = DurableNode(str(folder), [])
+    node.apply(CreateSpaceOp("a"), OpenSessionOp(), now_ms=1_000)
+    node.apply(
+        Tx("a", [(0, memoryview(b"page 0")), (5000, memoryview(b"page 1"))], ident=Key("k", b"f" * 16)), now_ms=1_001
+    )
+    node.apply(TakeSnapshotsOp(["a"], label="base", pin="me"), now_ms=1_002)
+    node.apply(Tx("a", [(0, memoryview(b"PAGE"))], ident=Seat(1, 1, 1)), now_ms=1_003)
+    node.apply(RollbackOp("a", snapshot="1"), now_ms=1_004)
+    node.apply(OpenUpdateOp("v2", 5_000, ["a"], epoch=2), now_ms=1_004)
+    node.apply(AbortUpdateOp(1, "a", reason="red"), OpenUpdateOp("v3", 5_000, prefix="a"), now_ms=1_005)
+    node.apply(StagePart("s", 0, [(7, memoryview(b"staged"))]), now_ms=1_005)
+    for identity in node.machine.registry.by_name["a"].snapshots:
+        node.machine.on_root(1, identity, lambda root: None)  # as answers do
+    node.checkpoint()
+    return node
+
+
+def listing(node: DurableNode, tables: Iterable[str] = TABLES) -> str:
+    store = node.storage.store
+    lines = [f"{table} {key.hex()} {value.hex()}" for table in tables for key, value in store.rows(table)]
+    return "\n".join(lines) + "\n"
+
+
+def test_rows(tmp_path):
+    node = every_kind_of_row(tmp_path / "n")
+    found = listing(node)
+    assert {line.split()[0] for line in found.splitlines()} == set(TABLES) - {
+        "author",
+        "clock",
+        "kv",
+        "kv_author",
+        "kv_log",
+        "mark",
+    }
+    assert found == GOLDEN.read_text(), "the checkpoint is written differently now: that needs a new version"
+
+
+def test_rows_of_keys(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [])
+    node.apply(RaiseLevel(Build(2, "0.2.0")), now_ms=1_000)
+    node.apply(KvOp([KvStep("set", "a/b", b"\x00\xff", 2**64 - 1), KvStep("set", "c", b"1")]), now_ms=1_001)
+    node.apply(KvOp([KvStep("set", "a/b", b"2"), KvStep("delete", "c")]), now_ms=1_002)
+    node.checkpoint()
+    expected = (GOLDEN.parent / "checkpoint-kv.txt").read_text()
+    assert listing(node, ("kv", "kv_log")) == expected, "keys are written differently now: that needs a new version"
+
+
+def test_rows_of_marks(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [], limits=StateLimits(update_spaces_max=1))
+    node.apply(RaiseLevel(Build(3, "0.3.0")), now_ms=1_000)
+    node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1_001)
+    node.apply(TakeSnapshotsOp(prefix="", label="good"), OpenUpdateOp("v2", 5_000, prefix=""), now_ms=1_002)
+    node.apply(Tx("a", [(0, b"bad")]), AbortUpdateOp(1, reason="red"), now_ms=1_003)
+    node.checkpoint()
+    expected = (GOLDEN.parent / "checkpoint-marks.txt").read_text()
+    assert listing(node, ("mark",)) == expected, "bulk operations are written differently now: that needs a new version"
+
+
+def test_rows_of_the_clock(tmp_path):
+    """And when a space was deleted, came back, and was deleted again."""
+    node = DurableNode(str(tmp_path / "n"), [])
+    node.apply(RaiseLevel(Build(NAMES, "0.4.0")), now_ms=1_000)
+    node.apply(CreateSpaceOp("a"), DeleteSpaceOp("a"), now_ms=1_001)
+    node.apply(RestoreSpaceOp("a"), now_ms=2_500)
+    node.apply(DeleteSpaceOp("a"), now_ms=2_501)
+    node.apply(Tick(), now_ms=2_502)
+    node.checkpoint()
+    expected = (GOLDEN.parent / "checkpoint-clock.txt").read_text()
+    assert listing(node, ("clock", "space")) == expected, "times are written differently now: that needs a new version"
+
+
+def test_a_leaf_by_hand(tmp_path):
+    """docs/format.md read by a second implementation."""
+    rows = [line.split() for line in GOLDEN.read_text().splitlines()]
+    key, stored = next((bytes.fromhex(key), bytes.fromhex(value)) for table, key, value in rows if table == LEAF)
+    assert int.from_bytes(stored[-4:], "big") == crc32(stored[:-4], crc32(key))
+    value = stored[:-4]
+    assert value[0] == 12 and value[1] == LZ4_BLOCK
+    pages, block_bytes = int.from_bytes(value[2:4], "big"), int.from_bytes(value[4:8], "big")
+    assert pages == 2 and len(value) == 8 + block_bytes + pages * 16 + 16
+    leaf = unpack_leaf(unseal("p", LEAF, key, stored), "p")
+    assert leaf.page_size == 4096 and len(leaf.slots) == 2 and leaf.digest == value[-16:]
+
+
+def test_a_leaf_that_does_not_compress(tmp_path):
+    disk = RealDisk()
+    disk.makedirs(str(tmp_path / "h"))
+    heap = HeapSet(disk, str(tmp_path / "h"), **HEAP_OPTIONS).get(4096)
+    heap.ensure(256)
+    noise = (tmp_path / "noise").read_bytes() if (tmp_path / "noise").exists() else disk.entropy(2048 + 1024)
+    slots = b"".join(heap.alloc().to_bytes(4, "little") for _ in range(256))
+    leaf = Leaf(heap, bytearray(noise[:2048] + slots + noise[2048:]), FROZEN)
+    hash_leaf(heap, leaf)
+    raw = pack_leaf(leaf)
+    stored = unpack_leaf(memoryview(raw), "p")
+    assert stored.block == bytes(leaf.block) and stored.digest == leaf.digest
+    assert raw[1] in (RAW_BLOCK, LZ4_BLOCK) and len(stored.digests) == 256
+
+
+def test_rows_of_packed_spaces(tmp_path):
+    """From level PACKED on a small space is one row, with its snapshots and all that its undo records hold."""
+    node = DurableNode(str(tmp_path / "n"), [])
+    node.apply(RaiseLevel(Build(PACKED, "0.3.0")), now_ms=1_000)
+    node.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(b"page 0")), (5000, memoryview(b"page 1"))]), now_ms=1_001)
+    node.apply(TakeSnapshotsOp(["a"], label="base", ttl_ms=9_000), now_ms=1_002)
+    node.apply(Tx("a", [(0, memoryview(b"PAGE"))]), RollbackOp("a", snapshot="1"), now_ms=1_003)
+    node.checkpoint()
+    assert not list(node.storage.store.rows(LEAF))
+    expected = (GOLDEN.parent / "checkpoint-packed.txt").read_text()
+    assert listing(node, (SPACE,)) == expected, "spaces are packed differently now: that needs a new version"
+
+
+def test_a_packed_space_by_hand(tmp_path):
+    """docs/format.md read by a second implementation."""
+    _, key, stored = (GOLDEN.parent / "checkpoint-packed.txt").read_text().split()
+    raw = bytes.fromhex(stored)
+    assert int.from_bytes(raw[-4:], "big") == crc32(raw[:-4], crc32(bytes.fromhex(key)))
+    version, special, retains, snapshots, live, taken, kept, lasting_bytes, retained_bytes, counted = unpack_from(
+        "<BBBBHHHIQQ", raw
+    )
+    assert (version, special, retains, snapshots, live, taken, kept) == (1, 1, 1, 2, 2, 4, 2)
+    assert 0 <= retained_bytes < counted
+    shift, leaves, records, first_lvc = unpack_from("<BBIQ", raw, 30)
+    assert (shift, leaves, records, first_lvc) == (12, 1, 3, 1)
+    assert unpack_from("<IB", raw, 156) == (0, 2), "the entries of leaf 0"
+    slots_at = 156 + 5 + 12 * live
+    records_at = slots_at + 4 * live
+    lasting_at = records_at + 44 * records
+    places = [unpack_from("<QQIIQQI", raw, at) for at in range(records_at, lasting_at, 44)]
+    assert [place[0] >> 12 for place in places] == [2, 4, 4] and sum(place[4] for place in places) == counted
+    others_at = lasting_at + lasting_bytes
+    rest_at, pages_at = others_at + 4 * (taken + kept), len(raw) - 4 - 16 - 16 * (live + taken + kept)
+    name_bytes, policy_bytes = raw[lasting_at : lasting_at + 2]
+    policy_at = lasting_at + 2 + name_bytes
+    assert raw[lasting_at + 2 : policy_at] == b"a"
+    assert len(msgspec.msgpack.decode(raw[policy_at : policy_at + policy_bytes])) == 8
+    *_, tables, facts = msgspec.msgpack.decode(raw[policy_at + policy_bytes : others_at])
+    assert [len(said) // 12 for table in tables for _, said in table] == [2, 2] and len(facts) == snapshots
+    roots, retained = msgspec.msgpack.decode(raw[rest_at:pages_at])
+    assert ([root is not None for root in roots], [lvc for lvc, _ in retained]) == ([True, False], [3])
+    slots = unpack_from(f"<{live}I", raw, slots_at) + unpack_from(f"<{taken}I", raw, others_at)
+    hasher = blake3(derive_key_context="lastgood v1 small space")
+    hasher.update(raw[30:slots_at] + raw[lasting_at:others_at] + raw[pages_at : pages_at + 16 * len(slots)])
+    hasher.update(bytes(slot != 0 for slot in slots))
+    assert hasher.digest(length=16) == raw[-20:-4]
+
+
+@settings(max_examples=200)
+@given(st.binary(max_size=20), st.binary(max_size=200), st.data())
+def test_a_sealed_value_shows_every_change(key, value, data):
+    stored = bytearray(seal(key, value))
+    assert unseal("p", "t", key, bytes(stored)) == value
+    assert are_sealed([key, key], [bytes(stored), bytes(stored)])
+    stored[data.draw(st.integers(0, len(stored) - 1))] ^= 1 << data.draw(st.integers(0, 7))
+    with pytest.raises(Corrupt):
+        unseal("p", "t", key, bytes(stored))
+    assert not are_sealed([key, key], [seal(key, value), bytes(stored)])

@@ -1,0 +1,389 @@
+"""The bytes of commands, undo records and digests are those of docs/format.md. Files: tests/golden/node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+from blake3 import blake3
+
+from lastgood.api.operation import Author
+from lastgood_server.node.log.commands import (
+    AbortUpdateOp,
+    AbsenceOp,
+    AdoptOp,
+    Audit,
+    Authored,
+    BadCommand,
+    BulkSnapshotOp,
+    Configure,
+    ConfirmUpdateOp,
+    CreateSpaceOp,
+    DeleteCopyOp,
+    DeleteSnapshotOp,
+    DeleteSpaceOp,
+    ExtendUpdateOp,
+    GrowUpdateOp,
+    HolderRecord,
+    InitCluster,
+    Key,
+    KvOp,
+    KvStep,
+    OpenHeldUpdateOp,
+    OpenSessionOp,
+    OpenUpdateOp,
+    OwnedAdoptOp,
+    OwnedTx,
+    PastMoment,
+    PinSnapshotOp,
+    PrepareSpacesOp,
+    PurgeOp,
+    RaiseLevel,
+    Recalled,
+    RecallOp,
+    RecallSpacesOp,
+    Replacement,
+    ReplaceSpacesOp,
+    RestoreSpaceOp,
+    RollbackKvOp,
+    RollbackOp,
+    RollbackSpacesOp,
+    Seat,
+    SetPolicyOp,
+    StagePart,
+    TakeOverOp,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+    UndoKvOp,
+    WithCaller,
+    configuration_of,
+    decode_command,
+    encode_command,
+    level_of,
+)
+from lastgood_server.node.log.levels import TAILS, Build
+from lastgood_server.node.log.members import Configuration, MemberRecord
+from lastgood_server.node.pages.damage import LocalCorruption
+from lastgood_server.node.pages.digest import leaf_digest, page_digest, root_digest, zero_leaf_digest
+from lastgood_server.node.tables.events import EventRecord
+from lastgood_server.node.undo.record import KEEPS_TAIL, ROLLBACK, SETS_SIZE, TX, decode_record
+from tests.unit.node.rig import Rig
+
+CONFIGURATION = Configuration(
+    4,
+    (
+        MemberRecord("n1", "aa", "h1:7811", "h1:7821", "http://h1:7801"),
+        MemberRecord("n4", "", "h4:7811", "h4:7821", "http://h4:7801", False, 4),
+    ),
+)
+GOLDEN = Path(__file__).parents[3] / "golden" / "node"
+
+
+def golden(name: str, found: bytes) -> None:
+    assert (GOLDEN / name).read_bytes() == found, f"{name} is written differently now: that needs a new version"
+
+
+def every_operation() -> bytes:
+    operations = [
+        InitCluster("c-1", {"n1": "aa", "n2": "bb"}, {"keys_max": 10}),
+        CreateSpaceOp("a", Key("key", b"\x01" * 16), 4096, 100, {"ring": 3, "ttl_s": None, "dirty_ratio": 0.5}),
+        CreateSpaceOp("b", from_space="a", from_snapshot="@v1", label="begun"),
+        Tx("a", [(5, b"bytes"), (70_000, b"\x00\xff")], Seat(1, 2, 1), 1, 0, (1, 1, 0), {3: 0}, 9000, "mine", "up", 1),
+        StagePart("up", 0, [(1, b"part")]),
+        TakeSnapshotsOp(["a", "b"], None, Key("k2", b"\x02" * 16), "v1", "full", 5000, "default", 1),
+        TakeSnapshotsOp(prefix="a"),
+        DeleteSnapshotOp("a", "1", None, 2),
+        PinSnapshotOp("a", "@v1", "zoe", False),
+        RollbackOp("a", "@v1", None, None, 1, 7, "why"),
+        RollbackOp("a", to_lvc=3),
+        DeleteSpaceOp("a", epoch=4),
+        OpenSessionOp(),
+        Tick(),
+    ]
+    return encode_command(operations, stamp_ms=0x0102030405, wall_ms=0x060708090A)
+
+
+def test_commands():
+    raw = every_operation()
+    golden("command-every-operation.bin", raw)
+    command = decode_command((GOLDEN / "command-every-operation.bin").read_bytes())
+    assert encode_command(command.operations, stamp_ms=command.stamp_ms, wall_ms=command.wall_ms) == raw
+
+
+def test_an_audit():
+    raw = encode_command([Audit()], stamp_ms=1, wall_ms=2)
+    golden("command-audit.bin", raw)
+    assert decode_command(raw).operations == [Audit()]
+
+
+def test_an_adoption():
+    adopt = AdoptOp("a", ".receive-" + "0a" * 16, "7", Key("k", b"\x04" * 16), 3, 9, "why", "come")
+    raw = encode_command([adopt, AdoptOp("a", "b", "@v1")], stamp_ms=1, wall_ms=2)
+    golden("command-adopt.bin", raw)
+    assert decode_command(raw).operations == [adopt, AdoptOp("a", "b", "@v1")]
+
+
+def test_recall():
+    recall = RecallOp("a", ".receive-" + "0a" * 16, "7", Key("k", b"\x04" * 16), 3, 9, "why", None, 5)
+    raw = encode_command([recall], stamp_ms=1, wall_ms=2)
+    golden("command-recall.bin", raw)
+    assert decode_command(raw).operations == [recall]
+
+
+def update_operations() -> bytes:
+    operations = [
+        OpenUpdateOp("v2", 5000, ["a", "b"], None, Key("k", b"\x05" * 16)),
+        OpenUpdateOp("v2", 5000, prefix="room-", epoch=3),
+        ConfirmUpdateOp(7, "a", Seat(1, 2, 1), 3),
+        AbortUpdateOp(7, None, None, None, "health check is red"),
+    ]
+    return encode_command(operations, stamp_ms=1, wall_ms=2)
+
+
+def test_updates():
+    raw = update_operations()
+    golden("command-updates.bin", raw)
+    command = decode_command(raw)
+    assert encode_command(command.operations, stamp_ms=1, wall_ms=2) == raw
+
+
+def test_a_held_update():
+    opened = OpenHeldUpdateOp("v2", 5000, ["a"], None, Key("k", b"\x05" * 16), 3, HolderRecord("me", 1000), "a/")
+    raw = encode_command([opened], stamp_ms=1, wall_ms=2)
+    golden("command-held-update.bin", raw)
+    assert decode_command(raw).operations == [opened]
+
+
+def test_an_extended_update():
+    steps = [KvStep("cas", "route/a/current", b"v2", 0, 7)]
+    extended = ExtendUpdateOp(3, 5000, ["a"], True, Key("k", b"\x05" * 16), steps, "10 %")
+    raw = encode_command([extended], stamp_ms=1, wall_ms=2)
+    golden("command-extend-update.bin", raw)
+    assert decode_command(raw).operations == [extended]
+
+
+def test_many_spaces():
+    ident, steps = Key("k", b"\x05" * 16), [KvStep("cas", "route/a/current", b"v2", 0, 7)]
+    operations = [
+        RestoreSpaceOp("a", WithCaller("ci"), 7),
+        PurgeOp(),
+        GrowUpdateOp(3, 5000, "room-", 1_000, ["room-7"], ident, steps, "10 %"),
+        RollbackSpacesOp("update:7", "room-", True, ident, "why", "room-", steps),
+        RollbackSpacesOp("@good"),
+        BulkSnapshotOp("room-", 7),
+        RecallSpacesOp(9, [Recalled(6, 8, 5, 4, [(2, memoryview(b"ab"))])], "part", 1),
+        RollbackSpacesOp("then", "room-", then=PastMoment(9, 7, 8)),
+        AbsenceOp("n3", 63_000, "refused"),
+    ]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-many.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_replacements():
+    one = Replacement(7, 5, 3, 4, (0,), b"packed", 2)
+    replace = ReplaceSpacesOp(
+        "its last good state", [one], {4096: 3}, "room-", "gold", WithCaller("ci"), "why", "s", 1, [9]
+    )
+    operations = [replace, PrepareSpacesOp(9, [one], {4096: 3})]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-replace.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_an_owner():
+    operations = [
+        TakeOverOp("a", WithCaller("ci"), 7, leave=True),
+        OwnedTx("a", [(5, memoryview(b"new"))], Seat(3, 4, 2), 7, size=9, owner=7),
+        OwnedAdoptOp("a", "b", "@v1", WithCaller("ci"), 7, owner=7),
+    ]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-owner.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_a_copy():
+    operations = [DeleteCopyOp("a", WithCaller("ci"), 7)]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-copy.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_keys():
+    steps = [KvStep("set", "a/b", b"\x00\xff", 2**64 - 1), KvStep("cas", "c", b"1", 0, 7), KvStep("delete-tree", "d/")]
+    turn = RollbackKvOp("a/", 7, WithCaller("ci"), "why")
+    operations = [KvOp(steps, Key("k", b"\x08" * 16)), KvOp(steps[:1]), turn]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-kv.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_undo_of_keys():
+    operations = [UndoKvOp("a/", 7, WithCaller("ci"), "why")]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-kv-undo.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_who_asks():
+    operations = [
+        RollbackOp("a", "@v1", ident=WithCaller("operators", Key("k", b"\x07" * 16))),
+        DeleteSpaceOp("a", WithCaller("ci", Seat(1, 2, 1))),
+        DeleteSpaceOp("b", WithCaller("ci")),
+    ]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-asker.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_authors():
+    operations = [
+        Tx("a", [(0, memoryview(b"ab"))], ident=Authored(7, Seat(1, 2, 1))),
+        RollbackOp("a", "@v1", ident=Authored(Author("ann", "shop 1.2", "10.0.0.7"), Key("k", b"\x07" * 16))),
+        DeleteSpaceOp("b", Authored(Author(None, "curl/8.5", "::1"))),
+    ]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-authored.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_a_policy():
+    change = SetPolicyOp("a", {"ring": 3, "ttl_s": None}, Key("k", b"\x06" * 16), 3)
+    raw = encode_command([change], stamp_ms=1, wall_ms=2)
+    golden("command-policy.bin", raw)
+    assert decode_command(raw).operations == [change]
+
+
+def test_a_configuration():
+    configure = Configure(CONFIGURATION, Key("k", b"\x03" * 16))
+    raw = encode_command([configure], stamp_ms=1, wall_ms=2)
+    golden("command-configure.bin", raw)
+    assert raw[1] == 1, "consensus finds it by its header"
+    assert decode_command(raw).operations == [configure] and configuration_of(raw) == configure
+    assert configuration_of(every_operation()) is None
+    for flags in (0, 2, 3):
+        with pytest.raises(BadCommand):
+            decode_command(raw[:1] + bytes([flags]) + raw[2:])
+    with pytest.raises(BadCommand):  # it stands alone
+        decode_command(encode_command([configure, Tick()], stamp_ms=1, wall_ms=2))
+
+
+def test_a_level():
+    raised = RaiseLevel(Build(2, "0.2.0"))
+    raw = encode_command([raised], stamp_ms=1, wall_ms=2)
+    golden("command-level.bin", raw)
+    assert raw[1] == 2, "a build that can't do the level finds it by its header"
+    assert decode_command(raw).operations == [raised] and level_of(raw) == raised.build
+    assert level_of(every_operation()) is None and configuration_of(raw) is None
+    for wrong in (raw[:1] + b"\0" + raw[2:], encode_command([raised, Tick()], stamp_ms=1, wall_ms=2)):
+        with pytest.raises(BadCommand):
+            decode_command(wrong)
+
+
+@pytest.mark.parametrize("at", [0, 1, 3])
+def test_a_command_of_another_version_is_refused(at):
+    raw = bytearray(every_operation())
+    raw[at] ^= 3
+    with pytest.raises(BadCommand):
+        decode_command(bytes(raw))
+
+
+def records() -> list[memoryview]:
+    rig = Rig()
+    rig.apply(CreateSpaceOp("a"))
+    rig.apply(Tx("a", [(4090, b"0123456789")]), TakeSnapshotsOp(["a"]))
+    rig.apply(Tx("a", [(4092, b"abcdefghij"), (0, b"x")], size=4094, tx_id="mine"))
+    rig.apply(RollbackOp("a", snapshot="1"))
+    registry = rig.machine.registry
+    return [registry.book.raw(registry.by_name["a"].window, lvc) for lvc in (1, 2, 3)]
+
+
+def test_undo_records():
+    found = records()
+    golden("undo-records.bin", b"".join(found))
+    first, second, turn = [decode_record(raw) for raw in found]
+    heads = [record.head for record in (first, second, turn)]
+    assert [(head.kind, head.lvc, head.seq) for head in heads] == [(TX, 1, 1), (TX, 2, 2), (ROLLBACK, 3, 5)]
+    assert [head.size_before for head in heads] == [0, 4100, 4094]
+    assert (first.tx_id, second.tx_id) == ("2-0", "mine")
+    assert (heads[1].flags, heads[1].size_after, heads[1].seq_stop) == (SETS_SIZE, 4094, 5)
+    assert [(image.offset, image.length, bytes(image.before)) for image in second.ranges] == [
+        (4092, 10, b"23456789"),
+        (0, 1, b"\0"),
+    ]
+    assert turn.rollback == (2, 1, 1, 2, 2)
+
+
+def test_an_undo_record_of_a_shorter_last_page():
+    """From level 3 on it has the bytes that were cut off. They take no log_seq of their own."""
+    rig = Rig()
+    rig.one(RaiseLevel(Build(TAILS, "")))
+    rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")]), Tx("a", [(1, b"ab")], size=5))
+    raw = rig.machine.registry.book.raw(rig.machine.registry.by_name["a"].window, 2)
+    golden("undo-record-tail.bin", bytes(raw))
+    record = decode_record(raw)
+    assert (record.head.flags, record.head.seq, record.head.seq_stop) == (SETS_SIZE | KEEPS_TAIL, 2, 4)
+    assert [(image.offset, image.length, bytes(image.before)) for image in record.ranges] == [
+        (1, 2, b"12"),
+        (5, 5, b"56789"),
+    ]
+    assert record.written == record.ranges[:1]
+
+
+def test_an_undo_record_of_another_version_is_refused():
+    raw = bytearray(records()[0])
+    raw[7] ^= 2
+    with pytest.raises(LocalCorruption, match="version"):
+        decode_record(memoryview(bytes(raw)))
+
+
+def story_events() -> bytes:
+    """One event of each type that apply makes."""
+    rig = Rig()
+    rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x")]), TakeSnapshotsOp(["a"], label="v1", ttl_ms=10))
+    rig.apply(Tx("a", [(0, b"y")]), RollbackOp("a", "@v1", reason="bad"))
+    rig.now_ms += 10
+    rig.apply(OpenUpdateOp("v2", 10, ["a"]))
+    rig.apply(ConfirmUpdateOp(1))
+    rig.apply(OpenUpdateOp("v3", 10, ["a"]))
+    rig.apply(AbortUpdateOp(2, reason="red"), OpenUpdateOp("v4", 10, ["a"]))
+    rig.now_ms += 10
+    rig.apply(Tick())
+    return msgspec.msgpack.encode(rig.machine.events(0))
+
+
+def test_events():
+    golden("events.bin", story_events())
+    found = msgspec.msgpack.decode((GOLDEN / "events.bin").read_bytes(), type=list[EventRecord])
+    back = ["snapshot.created", "rollback.confirmed"]
+    opened = ["snapshot.created", "update.opened"]
+    types = ["snapshot.created", *back, "snapshot.expired", *opened, "update.confirmed", *opened, *back]
+    types += ["update.aborted", *opened, *back, "update.expired"]
+    assert [(event.seq, event.type) for event in found] == list(enumerate(types, 1))
+
+
+def test_digests():
+    def digest(context: str, content: bytes) -> bytes:
+        return blake3(content, derive_key_context=context).digest(length=16)
+
+    page = b"p" * 4096
+    assert page_digest(page) == digest("lastgood v1 page", page)
+    leaf = leaf_digest(page_digest(page) * 256)
+    assert leaf == digest("lastgood v1 leaf", page_digest(page) * 256)
+    root = root_digest(4096, 77, [(0, zero_leaf_digest(4096)), (3, leaf)])
+    body = (4096).to_bytes(8, "big") + (77).to_bytes(8, "big") + (3).to_bytes(8, "big") + leaf
+    assert root == digest("lastgood v1 root", body)
+    golden("digests.bin", page_digest(page) + leaf + root)
+
+
+if __name__ == "__main__":
+    GOLDEN.mkdir(exist_ok=True)
+    (GOLDEN / "command-every-operation.bin").write_bytes(every_operation())
+    (GOLDEN / "command-updates.bin").write_bytes(update_operations())
+    (GOLDEN / "undo-records.bin").write_bytes(b"".join(records()))
+    (GOLDEN / "events.bin").write_bytes(story_events())
+    page = page_digest(b"p" * 4096)
+    leaf = leaf_digest(page * 256)
+    (GOLDEN / "digests.bin").write_bytes(page + leaf + root_digest(4096, 77, [(3, leaf)]))

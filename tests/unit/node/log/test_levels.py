@@ -1,0 +1,140 @@
+"""Feature levels in the state: raised by the log, kept by checkpoints, told apart by digests, refused where unknown."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from lastgood_server.node.checkpoint.recovery import open_storage
+from lastgood_server.node.checkpoint.rows import HEAD_KEY, STATE, CheckpointHead, unseal
+from lastgood_server.node.log.commands import Audit, CreateSpaceOp, RaiseLevel
+from lastgood_server.node.log.levels import FIRST, LEVEL, Build, NewerLevel
+from lastgood_server.node.log.limits import SPACES_MAX, StateLimits
+from lastgood_server.node.pages.heap import HeapSet
+from lastgood_server.node.state.audit import Auditor
+from lastgood_server.node.state.image import Raised, StateMeta
+from lastgood_server.wal.disk import RealDisk
+from tests.unit.node.durable import LIMITS, UNDO, DurableNode
+from tests.unit.node.rig import HEAP_OPTIONS
+
+GOLDEN = Path(__file__).parents[3] / "golden" / "node" / "checkpoint-raised.txt"
+SECOND, THIRD = Build(2, "0.2.0"), Build(3, "0.3.0")
+
+
+def raised(folder: Path, build: Build = SECOND) -> DurableNode:
+    node = DurableNode(str(folder), [])
+    node.apply(CreateSpaceOp("a"), now_ms=1_000)
+    node.apply(RaiseLevel(build), now_ms=0)
+    node.checkpoint()
+    return node
+
+
+def head(node: DurableNode) -> bytes:
+    store = node.storage.store
+    return bytes(unseal(store.path, STATE, HEAD_KEY, store.get(STATE, HEAD_KEY) or b""))
+
+
+def files(folder: Path) -> dict[str, str]:
+    found = [path for path in sorted(folder.rglob("*")) if path.is_file() and path.name != "lock.mdb"]
+    return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in found}
+
+
+def reopen(folder: Path, build: Build) -> None:
+    disk = RealDisk()
+    heaps = HeapSet(disk, f"{folder}/heap", **HEAP_OPTIONS)
+    try:
+        storage = open_storage(disk, str(folder), heaps, undo_config=UNDO, ballast_bytes=0, build=build)
+        storage.store.close()
+        storage.undo.close()
+    finally:
+        heaps.close()
+
+
+def test_it_goes_up_only(tmp_path):
+    node = DurableNode(str(tmp_path), [])
+    registry = node.machine.registry
+    assert registry.level == 1 and registry.needs == FIRST
+    for build, level in ((THIRD, 3), (SECOND, 3), (THIRD._replace(release="0.4.0"), 3), (Build(4, "1.0"), 4)):
+        node.apply(RaiseLevel(build), now_ms=0)
+        assert registry.level == level
+    assert registry.needs == Build(4, "1.0")
+
+
+def test_a_restart_knows_it_from_the_checkpoint_and_from_the_log(tmp_path):
+    node = raised(tmp_path)
+    log = node.log
+    node.close()
+    node = DurableNode(str(tmp_path), log, build=THIRD)
+    assert node.replayed == 0 and node.machine.registry.needs == SECOND
+    node.apply(RaiseLevel(THIRD), now_ms=0)
+    node.close()
+    node = DurableNode(str(tmp_path), log, build=THIRD)
+    assert node.replayed == 1 and node.machine.registry.needs == THIRD
+    assert node.machine.registry.limits == msgspec.structs.replace(LIMITS, spaces_max=SPACES_MAX)
+
+
+def test_the_row_that_holds_it(tmp_path):
+    raw = head(raised(tmp_path))
+    assert raw.hex() == GOLDEN.read_text().strip(), "it is written differently now: that needs a new version"
+    assert msgspec.msgpack.decode(raw, type=CheckpointHead).meta.raised == Raised(SECOND, LIMITS)
+
+
+def test_a_release_without_levels_refuses_the_state(tmp_path):
+    """It would go on with it in the old way."""
+
+    class FirstMeta(msgspec.Struct, array_like=True):
+        applied_index: int
+        applied_term: int
+        now_ms: int
+        counter: int
+        cluster_id: str | None
+        incarnations: dict[str, str]
+        limits: StateLimits
+
+    meta = msgspec.msgpack.decode(head(raised(tmp_path / "a")))[-1]
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(meta, FirstMeta)
+    node = DurableNode(str(tmp_path / "b"), [])
+    node.apply(CreateSpaceOp("a"), now_ms=1_000)
+    node.checkpoint()
+    assert msgspec.convert(msgspec.msgpack.decode(head(node))[-1], FirstMeta).limits == LIMITS
+
+
+def test_a_build_that_cannot_do_it_leaves_the_files_alone(tmp_path):
+    newer = Build(LEVEL + 1, "9.0.0")
+    raised(tmp_path, newer).close()
+    reopen(tmp_path, newer)
+    before = files(tmp_path)
+    with pytest.raises(NewerLevel, match=rf"level is {LEVEL + 1}, this build can do 2: install lastgood >= 9\.0\.0"):
+        reopen(tmp_path, SECOND)
+    assert files(tmp_path) == before
+    reopen(tmp_path, newer)
+
+
+def digests(folder: Path, build: Build) -> list[bytes | None]:
+    """Of the audit and of the checkpoint of a state at that level."""
+    node = DurableNode(str(folder), [])
+    found: list[bytes | None] = []
+    node.machine.audit_with(Auditor(lambda task: task(), lambda task: task(), lambda _, digest: found.append(digest)))
+    node.apply(RaiseLevel(build), now_ms=0)
+    node.apply(Audit(), now_ms=0)
+    node.checkpoint()
+    return [*found, node.storage.base.digest]
+
+
+def test_audits_and_checkpoints_tell_levels_apart(tmp_path):
+    found = [digest for build in (FIRST, SECOND, THIRD) for digest in digests(tmp_path / str(build.level), build)]
+    assert None not in found and len(set(found)) == 6
+    assert digests(tmp_path / "again", SECOND) == found[2:4]
+
+
+@pytest.mark.parametrize("level", range(2, LEVEL + 1))
+def test_a_state_that_was_copied_is_stored_as_it_came(level: int) -> None:
+    """Also below the level that brought its newest members: digests cover these bytes, and older builds read them."""
+    limits = Raised(Build(level, "1.0"), StateLimits()).stored
+    meta = StateMeta(7, 1, 5, 0, "c", {}, limits, 0, 0, {}, 0)
+    raw = msgspec.msgpack.encode(meta)
+    assert msgspec.msgpack.encode(msgspec.msgpack.decode(raw, type=StateMeta)) == raw

@@ -1,0 +1,291 @@
+"""Long reads in slices: what comes between them changes nothing in what they answer, or ends them by name."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from lastgood_server.node.log.commands import (
+    AdoptOp,
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    OpenUpdateOp,
+    RollbackOp,
+    StagePart,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+    encode_command,
+)
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.machine import SPARE_BYTES
+from lastgood_server.node.pages.page_table import BATCH_LEAVES
+from lastgood_server.node.reads.pinned import PinnedVersion
+from lastgood_server.node.state.registry import SNAPSHOT_INTERVAL
+from lastgood_server.node.undo import window
+from lastgood_server.node.undo.window import CHUNK_BYTES
+from tests.unit.node.rig import Rig
+
+WRITES = 300
+LEAVES = 612
+PAGE = 4096
+
+
+def write(rig: Rig, chance: random.Random) -> None:
+    offset = chance.randrange(40 * PAGE)
+    rig.one(Tx("a", [(offset, memoryview(chance.randbytes(chance.randrange(1, 6000))))]))
+
+
+@pytest.fixture
+def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
+    """A space with a row of writes, a snapshot in the middle. Its records are read in a dozen pieces."""
+    monkeypatch.setattr(window, "JOINED_BYTES", 64 << 10)
+    made, chance = Rig(limits=StateLimits(undo_records_max=WRITES)), random.Random(7)
+    made.one(CreateSpaceOp("a"))
+    for number in range(WRITES):
+        write(made, chance)
+        if number == WRITES // 2:
+            made.one(TakeSnapshotsOp(["a"], label="middle"))
+    return made
+
+
+def drive(rig: Rig, slices, between=None):
+    """Runs slices to their answer; `between` after each. The answer and how many slices it took."""
+    for count, found in enumerate(slices):
+        if found is not None:
+            return found, count
+        if between is not None:
+            between()
+    raise AssertionError("no answer")
+
+
+def test_a_past_state_is_the_same_whatever_comes_between(rig: Rig) -> None:
+    lvc, chance = rig.machine.space("a").lvc - 200, random.Random(8)
+    expected = rig.bytes_of("a", at_lvc=lvc)
+    pinned, count = drive(rig, rig.machine.past_slices("a", lvc), lambda: write(rig, chance))
+    assert isinstance(pinned, PinnedVersion)
+    assert count > 3
+    assert (pinned.lvc, pinned.read(0, pinned.size)) == (lvc, expected)
+    assert rig.bytes_of("a", at_lvc=lvc) == expected
+
+
+def test_a_record_that_drops_out_before_it_was_reached_ends_it_by_name(rig: Rig) -> None:
+    lvc, chance = rig.machine.space("a").lvc - WRITES + 20, random.Random(9)
+    slices = rig.machine.past_slices("a", lvc)
+    found, _ = drive(rig, slices, lambda: [write(rig, chance) for _ in range(20)])
+    assert isinstance(found, Refusal)
+    assert found.code == "outside_window"
+
+
+def test_a_space_that_is_deleted_meanwhile_is_not_found(rig: Rig) -> None:
+    slices = rig.machine.past_slices("a", rig.machine.space("a").lvc - 200)
+    found, _ = drive(rig, slices, lambda: rig.one(DeleteSpaceOp("a")))
+    assert isinstance(found, Refusal)
+    assert found.code == "not_found"
+
+
+def test_dry_runs_and_differences_are_of_the_moment_they_began(rig: Rig) -> None:
+    chance = random.Random(10)
+    to_lvc = RollbackOp("a", to_lvc=rig.machine.space("a").lvc - 100)
+    expected = rig.machine.dry_run(to_lvc), rig.machine.diff("a", "1", "live")
+    first, count = drive(rig, rig.machine.dry_run_slices(to_lvc), lambda: write(rig, chance))
+    assert (first, count > 3) == (expected[0], True)
+    rig2 = rig.machine.diff("a", "1", "live")
+    second, _ = drive(rig, rig.machine.diff_slices("a", "1", "live"), lambda: write(rig, chance))
+    assert second == rig2
+
+
+def test_versions_are_listed_from_the_newest_down() -> None:
+    rig = Rig(limits=StateLimits(undo_records_max=6))
+    rig.one(CreateSpaceOp("a"))
+    for _ in range(6):
+        rig.one(Tx("a", [(0, b"abc"), (9, b"x")], tx_id="mine"))
+    rig.one(RollbackOp("a", to_lvc=4))
+
+    def listed(**asked):
+        return drive(rig, rig.machine.version_slices("a", **asked))[0]
+
+    top, *writes = listed()
+    assert (top.lvc, top.kind, top.to_lvc, top.bytes, top.size) == (7, "rollback", 4, 0, 10)
+    assert [(row.lvc, row.kind, row.tx_id, row.bytes, row.size) for row in writes] == [
+        (lvc, "write", "mine", 4, 10) for lvc in (6, 5, 4, 3, 2)
+    ]
+    assert [row.lvc for row in listed(before=7, step=2)] == [6, 4, 2]
+    assert [row.lvc for row in listed(step=3, limit=2)] == [7, 4]
+    assert listed(before=2) == []
+
+
+def test_a_list_of_versions_ends_where_records_drop_out_meanwhile(rig: Rig) -> None:
+    newest, chance = rig.machine.space("a").lvc, random.Random(11)
+    found, _ = drive(rig, rig.machine.version_slices("a", limit=1000), lambda: write(rig, chance))
+    assert [row.lvc for row in found] == list(range(newest, newest - len(found), -1))
+    assert 100 < len(found) < WRITES
+    slices = rig.machine.version_slices("a")
+    assert next(slices) is None
+    rig.one(DeleteSpaceOp("a"))
+    assert len(drive(rig, slices)[0]) == 1
+    assert drive(rig, rig.machine.version_slices("a"))[0].code == "not_found"
+
+
+def test_a_reader_that_goes_away_gives_its_slots_back(rig: Rig) -> None:
+    heap = rig.machine.registry.by_name["a"].heap
+    heap.collect()
+    before = heap.free_slots
+    slices = rig.machine.past_slices("a", rig.machine.space("a").lvc - 200)
+    for _ in range(3):
+        assert next(slices) is None
+    del slices
+    heap.collect()
+    assert heap.free_slots >= before
+
+
+def scattered() -> Rig:
+    """A space with a page in each of many leaves."""
+    made = Rig()
+    made.one(CreateSpaceOp("a"))
+    made.one(Tx("a", [(n << 20, memoryview(b"x%d" % n)) for n in range(LEAVES)]))
+    return made
+
+
+def test_a_lower_size_of_a_space_of_many_leaves_takes_slices() -> None:
+    """20,000 pages far apart kept the loop for half a second. The state is the same either way."""
+    lower = encode_command([Tx("a", [(5, memoryview(b"y"))], size=(7 << 20) + 1)], stamp_ms=1000, wall_ms=0)
+    rig, other = scattered(), scattered()
+    full = rig.machine.space("a")
+    sliced: list[int] = []
+    at_once: list[int] = []
+    done = rig.apply_raw(lower, sliced)
+    assert len(sliced) > 4
+    other.machine._monotonic_ms = lambda: 0.0  # a machine that is so quick that it needs none
+    assert other.apply_raw(lower, at_once) == done
+    assert not at_once
+    assert rig.machine.space("a") == other.machine.space("a")
+    assert (rig.machine.space("a").pages, rig.machine.space("a").size) == (8, (7 << 20) + 1)
+    assert rig.machine.pages("a", limit=1000) == other.machine.pages("a", limit=1000)
+    for made in (rig, other):
+        made.one(RollbackOp("a", to_lvc=1))
+        assert (made.machine.space("a").pages, made.machine.space("a").size) == (full.pages, full.size)
+        assert made.machine.read("a", 500 << 20, 4).data == b"x500"
+
+
+@pytest.mark.parametrize(
+    "then",
+    [TakeSnapshotsOp(["a"]), RollbackOp("a", snapshot="1"), OpenUpdateOp("v2", 1000, ["a"]), AdoptOp("a", "b", "1")],
+    ids=["snapshot", "rollback", "update", "adopt"],
+)
+def test_what_freezes_right_after_a_rollback_takes_slices(then) -> None:
+    """The rollback leaves the making of its leaves to whoever looks: 0.4 s in one step for 20,000 of them."""
+    rig = scattered()
+    rig.one(TakeSnapshotsOp(["a"]))
+    rig.apply(CreateSpaceOp("b", from_space="a", from_snapshot="1"), TakeSnapshotsOp(["b"]))
+    rig.one(Tx("a", [(n << 20, memoryview(b"new")) for n in range(LEAVES)]))
+    rig.one(RollbackOp("a", snapshot="1"))
+    steps: list[int] = []
+    (done,) = rig.apply_raw(encode_command([then], stamp_ms=1000, wall_ms=0), steps)
+    assert not isinstance(done, Refusal)
+    assert len(steps) > 3
+    assert rig.machine.read("a", 500 << 20, 4).data == b"x500"
+
+
+@pytest.mark.parametrize(
+    "begin",
+    [
+        lambda machine: machine.past_slices("a", machine.space("a").lvc),
+        lambda machine: machine.diff_slices("a", "1", "live"),
+        lambda machine: machine.dry_run_slices(RollbackOp("a", snapshot="1")),
+    ],
+    ids=["past", "difference", "dry run"],
+)
+def test_reads_right_after_a_rollback_take_slices_too(begin) -> None:
+    """As do snapshots that are due by themselves: half a second in one step for 20,000 leaves."""
+    rig = scattered()
+    rig.one(TakeSnapshotsOp(["a"]))
+    rig.one(Tx("a", [(n << 20, memoryview(b"new")) for n in range(LEAVES)]))
+    rig.one(RollbackOp("a", snapshot="1"))
+    registry = rig.machine.registry
+    space, slices = registry.by_name["a"], begin(rig.machine)
+    left = len(space.table.stamped)
+    next(slices)
+    assert 0 < left - len(space.table.stamped) <= BATCH_LEAVES
+    space.interval_due_ms = 2000
+    registry.set_timer(2000, SNAPSHOT_INTERVAL, space.uid)
+    steps: list[int] = []
+    rig.apply_raw(encode_command([Tick()], stamp_ms=2000, wall_ms=0), steps)
+    assert len(steps) > 3 and space.snapshot_lvc == space.lvc
+
+
+def test_a_difference_of_many_leaves_takes_slices() -> None:
+    """Their blocks were copied in one step: 0.2 s for 10,000 leaves."""
+    rig = scattered()
+    rig.one(TakeSnapshotsOp(["a"]))
+    rig.one(Tx("a", [(n << 20, memoryview(b"new")) for n in range(LEAVES)]))
+    found, count = drive(rig, rig.machine.diff_slices("a", "1", "live"))
+    assert found.pages_changed == LEAVES
+    assert count > found.pages_changed // BATCH_LEAVES
+
+
+LARGE = 3 * CHUNK_BYTES
+
+
+def staged(rig: Rig, block: bytes) -> None:
+    for part in range(3):
+        at = part * CHUNK_BYTES
+        rig.one(StagePart("s", part, [(at, memoryview(block)[at : at + CHUNK_BYTES])]))
+
+
+def test_going_back_over_one_large_transaction_takes_slices() -> None:
+    """It was read and undone in one step: 64 MiB kept the loop, and its heartbeats, for 0.3 to 0.4 s."""
+    made = Rig(limits=StateLimits(undo_bytes_total=1 << 30))
+    made.one(CreateSpaceOp("a"))
+    before = random.Random(4).randbytes(LARGE)
+    for block in (before, bytes(LARGE)):
+        staged(made, block)
+        made.one(Tx("a", [], stage="s", stage_parts=3))
+    pinned, count = drive(made, made.machine.past_slices("a", 1))
+    assert pinned.read(0, LARGE) == before
+    assert count > LARGE >> 20
+    steps: list[int] = []
+    made.apply_raw(encode_command([RollbackOp("a", to_lvc=1)], stamp_ms=2000, wall_ms=0), steps)
+    assert made.bytes_of("a") == before
+    assert len(steps) > 3
+
+
+def test_a_long_staged_commit_hands_its_record_over_in_pieces() -> None:
+    made = Rig(limits=StateLimits(undo_bytes_total=1 << 30))
+    made.one(CreateSpaceOp("a"))
+    size = LARGE
+    block = random.Random(3).randbytes(size)
+    made.one(Tx("a", [(0, memoryview(bytes(size)))]))
+    staged(made, block)
+    appends: list[int] = []
+    plain = made.undo.append
+    job_steps: list[int] = []
+
+    def append(record: bytes) -> int:
+        appends.append(len(job_steps))
+        return plain(record)
+
+    made.machine.registry.book.log.append = append  # type: ignore[method-assign]
+    made.apply_raw(encode_command([Tx("a", [], stage="s", stage_parts=3)], stamp_ms=2000, wall_ms=0), job_steps)
+    assert len(appends) == 4
+    assert len(set(appends)) > 1, "all in one step"
+    assert made.bytes_of("a") == block
+    made.one(RollbackOp("a", to_lvc=1))
+    assert made.bytes_of("a") == bytes(size)
+
+
+def test_a_read_of_the_past_leaves_the_disk_to_writes(rig: Rig) -> None:
+    """It took all that was left, for good, and every write after it was refused."""
+    heap, lvc = rig.machine.registry.by_name["a"].heap, rig.machine.space("a").lvc - 200
+    heap.collect()
+    heap.ensure(300)
+    taken = heap.take(heap.free_slots)
+    slots, rig.disk.capacity_bytes = heap.slots, rig.disk.used_bytes() + SPARE_BYTES
+    for found in (rig.machine.read("a", 0, 8, at_lvc=lvc), rig.machine.dry_run(RollbackOp("a", to_lvc=lvc))):
+        assert isinstance(found, Refusal) and found.code == "storage_full"
+    assert heap.slots == slots
+    heap.release(taken)
+    assert len(rig.machine.read("a", 0, 8, at_lvc=lvc).data) == 8, "free pages are there for it"
+    assert heap.slots == slots

@@ -1,0 +1,53 @@
+"""The changes that a rollback takes back, as a person counts them: rollbacks are none, and a way forward has none."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, RecallOp, RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.rollback.count import rolled_back
+from tests.effort import first
+from tests.unit.node.rig import Rig
+
+
+@pytest.mark.parametrize("seed", first(8, range(200)))
+def test_changes_are_counted_as_a_person_does(seed: int) -> None:
+    rig, rng = Rig(), random.Random(seed)
+    rig.one(RaiseLevel(Build(LEVEL, "new")))
+    rig.one(CreateSpaceOp("a", policy={"ring": 64}))
+    made: dict[int, frozenset[int]] = {0: frozenset()}  # LVC -> the changes that it has
+    snapshots: dict[int, int] = {}
+    for number in range(30):
+        now = rig.machine.space("a").lvc
+        chance = rng.random()
+        if chance < 0.6:
+            rig.one(Tx("a", [(0, memoryview(b"%d" % number))]))
+            made[now + 1] = made[now] | {number}
+            continue
+        if chance < 0.7:
+            snapshots[rig.one(TakeSnapshotsOp(["a"])).snapshots[0].id] = now
+            continue
+        known = [one for one in snapshots if one in rig.machine.registry.by_name["a"].snapshots]
+        if known and rng.random() < 0.5:
+            chosen = rng.choice(known)
+            to, asked = snapshots[chosen], RollbackOp("a", str(chosen))
+        else:
+            to = rng.randrange(now + 1)
+            asked = RollbackOp("a", to_lvc=to)
+        done = rig.one(asked)
+        assert done.undone == len(made[now] - made[to]), (number, now, to)
+        made[now + 1] = made[to]
+        snapshots[done.left_snapshot] = now
+
+
+def test_a_rollback_to_a_version_that_the_space_never_had_counts_as_a_change() -> None:
+    """The space was deleted and made again after the leader had chosen the version. Counting would never end."""
+    rig = Rig()
+    rig.one(RaiseLevel(Build(LEVEL, "new")))
+    rig.apply(CreateSpaceOp("a"), CreateSpaceOp("older", label="then"))
+    rig.one(RecallOp("a", "older", "@then", lvc=2))
+    assert rolled_back(rig.machine.registry.by_name["a"], 1) == []
+    assert rig.one(RollbackOp("a", to_lvc=0)).undone == 1

@@ -1,0 +1,151 @@
+"""One entry gives many spaces new content, each its own: all or none, whoever looks when."""
+
+from __future__ import annotations
+
+import random
+
+import msgspec
+import pytest
+
+from lastgood_server.node.log.commands import (
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    OpenUpdateOp,
+    RaiseLevel,
+    Replacement,
+    ReplaceSpacesOp,
+    RollbackSpacesOp,
+    StagePart,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+    pack_pages,
+)
+from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.rollback.new_content import encode_replacements
+from tests.effort import first
+from tests.unit.node.durable import DurableNode, everything
+from tests.unit.node.rig import Rig
+
+PAGE = 4096
+
+
+def made(machine, name: str, new: bytes, *, lvc: int = 0) -> Replacement:
+    """What makes `new` of the present state."""
+    space, old = machine.space(name), machine.read(name, 0, None).data
+    pages = [at for at in range(-(-len(new) // PAGE)) if new[at * PAGE :][:PAGE] != old[at * PAGE :][:PAGE]]
+    content = pack_pages([new[at * PAGE :][:PAGE].ljust(PAGE, b"\0") for at in pages])
+    return Replacement(space.uid, space.lvc, lvc, len(new), pages, content)
+
+
+def room(spaces: list[Replacement]) -> dict[int, int]:
+    return {PAGE: sum(len(one.pages) for one in spaces)}
+
+
+@pytest.mark.parametrize("seed", first(4, range(16)))
+def test_as_a_dict_would_do_it(seed: int) -> None:
+    """Random writes, replacements and ways back; each space follows at some time, and nobody can tell when."""
+    rig, rng = Rig(), random.Random(seed)
+    rig.one(RaiseLevel(Build(LEVEL, "new")))
+    truth = {f"a{number}": b"" for number in range(30)}
+    rig.apply(*map(CreateSpaceOp, truth))
+    left: dict[str, dict[str, bytes]] = {}
+    text = lambda: rng.randbytes(rng.choice([1, 90, 5_000, 13_000]))  # noqa: E731
+    for _ in range(60):
+        some = rng.sample(sorted(truth), rng.choice([1, 3, 20]))
+        what = rng.random()
+        if what < 0.4:
+            for name in some[:3]:
+                new = text()
+                rig.one(Tx(name, [(0, memoryview(new))], size=len(new)))
+                truth[name] = new
+        elif what < 0.8:
+            news = {name: text() for name in some}
+            epochs = {name: rig.machine.space(name).epoch for name in truth}
+            before, spaces = dict(truth), [made(rig.machine, name, new) for name, new in news.items()]
+            staged, parts = spaces[: rng.randrange(len(spaces) + 1)], 0
+            if staged:
+                old = [Replacement(one.uid, 0, 0, 0, [], b"") for one in spaces[len(staged) :]]  # made anew since
+                raw = encode_replacements([*staged, *old])
+                for parts, start in enumerate(range(0, len(raw), 9_000), 1):
+                    rig.one(StagePart("s", parts - 1, [(start, memoryview(raw[start : start + 9_000]))]))
+            late = rng.random() < 0.2
+            if late:
+                rig.one(Tx(some[-1], [(0, memoryview(b"late"))]))
+                truth[some[-1]] = b"late" + truth[some[-1]][4:]
+            stage = "s" if staged else None
+            asked = ReplaceSpacesOp("x", spaces[len(staged) :], room(spaces), stage=stage, stage_parts=parts)
+            done = rig.one(asked)
+            if late:
+                assert done.code == "rate_limited" and some[-1] in done.detail
+                rig.one(Tx("", [], stage="s"))
+            else:
+                truth |= news
+                left[f"@{done.undo}"] = {name: before[name] for name in some}
+                assert done.changed == len(some)
+                for name in truth:
+                    assert rig.machine.space(name).epoch == (done.epoch if name in news else epochs[name])
+        elif left:
+            label = rng.choice(list(left)[-2:])
+            rig.one(RollbackSpacesOp(label))
+            truth |= left[label]
+        for _ in range(rng.choice([0, 0, 1, 5])):
+            rig.one(Tick())
+        assert {name: rig.bytes_of(name) for name in truth} == truth
+    for _ in range(10):
+        rig.one(Tick())
+    bulk = rig.machine.registry.bulk
+    assert not (bulk.replacements or bulk.pages_awaited or bulk.pending), "all have followed"
+    rig.check_references()
+
+
+def test_what_is_refused_changes_nothing() -> None:
+    rig = Rig()
+    rig.one(RaiseLevel(Build(LEVEL, "new")))
+    rig.apply(*(CreateSpaceOp(name) for name in ("a1", "a2")), Tx("a1", [(0, memoryview(b"bad!"))]))
+    spaces = [made(rig.machine, name, b"good") for name in ("a1", "a2")]
+    rig.one(OpenUpdateOp("v2", 1_000, ["a2"]))
+    assert rig.one(ReplaceSpacesOp("x", spaces, room(spaces))).code == "update_in_progress"
+    rig.now_ms += 2_000
+    rig.one(Tick())
+    assert rig.one(ReplaceSpacesOp("x", [], {})).code == "bad_request"
+    assert rig.one(ReplaceSpacesOp("x", spaces, room(spaces), stage="gone", stage_parts=1)).code
+    rig.one(DeleteSpaceOp("a2"))
+    assert rig.one(ReplaceSpacesOp("x", spaces, room(spaces))).code == "rate_limited"
+    assert rig.bytes_of("a1") == b"bad!"
+
+
+def test_a_restarted_node_goes_on_where_it_was(tmp_path) -> None:
+    """Some spaces have followed then, and some not."""
+    names, limits = [f"a{number}" for number in range(40)], StateLimits()
+    node = DurableNode(str(tmp_path), [], limits=limits)
+    node.apply(RaiseLevel(Build(LEVEL, "new")), now_ms=1_000)
+    node.apply(*map(CreateSpaceOp, names), now_ms=1_000)
+    node.apply(*(Tx(name, [(0, memoryview(b"bad!"))]) for name in names), now_ms=1_000)
+    spaces = [made(node.machine, name, b"good" + name.encode()) for name in names]
+    node.apply(ReplaceSpacesOp("x", spaces, room(spaces)), now_ms=2_000)
+    node.apply(Tx("a39", [(0, memoryview(b"G"))]), now_ms=2_000)
+    node.checkpoint()
+    assert node.machine.registry.bulk.pending, "this shall be in the middle of it"
+    twin = DurableNode(str(tmp_path / "twin"), list(node.log), limits=limits)
+    node.close()
+    node = DurableNode(str(tmp_path), node.log, limits=limits)
+    for one in (node, twin):
+        for now_ms in range(2_001, 2_010):
+            one.apply(Tick(), now_ms=now_ms)
+        found = {name: one.machine.read(name, 0, None).data for name in names}
+        assert found == {name: b"good" + name.encode() for name in names} | {"a39": b"Gooda39"}
+    assert everything(node) == everything(twin)
+
+
+def test_who_is_back_at_a_label_does_not_go_back_there_again() -> None:
+    rig = Rig()
+    rig.one(RaiseLevel(Build(LEVEL, "new")))
+    rig.apply(*(CreateSpaceOp(name) for name in ("a1", "a2")), Tx("a1", [(0, memoryview(b"good"))]))
+    rig.one(TakeSnapshotsOp(prefix="a", label="evening"))
+    rig.apply(Tx("a1", [(0, memoryview(b"bad!"))]), Tx("a2", [(0, memoryview(b"more"))]))
+    spaces = [msgspec.structs.replace(made(rig.machine, "a1", b"good", lvc=1), undone=1)]
+    assert rig.one(ReplaceSpacesOp("x", spaces, room(spaces))).writes == 1
+    done = rig.one(RollbackSpacesOp("@evening", "a"))
+    assert (done.changed, done.writes) == (1, 1), "only a2"

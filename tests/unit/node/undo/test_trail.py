@@ -1,0 +1,49 @@
+"""The states of the undo window in a row are the very ones that a read at each of their LVCs gives."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.reads import long_reads as slices
+from lastgood_server.node.reads.long_reads import at_once
+from tests.unit.node.rig import Rig
+from tests.unit.node.undo.trails import followed
+
+
+def some_change(rig: Rig, chance: random.Random) -> None:
+    kind, size = chance.random(), len(rig.bytes_of("a"))
+    if kind < 0.7 or not size:
+        writes = [(chance.randrange(60_000), memoryview(chance.randbytes(chance.choice([3, 9_000])))) for _ in "ab"]
+        rig.one(Tx("a", writes))
+    elif kind < 0.85:
+        rig.one(Tx("a", [], size=chance.randrange(size)))
+    elif snapshots := rig.machine.snapshots("a"):
+        rig.one(RollbackOp("a", snapshot=str(chance.choice(snapshots).id)))
+    if chance.random() < 0.1:
+        rig.one(TakeSnapshotsOp(["a"]))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_each_state_is_that_of_its_lvc(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rig, chance = Rig(), random.Random(seed)
+    rig.one(CreateSpaceOp("a"))
+    for _ in range(120):
+        rig.now_ms += 10
+        some_change(rig, chance)
+    newest = lvc = rig.machine.space("a").lvc
+    expected = {at: rig.bytes_of("a", at_lvc=at) for at in range(newest + 1)}
+    found = {newest: expected[newest]}
+    while lvc:
+        backs = at_once(rig.machine.back_slices("a", lvc))
+        assert [back.newer_lvc for back in backs] == list(range(lvc, lvc - len(backs), -1))
+        found |= followed(expected[lvc], backs)
+        lvc = backs[-1].lvc
+        monkeypatch.setattr(slices.back_by_undo, "__kwdefaults__", {"steps_max": 7, "bytes_max": 30_000})
+    assert found == expected
+    assert at_once(rig.machine.back_slices("a", 0)) == []
+    assert isinstance(at_once(rig.machine.back_slices("b", 1)), Refusal)
+    rig.check_references()

@@ -1,0 +1,288 @@
+"""Keys and values in apply: lists of steps are atomic, indexes rise, and every way to keep the state keeps them."""
+
+from __future__ import annotations
+
+from random import Random
+
+import msgspec
+import pytest
+
+from lastgood_server.cluster.transfer.manifest import LeafBook, build_frozen, decode_state, encode_state
+from lastgood_server.node.log.commands import (
+    Key,
+    KvOp,
+    KvStep,
+    RaiseLevel,
+    RefoundOp,
+    RollbackKvOp,
+    UndoKvOp,
+    encode_command,
+)
+from lastgood_server.node.log.levels import KV, OWN_KEYS, Build
+from lastgood_server.node.log.results import KvDone, Refusal, Replayed
+from lastgood_server.node.tables import keys as kv
+from lastgood_server.node.tables.keys import KvBook
+from lastgood_server.node.writes import keys as kv_changes
+from lastgood_server.node.writes.keys import changes
+from tests.unit.node.durable import DurableNode
+from tests.unit.node.rig import Rig
+
+RAISED = RaiseLevel(Build(KV, "0.2.0"))
+
+
+def put(key: str, value: bytes = b"x", flags: int = 0) -> KvStep:
+    return KvStep("set", key, value, flags)
+
+
+def values(rig: Rig | DurableNode, prefix: str = "") -> dict[str, bytes]:
+    return {key: row.value for key, row in rig.machine.registry.kv.below(prefix) if row.value is not None}
+
+
+def content(book: KvBook) -> tuple[object, ...]:
+    return (dict(book.rows), book.meta, list(book.log), book.living, book.bytes, book.log_bytes, book._order)
+
+
+def test_changes_of_one_entry_have_indexes_of_their_own() -> None:
+    """Or `cas` would take the second writer's value for the first one's."""
+    rig = Rig()
+    first, second, late = rig.apply(*(KvOp([put("a", value)]) for value in (b"1", b"2")), KvOp([KvStep("cas", "a")]))
+    assert second.found[0].row.modify_index > first.found[0].row.modify_index and late.code == "conflict"
+    stale = KvStep("cas", "a", b"3", index=first.found[0].row.modify_index)
+    assert rig.one(KvOp([stale])).code == "conflict" and values(rig) == {"a": b"2"}
+
+
+def test_all_steps_or_none() -> None:
+    rig = Rig()
+    rig.one(KvOp([put("a/1"), put("a/2"), put("b")]))
+    before = content(rig.machine.registry.kv)
+    steps = [
+        put("a/1", b"new"), put("c"), KvStep("delete-tree", "a/"), KvStep("check-not-exists", "b"),
+        put("a/1", b"again"), KvStep("get", "none"), KvStep("delete", "b"),
+    ]  # fmt: skip
+    refused = rig.one(KvOp(steps))
+    assert isinstance(refused, Refusal) and refused.code == "conflict"
+    assert [row["step"] for row in refused.extra["failed"]] == [3, 5]
+    assert content(rig.machine.registry.kv) == before
+    done = rig.one(KvOp([put("a/1", b"new"), KvStep("get-tree", "a/"), KvStep("delete-tree", "a/"), put("a/3")]))
+    found = [(one.key, one.row.value) for one in done.found]
+    assert found == [("a/1", None), ("a/1", b"new"), ("a/2", b"x"), ("a/3", None)]
+    assert values(rig) == {"a/3": b"x", "b": b"x"}
+
+
+@pytest.mark.parametrize(
+    ("step", "answer"),
+    [
+        (KvStep("get", "a"), b"x"), (KvStep("get", "none"), "does not exist"), (KvStep("get-or-empty", "none"), None),
+        (KvStep("check-index", "a", index=1), None), (KvStep("check-index", "a", index=9), "is at index 1, not 9"),
+        (KvStep("check-index", "none"), "does not exist"), (KvStep("cas", "none", b"1"), None),
+        (KvStep("cas", "a", b"1"), "is at index 1, not 0"), (KvStep("delete-cas", "a", index=9), "not 9"),
+        (KvStep("check-not-exists", "a"), "exists"), (KvStep("lock", "a"), "'lock' is unknown"),
+    ],
+)  # fmt: skip
+def test_verbs(step: KvStep, answer: bytes | str | None) -> None:
+    rig = Rig()
+    rig.one(KvOp([put("a")]))
+    index = rig.machine.registry.kv.meta.newest
+    step.index += index - 1 if step.index == 1 else 0
+    outcome = rig.one(KvOp([step]))
+    if isinstance(answer, str):
+        assert outcome.code == "conflict" and answer.replace("index 1,", f"index {index},") in outcome.detail
+    else:
+        assert outcome.found[0].row.value == answer
+
+
+def test_the_same_value_is_no_change_and_a_missing_key_is_deleted_already() -> None:
+    rig = Rig()
+    done = rig.one(KvOp([put("a", b"1", 7)]))
+    again = rig.one(KvOp([put("a", b"1", 7), KvStep("delete", "none"), KvStep("delete-cas", "none", index=3)]))
+    assert again == done and len(rig.machine.registry.kv.log) == 1
+
+
+def test_what_is_over_a_bound_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = Rig()
+    rig.one(KvOp([put("a"), put("b")]))
+    for step, code, detail in (
+        (put("c", bytes(kv.VALUE_BYTES_MAX + 1)), "too_large", "524289 bytes, at most 524288"),
+        (put("ü" * 256), "bad_request", "512 bytes, at most 511"),
+        (put("/c"), "bad_request", "begins with a slash"),
+        (put(""), "bad_request", "a key is missing"),
+    ):
+        refused = rig.one(KvOp([put("d"), step]))
+        assert refused.code == code and detail in refused.detail
+    monkeypatch.setattr(kv_changes, "KEYS_MAX", 2)
+    refused = rig.one(KvOp([put("c")]))
+    assert refused.code == "storage_full" and refused.detail.startswith("3 keys with 6 bytes, at most 2 with 67108864")
+    assert isinstance(rig.one(KvOp([KvStep("delete", "a"), put("c")])), KvDone)
+    monkeypatch.setattr(kv_changes, "FOUND_BYTES_MAX", 1)
+    assert rig.one(KvOp([KvStep("get-tree", "")])).code == "too_large"
+    assert values(rig) == {"b": b"x", "c": b"x"}
+
+
+def test_the_index_of_a_prefix_never_goes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also when nothing is known of its deletions any more."""
+    monkeypatch.setattr(kv, "DELETED_MAX", 4)
+    monkeypatch.setattr(kv, "LOG_MAX", 3)
+    rig, rng = Rig(), Random(5)
+    book = rig.machine.registry.kv
+    seen = dict.fromkeys(("", "a", "a/", "a/1", "b", "none"), 1)
+    for _ in range(300):
+        key = f"{rng.choice('ab')}/{rng.randint(0, 5)}"
+        rig.one(KvOp([rng.choice([put(key, rng.randbytes(2)), KvStep("delete", key), KvStep("delete-tree", key[:1])])]))
+        changed = [change.key for change in book.log if change.index == book.meta.newest]
+        for prefix, before in seen.items():
+            seen[prefix] = book.index_below(prefix)
+            assert seen[prefix] >= before
+            if any(one.startswith(prefix) for one in changed) and book.meta.newest > before:
+                assert seen[prefix] == book.meta.newest
+        assert len(book.rows) - book.living <= 4 + 6, "and those that one change deleted"
+
+
+def test_a_large_tree_goes_in_slices() -> None:
+    rig = Rig()
+    for start in range(0, 3_000, 100):
+        rig.one(KvOp([put(f"a/{number:04}") for number in range(start, start + 100)]))
+    rig.one(KvOp([put("b")]))
+    steps: list[int] = []
+    for last, left in ((KvStep("get", "none"), 3_001), (put("c"), 2)):
+        raw = encode_command([KvOp([KvStep("delete-tree", "a/"), last])], stamp_ms=1, wall_ms=1)
+        rig.apply_raw(raw, steps)
+        assert len(steps) > 1 and len(values(rig)) == left
+        steps.clear()
+
+
+def test_every_way_to_keep_the_state_keeps_them(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Checkpoints of differences, a restart, and the way to another node, while everything is at its bounds."""
+    monkeypatch.setattr(kv, "DELETED_MAX", 6)
+    monkeypatch.setattr(kv, "LOG_MAX", 25)
+    rng, folder = Random(3), str(tmp_path / "n")
+    node, twin = DurableNode(folder, []), DurableNode(str(tmp_path / "twin"), [])
+    for one in (node, twin):
+        one.apply(RAISED, now_ms=1)
+    for round_ in range(12):
+        for _ in range(rng.choice([1, 9, 40])):
+            key = f"{rng.choice('abc')}/{rng.randint(0, 9)}"
+            steps = [put(key, rng.randbytes(3), rng.randint(0, 2**64 - 1)), KvStep("delete", key[:3] + "1")]
+            steps += [KvStep("delete-tree", key[:1])] * (rng.random() < 0.2)
+            assert node.apply(KvOp(steps), now_ms=1) == twin.apply(KvOp(steps), now_ms=1)
+        node.checkpoint()
+        if round_ % 2:
+            node.close()
+            node = DurableNode(folder, node.log)
+            assert node.replayed == 0
+        assert content(node.machine.registry.kv) == content(twin.machine.registry.kv)
+    frozen = twin.machine.freeze(whole=True)
+    wire = decode_state(encode_state(frozen, LeafBook()))
+    built = build_frozen(wire, lambda _: pytest.fail("no leaves"), lambda _: b"", lambda _: [])
+    twin.machine.restore(built)
+    assert content(node.machine.registry.kv) == content(twin.machine.registry.kv)
+
+
+def test_a_state_of_the_first_level_is_written_as_ever() -> None:
+    """Nodes of the first release may serve and compare the same state."""
+    rig = Rig()
+    frozen = rig.machine.freeze(whole=True)
+    assert len(msgspec.msgpack.decode(encode_state(frozen, LeafBook()))) == 8
+    rig.one(RAISED)
+    assert len(msgspec.msgpack.decode(encode_state(rig.machine.freeze(whole=True), LeafBook()))) == 10
+
+
+def test_states_that_differ_have_other_digests() -> None:
+    chains = set()
+    for steps in ([put("a", b"1")], [put("a", b"2")], [put("a", b"1", 1)], [put("b", b"1")], []):
+        rig = Rig()
+        rig.one(KvOp(steps))
+        chains.add(rig.machine.registry.kv.meta.chain)
+    assert len(chains) == 5
+
+
+def test_a_key_is_answered_once_and_a_refounded_cluster_goes_on_above() -> None:
+    rig = Rig()
+    rig.one(RAISED)
+    asked = KvOp([put("a", b"1")], Key("k", b"f" * 16))
+    done = rig.one(asked)
+    rig.one(KvOp([put("a", b"2")]))
+    assert rig.one(asked) == Replayed(done) and values(rig) == {"a": b"2"}
+    book = rig.machine.registry.kv
+    seen = book.index_below("a"), book.index_below("none")
+    rig.one(RefoundOp("other"))
+    assert book.index_below("a") > seen[0] + 2**39 and book.index_below("none") > seen[1] + 2**39
+    assert rig.one(KvOp([put("a", b"3")])).index > book.index_below("none")
+
+
+def test_a_prefix_goes_back_to_every_state_that_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Or it says that it can't; and what others do beside it does not matter."""
+    monkeypatch.setattr(kv, "LOG_MAX", 30)
+    monkeypatch.setattr(kv, "DELETED_MAX", 12)
+    rig, rng = Rig(), Random(9)
+    book = rig.machine.registry.kv
+    seen: dict[int, dict[str, bytes]] = {1: {}}
+    went, refused = 0, 0
+    for _ in range(400):
+        key = f"{rng.choice('aab')}/{rng.randint(0, 4)}"
+        steps = [put(key, rng.randbytes(2)), KvStep("delete", f"a/{rng.randint(0, 4)}"), KvStep("delete-tree", "a")]
+        rig.one(KvOp(rng.choice([steps[:1], steps[:2], steps[2:]])))
+        seen[book.meta.newest] = values(rig)
+        if rng.random() < 0.3:
+            prefix, index = rng.choice(["a", "b/", "a/1", ""]), rng.choice(list(seen)[-40:])
+            others = {key: value for key, value in values(rig).items() if not key.startswith(prefix)}
+            done = rig.one(RollbackKvOp(prefix, index))
+            if isinstance(done, Refusal):
+                assert done.code == "outside_window" and index < done.extra["oldest_index"]
+                refused += 1
+            else:
+                then = {key: value for key, value in seen[index].items() if key.startswith(prefix)}
+                assert values(rig) == others | then
+                seen[book.meta.newest] = values(rig)
+                went += 1
+    assert went > 30 and refused > 10
+    assert rig.one(RollbackKvOp("", book.meta.newest + 1)).code == "bad_request"
+
+
+def test_a_change_is_undone_whole_or_not_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kv, "LOG_MAX", 6)
+    rig = Rig()
+    first = rig.one(KvOp([put("a/1", b"1"), put("a/2", b"1")]))
+    second = rig.one(KvOp([KvStep("delete", "a/1"), put("a/3", b"2"), put("b", b"2")]))
+    rig.one(KvOp([put("a/2", b"3")]))
+    assert rig.one(UndoKvOp("c", second.index)).code == "not_found"
+    assert rig.one(UndoKvOp("a/3", second.index)).keys == 1
+    assert rig.one(UndoKvOp("", first.index)).code == "outside_window", "only one of its two keys is left in the log"
+    assert rig.one(UndoKvOp("a/", second.index)).keys == 1
+    assert values(rig) == {"a/1": b"1", "a/2": b"3", "b": b"2"}
+
+
+@pytest.mark.parametrize("level", [OWN_KEYS - 1, OWN_KEYS])
+def test_keys_that_record_what_was_done_go_back_only_if_they_are_named(level: int) -> None:
+    rig = Rig()
+    rig.one(RaiseLevel(Build(level, "")))
+    keys = ["a", "applied/route/a", "fleet/done", "fleet/map"]
+    old, _ = rig.apply(*(KvOp([put(key, value) for key in keys]) for value in (b"old", b"new")))
+    rig.one(RollbackKvOp("", old.index))
+    assert [key for key, value in values(rig).items() if value == b"old"] == (keys if level < OWN_KEYS else ["a"])
+    rig.one(RollbackKvOp("applied/route/", old.index))
+    assert values(rig)["applied/route/a"] == b"old"
+
+
+@pytest.mark.parametrize("undo", [False, True])
+def test_the_record_of_an_applied_file_comes_back_with_all_other_deleted_keys(undo: bool) -> None:
+    rig = Rig()
+    rig.one(RaiseLevel(Build(OWN_KEYS, "")))
+    written = rig.one(KvOp([put("a"), put("applied/route/a")]))
+    deleted = rig.one(KvOp([KvStep("delete-tree", "")]))
+    rig.one(UndoKvOp("", deleted.index) if undo else RollbackKvOp("", written.index))
+    assert list(values(rig)) == ["a", "applied/route/a"]
+
+
+def test_a_rollback_is_told_of_and_can_be_undone() -> None:
+    rig = Rig()
+    first = rig.one(KvOp([put("a/1", b"1", 7), put("b")]))
+    second = rig.one(KvOp([put("a/1", b"2"), put("a/2", b"2")]))
+    done = rig.one(RollbackKvOp("a/", first.index, reason="bad"))
+    assert (done.keys, done.to_index, values(rig)) == (2, first.index, {"a/1": b"1", "b": b"x"})
+    assert rig.machine.registry.kv.get("a/1").flags == 7
+    (event,) = rig.machine.events(0, types=frozenset({"kv.rollback"}))
+    assert event.body == {"prefix": "a/", "to_index": first.index, "keys": 2, "reason": "bad"}
+    rig.one(RollbackKvOp("a/", second.index))
+    assert values(rig, "a/") == {"a/1": b"2", "a/2": b"2"}
+    told = [(change.key, row.value) for change, row in changes(rig.machine.registry.kv, "a/2", 9)]
+    assert told == [("a/2", b"2"), ("a/2", None), ("a/2", b"2")]

@@ -1,0 +1,295 @@
+"""The core of the client without any I/O: seats, windows, what stays open."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import msgspec
+import pytest
+
+import lastgood
+from lastgood.answers import Written
+from lastgood.codes import CODES
+from lastgood.connection.calls import Call, Calls, Limits
+from lastgood.connection.endpoints import parse_endpoints
+from lastgood.errors import BY_CODE, from_problem
+from lastgood.requests import GetData, GetTime, PutData, RemoveMember
+from lastgood.watch.events import SseParser
+
+pack = msgspec.msgpack.encode
+decode = msgspec.msgpack.Decoder(Written).decode
+WRITTEN = pack({"lvc": 1, "epoch": 1, "log_seq": 1, "tx_id": "t"})
+
+
+class Slot:
+    outcome: Any = None
+
+    def done(self) -> bool:
+        return self.outcome is not None
+
+    def set_result(self, result: Any) -> None:
+        assert self.outcome is None
+        self.outcome = result
+
+    def set_exception(self, exception: BaseException) -> None:
+        assert self.outcome is None
+        self.outcome = exception
+
+
+def write(calls: Calls, *, deadline: float = 30.0, size: int = 300) -> Slot:
+    slot = Slot()
+    args = PutData(space="a", offset=0, data=b"x", epoch=1)
+    calls.submit(Call("putData", args, decode, slot, size, deadline, True))
+    return slot
+
+
+def refusal(code: str) -> bytes:
+    return pack({"code": code, "detail": "because", "status": CODES[code].status})
+
+
+@pytest.fixture
+def calls() -> Calls:
+    """With a session (number 5, window 4) open."""
+    made = Calls(limits=Limits(), chance=random.Random(1))
+    write(made)
+    ((number, op, _),) = made.take(1, 0.0)
+    assert op == "postSession"
+    made.answered(number, 201, pack({"session": 5, "window": 4, "idle_s": 3600}), 0.0)
+    ((number, _, args),) = made.take(1, 0.0)
+    assert isinstance(args, PutData) and (args.session, args.seq, args.ack) == (5, 1, 1)
+    made.answered(number, 200, WRITTEN, 0.0)
+    return made
+
+
+def seats(frame: list[Any]) -> list[tuple[int | None, int | None]]:
+    return [(args.seq, args.ack) for _, _, args in frame]
+
+
+def test_ack_is_the_lowest_seat_without_an_answer(calls: Calls) -> None:
+    slots = [write(calls) for _ in range(3)]
+    frame = calls.take(1, 0.0)
+    assert seats(frame) == [(2, 2), (3, 2), (4, 2)]
+    calls.answered(frame[1][0], 200, WRITTEN, 0.0)
+    write(calls)
+    assert seats(calls.take(1, 0.0)) == [(5, 2)]
+    calls.answered(frame[0][0], 200, WRITTEN, 0.0)
+    write(calls)
+    assert seats(calls.take(1, 0.0)) == [(6, 4)]
+    assert [slot.done() for slot in slots] == [True, True, False]
+
+
+def test_no_seat_beyond_the_window(calls: Calls) -> None:
+    for _ in range(6):
+        write(calls)
+    frame = calls.take(1, 0.0)
+    assert seats(frame) == [(2, 2), (3, 2), (4, 2), (5, 2)]
+    assert calls.take(1, 0.0) == []
+    calls.answered(frame[0][0], 200, WRITTEN, 0.0)
+    assert seats(calls.take(1, 0.0)) == [(6, 3)]
+
+
+def test_a_lost_link_keeps_seats_and_order(calls: Calls) -> None:
+    for _ in range(3):
+        write(calls)
+    calls.take(1, 0.0)
+    calls.lost(1)
+    assert seats(calls.take(2, 0.0)) == [(2, 2), (3, 2), (4, 2)]
+    assert calls.open_on(1) == 0 and calls.open_on(2) == 3
+
+
+@pytest.mark.parametrize("code", sorted(CODES))
+def test_every_code_as_a_first_and_as_a_later_answer(calls: Calls, code: str) -> None:
+    """What was turned away at the door after an attempt whose fate is open stays open."""
+    first, later = write(calls, deadline=0.01), write(calls, deadline=0.01)
+    frame = calls.take(1, 0.0)
+    calls.answered(frame[0][0], CODES[code].status, refusal(code), 0.0)
+    calls.lost(1)
+    calls.tick(0.005)
+    for number, _, args in calls.take(2, 0.005):
+        if isinstance(args, PutData) and args.seq == 3:
+            calls.answered(number, CODES[code].status, refusal(code), 0.005)
+    calls.tick(1.0)
+    by_the_log = {"not_found", "conflict", "stale_epoch", "update_in_progress", "idempotency_conflict", "pinned"}
+    by_the_log |= {"outside_window", "precondition_failed", "range_not_satisfiable"}
+    if code == "gone":  # the session ended: a call that surely was not applied waits for a new one
+        assert isinstance(first.outcome, lastgood.Unavailable)
+    else:
+        assert type(first.outcome) is (BY_CODE[code] if CODES[code].outcome_known else lastgood.UnknownOutcome)
+    assert type(later.outcome) is (BY_CODE[code] if code in by_the_log else lastgood.UnknownOutcome)
+
+
+def test_a_call_that_may_take_long_holds_up_no_other(calls: Calls) -> None:
+    slow, other = write(calls, deadline=1_800.0), write(calls, deadline=5.0)
+    calls.take(1, 0.0)
+    calls.lost(1)
+    calls.tick(6.0)
+    assert not slow.done() and isinstance(other.outcome, lastgood.UnknownOutcome)
+    calls.fail_unsent(lastgood.Unavailable("no node answered for 10 s"))
+    assert not slow.done(), "what was sent may have been done"
+    calls.fail_unsent(lastgood.Unavailable("no node answered for 30 s"), sent_too=True)
+    assert isinstance(slow.outcome, lastgood.UnknownOutcome)
+
+
+def test_internal_errors_are_retried_three_times(calls: Calls) -> None:
+    slot, now = write(calls), 0.0
+    for _ in range(3):
+        assert not slot.done()
+        now += 1.0
+        calls.tick(now)
+        ((number, _, _),) = calls.take(1, now)
+        calls.answered(number, 500, refusal("internal"), now)
+    assert isinstance(slot.outcome, lastgood.UnknownOutcome)
+
+
+def test_who_comes_late_has_its_time_to_wait_for_a_session() -> None:
+    calls = Calls(limits=Limits(), chance=random.Random(1))
+    early = write(calls, deadline=3.0)
+    ((number, op, _),) = calls.take(1, 0.0)
+    late = write(calls, deadline=5.8)
+    assert op == "postSession" and calls.take(1, 2.8) == []
+    calls.tick(3.1)
+    assert isinstance(early.outcome, lastgood.Unavailable) and not late.done()
+    calls.answered(number, 201, pack({"session": 5, "window": 4, "idle_s": 3600}), 3.6)
+    assert seats(calls.take(1, 3.6)) == [(1, 1)]
+
+
+def test_reads_have_no_seat_and_no_unknown_outcome(calls: Calls) -> None:
+    slot = Slot()
+    calls.submit(Call("getData", GetData(space="a", offset=0, length=1), decode, slot, 100, 1.0, False))
+    calls.take(1, 0.0)
+    calls.lost(1)
+    calls.no_link = "n1: connection refused"
+    calls.tick(2.0)
+    assert isinstance(slot.outcome, lastgood.Unavailable)
+
+
+@pytest.mark.parametrize("changing", [False, True])
+def test_a_node_that_takes_longer_than_a_call_has_is_not_called_unreachable(calls: Calls, changing: bool) -> None:
+    slot = Slot()
+    args = PutData(space="a", offset=0, data=b"x", epoch=1) if changing else GetData(space="a", offset=0, length=1)
+    calls.submit(Call("ask", args, decode, slot, 100, 0.1, changing, timeout_s=0.1))
+    calls.take(1, 0.0)
+    calls.tick(0.2)
+    assert type(slot.outcome) is (lastgood.UnknownOutcome if changing else lastgood.NoAnswer)
+    assert str(slot.outcome) == "no answer to ask within 0.1 s (timeout_s), though a node was asked"
+
+
+def test_a_node_that_installs_is_left_at_once(calls: Calls) -> None:
+    write(calls)
+    ((number, _, _),) = calls.take(1, 0.0)
+    calls.answered(number, 503, refusal("installing"), 0.0)
+    assert calls.rotate
+
+
+def test_messages_are_bounded(calls: Calls) -> None:
+    for _ in range(3):
+        write(calls, size=3 << 20)
+    assert len(calls.take(1, 0.0)) == 1
+    calls = Calls(limits=Limits(open_max=2), chance=random.Random(1))
+    for _ in range(5):
+        calls.submit(Call("getData", GetData(space="a", offset=0, length=1), decode, Slot(), 100, 1.0, False))
+    assert len(calls.take(1, 0.0)) == 2
+    assert calls.take(1, 0.0) == []
+    assert len(calls.take(2, 0.0)) == 2
+
+
+def test_an_unreadable_answer_is_an_error_of_the_protocol(calls: Calls) -> None:
+    slot = write(calls)
+    ((number, _, _),) = calls.take(1, 0.0)
+    calls.answered(number, 200, pack(["what"]), 0.0)
+    assert isinstance(slot.outcome, lastgood.ProtocolError)
+
+
+def test_every_code_has_its_exception() -> None:
+    assert set(BY_CODE) == set(CODES) - {"unknown_outcome"}
+    for code, row in CODES.items():
+        if code == "unknown_outcome":
+            continue
+        error = from_problem(row.status, {"code": code, "detail": "d", "more": 1}, changing=False)
+        assert isinstance(error, lastgood.Refused)
+        assert (error.code, error.status, error.retryable, error.extra) == (
+            code,
+            row.status,
+            row.retryable,
+            {"more": 1},
+        )
+
+
+def test_a_foreign_problem_is_survived() -> None:
+    assert isinstance(from_problem(502, "<html>", changing=True), lastgood.UnknownOutcome)
+    assert isinstance(from_problem(418, None, changing=True), lastgood.Refused)
+
+
+def test_endpoints() -> None:
+    assert parse_endpoints("a:1, http://b:2/,a:1") == ["http://a:1", "http://b:2"]
+    assert parse_endpoints("21001") == ["http://127.0.0.1:21001"]
+    assert parse_endpoints(["localhost", "https://[::1]:9"]) == ["http://localhost:7801", "https://[::1]:9"]
+    for bad in ("", "ftp://x", "http://", "a:b", "http://a/path"):
+        with pytest.raises(ValueError):
+            parse_endpoints(bad)
+
+
+def test_sse_lines() -> None:
+    parser = SseParser()
+    lines = [": comment", "id: 7", "event: x", "data: {", "data: }", "", "", "data:1", ""]
+    assert [got for line in lines if (got := parser.feed(line))] == [("7", "{\n}"), ("7", "1")]
+
+
+def test_without_a_leader_only_a_call_that_may_have_happened_waits_for_its_deadline() -> None:
+    calls = Calls(limits=Limits(), chance=random.Random(1), leaderless_s=3.0)
+    sure, maybe = Slot(), Slot()
+    for slot in (sure, maybe):
+        calls.submit(Call("putData", PutData(space="a", offset=0, data=b"x", epoch=1), decode, slot, 300, 30.0, True))
+    ((number, _, _),) = calls.take(1, 0.0)
+    calls.answered(number, 201, pack({"session": 5, "window": 4, "idle_s": 3600}), 0.0)
+    (first, _, _), (second, _, _) = calls.take(1, 0.0)
+    calls.answered(second, 504, refusal("unknown_outcome"), 0.0)
+    calls.answered(first, 503, refusal("no_leader"), 0.0)
+    now = 0.0
+    while now < 2.0:
+        now += 0.5
+        calls.tick(now)
+        for number, _, _ in calls.take(1, now):
+            calls.answered(number, 503, refusal("no_leader"), now)
+    assert not sure.done() and not maybe.done()
+    while now < 5.0:
+        now += 0.5
+        calls.tick(now)
+        for number, _, _ in calls.take(1, now):
+            calls.answered(number, 503, refusal("no_leader"), now)
+    assert isinstance(sure.outcome, lastgood.NoLeader) and not maybe.done()
+    calls.tick(30.0)
+    assert isinstance(maybe.outcome, lastgood.UnknownOutcome)
+
+
+def test_a_refused_session_names_the_role_that_the_call_needs() -> None:
+    """A session needs less than some changes: whoever fetched that role would be refused again."""
+    calls, slot = Calls(limits=Limits(), chance=random.Random(1)), Slot()
+    calls.submit(Call("removeMember", RemoveMember(id="n9"), decode, slot, 300, 30.0, True))
+    ((number, _, _),) = calls.take(1, 0.0)
+    detail = "postSession needs the role write, this token has read"
+    calls.answered(number, 403, pack({"code": "forbidden", "detail": detail, "status": 403}), 0.0)
+    assert isinstance(slot.outcome, lastgood.Forbidden)
+    assert slot.outcome.detail == "removeMember needs the role admin, this token has read"
+
+
+@pytest.mark.parametrize("knows", [True, False])
+def test_what_an_older_node_does_not_know_is_asked_of_the_others(knows: bool) -> None:
+    calls, slot = Calls(limits=Limits(), chance=random.Random(1), nodes=lambda: 3), Slot()
+    calls.submit(Call("getTime", GetTime(), msgspec.msgpack.decode, slot, 300, 30.0, False))
+    for link in range(3):
+        assert not slot.done()
+        calls.rotate = False
+        calls.tick(float(link))
+        ((number, _, _),) = calls.take(link, float(link))
+        if link == 2 and knows:
+            calls.answered(number, 200, pack({"at": "now"}), 2.0)
+            continue
+        detail = "there is no stream operation 'getTime'"
+        calls.answered(number, 404, pack({"code": "not_found", "detail": detail, "status": 404}), float(link))
+        assert calls.rotate is (link < 2)
+    if knows:
+        assert slot.outcome == {"at": "now"}
+    else:
+        assert isinstance(slot.outcome, lastgood.NotFound) and "see `lastgood status`" in slot.outcome.detail

@@ -1,0 +1,228 @@
+"""Plain HTTP, by which long reads, large writes and events go: nodes that hang, proxies, quiet clusters."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+from aiohttp import web
+
+import lastgood
+from lastgood.connection.http_client import Body
+from tests.unit.sdk.conftest import QUICK
+from tests.unit.sdk.fake_cluster import FakeCluster
+from tests.unit.sdk.fake_node import FakeNode
+
+EVENT = {"seq": 1, "index": 1, "type": "t", "space": None, "at": None}
+
+LONG = 2 << 20  # what is asked for by itself, not over the stream
+
+
+@pytest.fixture
+def hung() -> Iterator[list[str]]:
+    """Two nodes as SIGSTOP leaves them: the kernel takes connections and some bytes, and nobody answers."""
+    with ExitStack() as open_sockets:
+        listening = [open_sockets.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
+        yield [f"http://127.0.0.1:{one.getsockname()[1]}" for one in listening]
+
+
+@pytest.fixture
+async def behind(hung: list[str], nodes: list[FakeNode]) -> AsyncIterator[lastgood.Store]:
+    """A client whose first two endpoints hang, for longer together than `unreachable_s`.
+
+    It has time for several rounds: a busy machine may need longer for a large write than the first one grants."""
+    async with lastgood.connect([*hung, nodes[0].url], timing=replace(QUICK, timeout_s=30.0)) as store:
+        yield store
+
+
+async def test_a_long_read_leaves_nodes_that_hang(behind: lastgood.Store) -> None:
+    room = await behind.space("room", create=True)
+    await room.write(0, b"there")
+    assert await room.read(0, LONG) == b"there"
+
+
+async def test_a_large_write_leaves_nodes_that_hang(behind: lastgood.Store) -> None:
+    """More than the kernel takes for a node that reads nothing, so the client hangs while it sends."""
+    room = await behind.space("room", create=True)
+    assert (await room.write(0, bytes(16 << 20))).lvc == 1
+
+
+async def test_events_leave_nodes_that_hang(behind: lastgood.Store, cluster: FakeCluster) -> None:
+    cluster.events = [EVENT]
+    async with asyncio.timeout(10):
+        assert (await anext(behind.events(after=0))).seq == 1
+
+
+async def test_followers_of_many_rooms_leave_the_others_their_connections(
+    store: lastgood.Store, nodes: list[FakeNode], cluster: FakeCluster
+) -> None:
+    """Each follower holds one for good: at 64 of them the next ones ended, and a lost stream never came back."""
+    rooms, feeds, coming = [], [], []
+    for number in range(80):  # one after the other: all at once take a busy machine longer than a node may be silent
+        rooms.append(await store.space(f"room-{number}", create=True))
+        feeds.append(store.events(space=rooms[-1].name, after=0))
+        coming.append(asyncio.ensure_future(anext(feeds[-1])))
+    await asyncio.sleep(2 * QUICK.unreachable_s)
+    for node in nodes:
+        for ws in list(node.connections):
+            ws._req.transport.abort()
+    assert (await rooms[0].write(0, b"x")).lvc == 1
+    assert [await room.read() for room in rooms] == [b"x"] + 79 * [b""]
+    cluster.events = [{**EVENT, "seq": number + 1, "space": room.name} for number, room in enumerate(rooms)]
+    assert [event.space for event in await asyncio.gather(*coming)] == [room.name for room in rooms]
+    for feed in feeds:
+        await feed.aclose()
+
+
+async def test_no_more_reads_are_under_way_than_a_node_sends_at_a_time(cluster: FakeCluster) -> None:
+    class Busy(FakeNode):
+        now = most = 0
+        full = asyncio.Event()
+
+        async def _read(self, request: web.Request) -> web.Response:
+            self.now += 1
+            self.most = max(self.most, self.now)
+            if self.now == 64:
+                self.full.set()
+            await self.full.wait()
+            await asyncio.sleep(0.05)
+            self.now -= 1
+            return await super()._read(request)
+
+    node = Busy(cluster, 0)
+    await node.start()
+    async with lastgood.connect(node.url) as store:
+        room = await store.space("room", create=True)
+        await asyncio.gather(*(room.read(0, LONG) for _ in range(80)))
+    await node.stop()
+    assert node.most == 64
+
+
+async def test_a_body_that_is_sent_again_is_sent_from_its_beginning() -> None:
+    """As aiohttp does by itself when a connection that was kept turns out to be dead: nothing was left to send."""
+    sent: list[bytes] = []
+
+    class Writer:
+        transport = None
+
+        async def write(self, piece: bytes) -> None:
+            sent.append(piece)
+
+    body = Body(b"x" * 100_000, lambda: None)
+    for _ in range(2):
+        await body.write_with_length(Writer(), None)
+    assert b"".join(sent) == b"x" * 200_000
+
+
+async def test_what_takes_every_node_long_is_waited_for(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Longer than `stall_s`: the patience grows until there is an answer."""
+
+    class Slow(FakeNode):
+        async def _read(self, request: web.Request) -> web.Response:
+            await asyncio.sleep(2 * QUICK.stall_s)
+            return await super()._read(request)
+
+    node = Slow(cluster, 0)
+    await node.start()
+    async with lastgood.connect(node.url, timing=replace(QUICK, unreachable_s=5.0)) as store:
+        room = await store.space("room", create=True)
+        assert await room.read(0, LONG) == b""
+        # Only now, over the connection that is open: to connect takes a busy machine longer than that.
+        monkeypatch.setattr(store.door, "_timing", replace(QUICK, timeout_s=0.1))
+        with pytest.raises(lastgood.NoAnswer, match=r"was asked, and nothing came within 0\.\d+ s \(timeout_s"):
+            await room.read(0, LONG)
+    await node.stop()
+
+
+async def test_a_redirect_is_no_answer(cluster: FakeCluster) -> None:
+    class Proxy(FakeNode):
+        async def _read(self, request: web.Request) -> web.Response:
+            return web.Response(status=302, headers={"Location": "/login"}, text="<html>please log in</html>")
+
+        _tx = _events = _read
+
+    proxy = Proxy(cluster, 0)
+    await proxy.start()
+    async with lastgood.connect(proxy.url, timing=QUICK) as store:
+        room = await store.space("room", create=True)
+        for asked in (room.read(0, LONG), room.write(0, bytes(5 << 20)), anext(store.events())):
+            with pytest.raises(lastgood.ProtocolError, match="status 302"):
+                await asked
+    await proxy.stop()
+
+
+async def test_a_large_write_that_never_connected_has_no_open_outcome() -> None:
+    """Where the queue of connections is full, the kernel drops what comes: a time-out, not a refusal."""
+    with ExitStack() as open_sockets:
+        full = open_sockets.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+        for _ in range(3):
+            waiting = open_sockets.enter_context(socket.socket())
+            waiting.setblocking(False)
+            waiting.connect_ex(full.getsockname())
+        url = f"http://127.0.0.1:{full.getsockname()[1]}"
+        async with lastgood.connect(url, timing=replace(QUICK, connect_s=0.05)) as store:
+            with pytest.raises(lastgood.Unavailable):
+                await store.door.request("POST", "/v1/spaces/room/tx", body=b"x", changing=True)
+
+
+async def test_one_broken_connection_after_a_quiet_time_does_not_end_events(cluster: FakeCluster) -> None:
+    timing = replace(QUICK, unreachable_s=0.1)
+
+    class Quiet(FakeNode):
+        broken = False
+
+        async def _events(self, request: web.Request) -> web.StreamResponse:
+            if self.broken:
+                return await super()._events(request)
+            self.broken = True
+            response = web.StreamResponse()
+            await response.prepare(request)
+            await response.write(b": hello\n\n")
+            await asyncio.sleep(2 * timing.unreachable_s)
+            assert request.transport is not None
+            request.transport.abort()
+            return response
+
+    cluster.events = [EVENT]
+    node = Quiet(cluster, 0)
+    await node.start()
+    async with lastgood.connect(node.url, timing=timing) as store:
+        assert (await anext(store.events(after=0))).seq == 1
+    await node.stop()
+
+
+@pytest.mark.parametrize("size", [0, 1, 65_535, 65_536, 65_537, 200_000])
+async def test_all_of_a_space_is_read_whatever_its_size(behind: lastgood.Store, size: int) -> None:
+    room = await behind.space("room", create=True)
+    content = bytes(number % 251 for number in range(size))
+    if size:
+        await room.write(0, content)
+    for offset in (0, size // 2, size, 0):
+        assert await room.read(offset) == content[offset:]
+
+
+async def test_what_a_proxy_says_is_told_apart_from_a_node() -> None:
+    """NGINX takes no bodies over 1 MB, and gives up after a minute, in HTML."""
+
+    async def answer(request: web.Request) -> web.Response:
+        return web.Response(status=413 if request.method == "POST" else 502, text="<html>", headers={"Server": "nginx"})
+
+    app = web.Application()
+    app.router.add_route("*", "/{path:.*}", answer)
+    runner = web.AppRunner(app)
+    await runner.setup()
+    site = web.TCPSite(runner, "127.0.0.1", 0)
+    await site.start()
+    url = f"http://127.0.0.1:{runner.addresses[0][1]}"
+    try:
+        async with lastgood.connect(url, timing=QUICK) as store:
+            with pytest.raises(lastgood.Unavailable, match="502, from a proxy before it"):
+                await store.cluster()
+            with pytest.raises(lastgood.BadRequest, match="a proxy answered in place of a node: status 413"):
+                await store._door.request("POST", "/v1/spaces/a/tx", body=b"x", changing=True)
+    finally:
+        await runner.cleanup()

@@ -1,0 +1,88 @@
+"""Programs that fork: the child has no part in what its parent has open, and is told so at once."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import lastgood
+from lastgood.arena import Arena
+from lastgood.arena.folder import Folder
+from lastgood.process.forks import FORKED
+from tests.unit.sdk.conftest import QUICK
+from tests.unit.sdk.fake_cluster import FakeCluster
+from tests.unit.sdk.process.children import fork, succeeds
+
+
+@pytest.fixture
+def store(url: str) -> Iterator[lastgood.SyncStore]:
+    with lastgood.sync.connect(url, timing=QUICK) as made:
+        yield made
+
+
+def test_a_child_is_told_to_connect_itself(url: str, store: lastgood.SyncStore, cluster: FakeCluster) -> None:
+    room = store.space("room", create=True)
+    room.write(0, b"good")
+    asked = len(cluster.messages)
+
+    def child() -> None:
+        for call in (room.read, lambda: room.write(0, b"bad!"), store.cluster, lambda: next(store.events(after=0))):
+            with pytest.raises(RuntimeError, match=FORKED):
+                call()
+        store.close()
+        with lastgood.sync.connect(url, timing=QUICK) as own:
+            assert own.space("room").read() == b"good"
+
+    with store._worker._lock:  # as another thread may, which the child does not have
+        pid = fork(child)
+    assert succeeds(pid)
+    room.write(0, b"fine")
+    assert cluster.messages[asked:] == [1, 1, 1], "two calls of the child's own client, one of the parent's"
+
+
+async def test_a_client_can_be_opened_anew_in_a_child(url: str) -> None:
+    """Under another name: what the parent holds is not the child's."""
+    async with lastgood.connect(url, timing=QUICK) as store:
+        room = await store.space("room", create=True)
+        holder = store.holder
+
+        async def serve() -> None:
+            with pytest.raises(RuntimeError, match="in each process"):
+                await store.cluster()
+            async with store:
+                assert (await store.cluster()).term == 3 and store.holder != holder
+                with pytest.raises(RuntimeError, match=FORKED):
+                    await room.write(0, b"bad!")
+
+        assert await asyncio.to_thread(succeeds, fork(lambda: asyncio.run(serve())))
+        await room.write(0, b"good")
+
+
+def test_no_process_forks_while_a_folder_is_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Or the child would have a lock that nobody there knows of."""
+    begun, opened = threading.Event(), threading.Event()
+    open_slowly = Folder._open
+
+    def opening(self: Folder, name: str) -> int:
+        fd = open_slowly(self, name)
+        begun.set()
+        time.sleep(0.05)
+        return fd
+
+    monkeypatch.setattr(Folder, "_open", opening)
+    thread = threading.Thread(target=lambda: (Arena(None, 4096, path=str(tmp_path / "a")).close(), opened.set()))
+    thread.start()
+    begun.wait()
+    child = fork(lambda: time.sleep(600))
+    try:
+        thread.join()
+        Arena(None, 4096, path=str(tmp_path / "a")).close()
+    finally:
+        os.kill(child, 9)
+        os.waitpid(child, 0)

@@ -1,0 +1,435 @@
+"""Folder and bucket alike: one suite for both. And what only buckets do: refuse, throttle, break off."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from pathlib import Path
+
+import botocore.auth
+import pytest
+from aiohttp import web
+
+from lastgood_server.tools.backups.objects import (
+    AlreadyThere,
+    FolderObjects,
+    NoObject,
+    Objects,
+    ObjectTooLarge,
+    StorageFailed,
+)
+from lastgood_server.tools.backups.s3 import S3, parse_url
+from tests.unit.tools.backups.bucket_server import KEY_ID, SECRET, BucketServer, serving
+
+
+@pytest.fixture(autouse=True)
+def configured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """These credentials, and nothing that the user of this machine has configured."""
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "no-config"))
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "no-credentials"))
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", KEY_ID)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[BucketServer]:
+    with serving() as server:
+        yield server
+
+
+@pytest.fixture
+def server(shared: BucketServer) -> BucketServer:
+    shared.objects.clear()
+    shared.puts.clear()
+    shared.faults.clear()
+    shared.dies_after_puts, shared.page, shared.knows_conditions = None, 1000, True
+    shared.ahead, shared.region = timedelta(), None
+    return shared
+
+
+def bucket(server: BucketServer, *, retry_s: float = 5.0) -> S3:
+    return S3("s3://bucket/pre fix/ü/", endpoint=server.url, retry_s=retry_s)
+
+
+@pytest.fixture(params=["folder", "bucket"])
+async def objects(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Objects]:
+    made: Objects = FolderObjects(str(tmp_path / "deep" / "er"))
+    if request.param == "bucket":
+        made = bucket(request.getfixturevalue("server"))
+    yield made
+    await made.close()
+
+
+async def names(objects: Objects, prefix: str) -> list[tuple[str, int]]:
+    return [tuple(one) async for one in objects.find(prefix)]
+
+
+async def test_put_get_find_delete(objects: Objects) -> None:
+    assert await names(objects, "") == []
+    with pytest.raises(NoObject):
+        await objects.get("a/b")
+    await objects.put("a/b", b"one")
+    await objects.put("a/b", b"three")
+    await objects.put("a/bc/d", b"")
+    await objects.put("e+f g%", b"x" * 100_000)
+    assert await objects.get("a/b") == b"three"
+    assert await objects.get("a/bc/d") == b""
+    assert await objects.get("e+f g%") == b"x" * 100_000
+    assert await names(objects, "") == [("a/b", 5), ("a/bc/d", 0), ("e+f g%", 100_000)]
+    assert await names(objects, "a/b") == [("a/b", 5), ("a/bc/d", 0)]
+    assert await names(objects, "a/bc/") == [("a/bc/d", 0)]
+    await objects.delete("a/bc/d")
+    await objects.delete("a/bc/d")
+    assert await names(objects, "a/") == [("a/b", 5)]
+
+
+async def test_of_many_that_create_one_succeeds(objects: Objects) -> None:
+    told = await asyncio.gather(*(objects.create("a/b", b"%d" % who) for who in range(8)), return_exceptions=True)
+    assert [type(one) for one in told if one is not None] == [AlreadyThere] * 7
+    assert await objects.get("a/b") == b"%d" % told.index(None)
+    assert await names(objects, "") == [("a/b", 1)]
+
+
+async def test_what_knows_no_conditions_creates_all_the_same(
+    server: BucketServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.knows_conditions = False
+    s3 = bucket(server)
+    await s3.create("a", b"x")
+    assert await s3.get("a") == b"x"
+    await s3.close()
+
+    def no_link(*_: object) -> None:
+        raise PermissionError("no links here")
+
+    monkeypatch.setattr("os.link", no_link)
+    folder = FolderObjects(str(tmp_path))
+    await folder.create("a", b"x")
+    with pytest.raises(AlreadyThere):
+        await folder.create("a", b"y")
+    assert await folder.get("a") == b"x" and await names(folder, "") == [("a", 1)]
+
+
+async def test_a_bucket_that_can_not_say_yet_who_was_first_is_asked_again(server: BucketServer) -> None:
+    s3 = bucket(server)
+    server.faults = ["conflict"]
+    await s3.create("a", b"x")
+    assert await s3.get("a") == b"x"
+    await s3.close()
+
+
+async def test_what_is_too_large_is_not_read(objects: Objects, monkeypatch: pytest.MonkeyPatch) -> None:
+    await objects.put("large", bytes(5000))
+    for module in ("lastgood_server.tools.backups.objects", "lastgood_server.tools.backups.s3"):
+        monkeypatch.setattr(f"{module}.OBJECT_BYTES_MAX", 4999)
+    with pytest.raises(ObjectTooLarge, match="5000"):
+        await objects.get("large")
+
+
+async def test_a_folder_is_not_left(tmp_path: Path) -> None:
+    folder = FolderObjects(str(tmp_path))
+    for name in ("../x", "a/../../x", "", "a//b", "/etc/x"):
+        with pytest.raises(StorageFailed):
+            await folder.put(name, b"x")
+
+
+def rights(root: Path) -> dict[str, str]:
+    return {str(path.relative_to(root)): f"{path.stat().st_mode & 0o777:o}" for path in root.rglob("*")}
+
+
+async def test_backups_are_their_owners(tmp_path: Path) -> None:
+    folder = FolderObjects(str(tmp_path / "new" / "repository"))
+    await folder.put("spaces/a/1", b"x")
+    await folder.create("runs/1", b"x")
+    folders = ("new", "new/repository", "new/repository/spaces", "new/repository/spaces/a", "new/repository/runs")
+    files = ("new/repository/spaces/a/1", "new/repository/runs/1")
+    assert rights(tmp_path) == dict.fromkeys(folders, "700") | dict.fromkeys(files, "600")
+
+
+async def test_a_group_that_has_a_repository_keeps_it(tmp_path: Path) -> None:
+    (tmp_path / "spaces").mkdir()
+    (tmp_path / "spaces").chmod(0o775)
+    before = os.umask(0o002)
+    try:
+        await FolderObjects(str(tmp_path)).put("doomed/a/1", b"x")
+    finally:
+        os.umask(before)
+    assert rights(tmp_path) == {"spaces": "775", "doomed": "770", "doomed/a": "770", "doomed/a/1": "660"}
+
+
+async def test_half_written_files_are_no_objects(tmp_path: Path) -> None:
+    (tmp_path / ".staged-0011").write_bytes(b"half")
+    assert await names(FolderObjects(str(tmp_path)), "") == []
+
+
+async def test_a_folder_that_cannot_be_read_is_not_taken_for_an_empty_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A disk that fails, a server that is away, somebody else's files."""
+    folder = FolderObjects(str(tmp_path))
+    await folder.put("spaces/a/1/backup.json", b"x")
+    await folder.put("spaces/a/2/backup.json", b"x")
+    scan = os.scandir
+
+    def scandir(path: str | int) -> object:
+        if str(path).endswith("a/1"):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), path)
+        return scan(path)
+
+    monkeypatch.setattr("os.scandir", scandir)
+    with pytest.raises(StorageFailed, match="Input/output error"):
+        await names(folder, "spaces/a/")
+    assert await names(folder, "spaces/a/2/") == [("spaces/a/2/backup.json", 1)]
+
+
+async def test_clients_of_one_folder_do_not_trip_over_each_other(tmp_path: Path) -> None:
+    """A folder goes with the last object in it, and comes back with the next one."""
+    folder = FolderObjects(str(tmp_path))
+
+    async def work(who: int) -> None:
+        for _ in range(100):
+            await folder.put(f"a/b/{who}", b"x")
+            assert (f"a/b/{who}", 1) in await names(folder, "a/b/")
+            await folder.delete(f"a/b/{who}")
+
+    await asyncio.gather(*map(work, range(8)))
+    assert list(tmp_path.iterdir()) == []
+
+
+async def test_long_lists_come_in_pages(server: BucketServer) -> None:
+    server.page = 3
+    s3 = bucket(server)
+    for number in range(10):
+        await s3.put(f"part-{number:08d}", b"x")
+    server.objects["other"] = b"not below the prefix"
+    assert [name for name, _ in await names(s3, "part-")] == [f"part-{number:08d}" for number in range(10)]
+    await s3.close()
+
+
+async def test_a_list_that_goes_on_without_saying_how_is_not_taken_for_whole() -> None:
+    """What is not seen would be taken for deleted."""
+    rows = "<Contents><Key>a</Key><Size>1</Size></Contents>"
+    text = f"<ListBucketResult><IsTruncated>true</IsTruncated><NextMarker>a</NextMarker>{rows}</ListBucketResult>"
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        return web.Response(text=text, content_type="application/xml")
+
+    async with answering(handle, retry_s=0) as s3:
+        with pytest.raises(StorageFailed, match="goes on"):
+            await names(s3, "")
+
+
+async def test_what_is_no_list_is_not_taken_for_an_empty_one() -> None:
+    """The page of a network that wants a login first."""
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        return web.Response(text="<html><body>Welcome<br></body></html>", content_type="text/html")
+
+    async with answering(handle, retry_s=0) as s3:
+        with pytest.raises(StorageFailed, match="s3://bucket"):
+            await names(s3, "")
+
+
+@pytest.mark.parametrize(
+    ("key_id", "secret", "code"),
+    [(KEY_ID, "not-the-secret", "SignatureDoesNotMatch"), ("AKNOBODY", SECRET, "InvalidAccessKeyId")],
+)
+async def test_a_wrong_signature_is_refused_and_no_secret_is_said(
+    server: BucketServer, monkeypatch: pytest.MonkeyPatch, key_id: str, secret: str, code: str
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", key_id)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", secret)
+    s3 = bucket(server)
+    with pytest.raises(StorageFailed, match=rf"s3://bucket/pre fix/ü: HTTP 403, {code}.*check the credentials") as told:
+        await s3.put("a", b"x")
+    assert secret not in str(told.value) + repr(told.value) + repr(vars(s3))
+    assert server.objects == {}
+    await s3.close()
+
+
+async def test_a_bucket_that_is_not_there_is_no_empty_one(server: BucketServer) -> None:
+    s3 = S3("s3://other", endpoint=server.url)
+    for ask in (s3.get("a"), s3.delete("a"), names(s3, "")):
+        with pytest.raises(StorageFailed, match=r"s3://other: .*NoSuchBucket.*create the bucket"):
+            await ask
+    await s3.close()
+
+
+def test_the_machine_is_asked_for_credentials_only_if_nothing_else_is_named(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    asked: list[object] = []
+    monkeypatch.setattr("botocore.credentials.InstanceMetadataProvider.load", lambda self: asked.append(self))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    file = tmp_path / "who"
+    file.write_text("[default]\nregion = eu-west-1\n")
+    for named in ({"endpoint": "http://127.0.0.1:9"}, {"credentials_file": str(file)}):
+        with pytest.raises(ValueError, match="no credentials: set"):
+            S3("s3://bucket", **named)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "127.0.0.1:9")
+    with pytest.raises(ValueError, match="no credentials: set"):
+        S3("s3://bucket")
+    monkeypatch.delenv("AWS_ENDPOINT_URL")
+    assert asked == []
+    with pytest.raises(ValueError, match="no credentials: set"):
+        S3("s3://bucket")
+    assert len(asked) == 1
+
+
+async def test_a_file_of_credentials_counts_before_the_environment(
+    server: BucketServer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+    monkeypatch.setenv("AWS_PROFILE", "b")
+    file = tmp_path / "who"
+    file.write_text(f"[b]\naws_access_key_id = {KEY_ID}\naws_secret_access_key = {SECRET}\n")
+    s3 = S3("s3://bucket", endpoint=server.url.removeprefix("http://"), credentials_file=str(file))
+    await s3.put("a", b"x")
+    await s3.close()
+    monkeypatch.setenv("AWS_PROFILE", "c")
+    with pytest.raises(ValueError, match=r"\(c\)"):
+        S3("s3://bucket", endpoint=server.url, credentials_file=str(file))
+
+
+async def test_a_throttled_or_broken_request_is_tried_again(server: BucketServer) -> None:
+    s3 = bucket(server)
+    server.faults = ["slow", "gone", "slow"]
+    await s3.put("a", b"x" * 200_000)
+    server.faults = ["half", "slow"]
+    await s3.put("b", b"y" * 3_000_000)
+    server.faults = ["gone"]
+    assert await s3.get("a") == b"x" * 200_000
+    assert await s3.get("b") == b"y" * 3_000_000
+    await s3.close()
+
+
+async def test_a_bucket_that_stays_away_is_given_up(server: BucketServer) -> None:
+    s3 = bucket(server, retry_s=0.3)
+    server.faults = ["slow"] * 50
+    with pytest.raises(StorageFailed, match=r"SlowDown.*tried \d+ times in 0.3 s"):
+        await s3.get("a")
+    await s3.close()
+
+
+@asynccontextmanager
+async def answering(
+    handle: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], *, retry_s: float
+) -> AsyncIterator[S3]:
+    """A bucket whose server does what `handle` does."""
+    runner = web.ServerRunner(web.Server(handle))
+    await runner.setup()
+    listening = socket.socket()
+    listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)  # what a slow server leaves
+    listening.bind(("127.0.0.1", 0))
+    await web.SockSite(runner, listening).start()
+    url = f"http://127.0.0.1:{runner.addresses[0][1]}"
+    s3 = S3("s3://bucket", endpoint=url, retry_s=retry_s, silence_s=1.5)
+    try:
+        yield s3
+    finally:
+        await s3.close()
+        await runner.cleanup()
+
+
+@pytest.mark.parametrize("method", ["put", "get"])
+async def test_what_takes_long_and_moves_is_waited_for(method: str) -> None:
+    """A part has 16 MiB: on a slow line that is minutes."""
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        response = web.StreamResponse()
+        if method == "put":
+            async for _ in request.content.iter_chunked(1 << 18):
+                await asyncio.sleep(0.03)
+        await response.prepare(request)
+        for _ in range(10 if method == "get" else 0):
+            await response.write(b"x")
+            await asyncio.sleep(0.1)
+        return response
+
+    async with answering(handle, retry_s=0) as s3:
+        if method == "put":
+            await s3.put("part", bytes(24 << 20))
+        else:
+            assert await s3.get("part") == b"x" * 10
+
+
+async def test_the_time_for_trying_again_begins_with_the_first_failure() -> None:
+    """What had been on its way for longer than that when the line broke was given up at once."""
+    tried: list[web.BaseRequest] = []
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        tried.append(request)
+        response = web.StreamResponse()
+        await response.prepare(request)
+        if len(tried) == 1:
+            for _ in range(11):
+                await response.write(b"x")
+                await asyncio.sleep(0.1)
+            request.transport.abort()
+        return response
+
+    async with answering(handle, retry_s=1) as s3:
+        assert await s3.get("part") == b""
+    assert len(tried) == 2
+
+
+async def test_a_clock_that_is_off_is_corrected(server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server's word counts."""
+    monkeypatch.setattr("botocore.auth.get_current_datetime", botocore.auth.get_current_datetime)  # and back
+    server.ahead = timedelta(hours=2)
+    s3 = bucket(server)
+    await asyncio.gather(*(s3.put(name, b"x") for name in "abcd"))
+    assert len(server.objects) == 4
+    await s3.close()
+
+
+async def test_a_bucket_is_followed_to_its_region(server: BucketServer) -> None:
+    server.region = "eu-west-1"
+    s3 = bucket(server)
+    await s3.put("a", b"x")
+    assert await s3.get("a") == b"x"
+    await s3.close()
+
+
+async def test_the_loop_goes_on_and_a_program_ends_while_a_server_is_silent() -> None:
+    """A line may be silent for a minute; nobody waits so long after Ctrl-C."""
+    program = """
+import asyncio, sys
+from lastgood_server.tools.backups.s3 import S3
+
+async def main():
+    server = await asyncio.start_server(lambda *_: asyncio.sleep(600), "127.0.0.1", 0)
+    s3 = S3("s3://bucket", endpoint=f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    try:
+        await asyncio.wait_for(s3.get("a"), 0.5)
+    except TimeoutError:
+        print("ended", flush=True)
+
+asyncio.run(main())
+"""
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", program, stdout=asyncio.subprocess.PIPE)
+    said, _ = await asyncio.wait_for(process.communicate(), 50)
+    assert (said, process.returncode) == (b"ended\n", 0)
+
+
+@pytest.mark.parametrize(
+    "text", ["s3:/a/b", "http://a/b", "s3://", "s3://A_b/c", "s3://abc/../d", "s3://abc/a//b", "s3://abc/d?x=1"]
+)
+def test_bad_urls(text: str) -> None:
+    with pytest.raises(ValueError, match="s3"):
+        parse_url(text)
+
+
+def test_good_urls() -> None:
+    assert parse_url("s3://my-bucket.x") == ("my-bucket.x", "")
+    assert parse_url("s3://abc/d/e/") == ("abc", "d/e/")

@@ -1,0 +1,63 @@
+"""A stream as a row of objects."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator
+
+import pytest
+
+from lastgood_server.cluster.transfer.frames import PageCodec
+from lastgood_server.tools.backups import parts
+from lastgood_server.tools.streams.format import DamagedStream, StreamHead
+from lastgood_server.tools.streams.outgoing import Chosen, Moved, Outgoing
+from lastgood_server.tools.streams.sinks import OtherStream
+from tests.unit.tools.streams.made import frames, head, taken
+from tests.unit.tools.streams.stored import Memory
+
+
+def outgoing(of: StreamHead) -> Outgoing:
+    return Outgoing(None, None, of, Chosen(), Moved())
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_two_streams_sent_to_one_place_at_once_do_not_mix(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One is there whole, and the other says why it isn't. Both would have said that they are there."""
+
+    async def encoded(of: Outgoing, _codec: PageCodec, first: int) -> AsyncIterator[tuple[int, bytes]]:
+        for number, frame in enumerate(frames(of.head)[1:-1]):
+            if number >= first:
+                yield number, frame
+
+    monkeypatch.setattr(parts, "encoded_frames", encoded)
+    monkeypatch.setattr(parts, "PART_FRAMES", 1)
+    kept: dict[str, bytes] = {}
+    chance = random.Random(seed)
+    heads = [head(600, page_size=4096, snapshot=number) for number in (1, 2)]
+    assert heads[0].frames > 2
+    sent = (parts.put_stream(outgoing(of), Memory(kept, chance), "", PageCodec.RAW) for of in heads)
+    told = await asyncio.gather(*sent, return_exceptions=True)
+    assert [type(one) for one in told if isinstance(one, BaseException)] == [OtherStream]
+    there = heads[1 if isinstance(told[0], BaseException) else 0]
+    assert taken(b"".join(kept[name] for name in sorted(kept)))[0] == there
+
+
+async def test_the_same_stream_sent_twice_at_once_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    kept: dict[str, bytes] = {}
+    same = head(0)
+    sent = (parts.put_stream(outgoing(same), Memory(kept, random.Random(1)), "", PageCodec.RAW) for _ in range(2))
+    await asyncio.gather(*sent)
+    assert b"".join(kept.values()) == b"".join(frames(same))
+
+
+async def test_a_stream_that_takes_the_place_of_another_is_not_read_as_that() -> None:
+    """The beginnings of a long chain are read twice, with time in between."""
+    objects = Memory({}, random.Random(1))
+    first, second = (b"".join(frames(head(1, snapshot=number))) for number in (1, 2))
+    await objects.put("part-00000000", first)
+    source = await parts.open_parts(objects, "")
+    source.forget()
+    await objects.put("part-00000000", second)
+    with pytest.raises(DamagedStream, match="another stream"):
+        await anext(source.items(0))

@@ -1,0 +1,88 @@
+"""Notes of runs: whose backups of one moment are brought back, and which notes stay."""
+
+from __future__ import annotations
+
+import random
+
+import msgspec
+import pytest
+
+from lastgood_server.tools.backups import runs
+from lastgood_server.tools.backups.repository import (
+    VERSION,
+    NoBackup,
+    Owner,
+    Repository,
+    Run,
+    SeveralSpaces,
+    SpaceInRun,
+    new_id,
+    runs_name,
+    seal_document,
+)
+from tests.unit.tools.streams.stored import Memory, at
+
+NEW, ONE, TWO = Owner("new", "k0"), Owner("one", "k1"), Owner("two", "k2")
+
+
+async def consistent(*arguments) -> dict[str, str]:
+    return (await runs.consistent(*arguments)).backups
+
+
+async def note(
+    repository: Repository, cluster: str, prefix: str | None, hour: int, spaces: dict[str, str], *, key: str = ""
+) -> None:
+    run = Run(
+        version=VERSION, id=new_id(at(hour)), space=runs_name(key or cluster, prefix, []), cluster=cluster,
+        cluster_key=key, prefix=prefix, keep=(0,) * 5,
+        spaces={name: SpaceInRun(backup, 1, "") for name, backup in spaces.items()},
+    )  # fmt: skip
+    await repository.objects.put(f"runs/{run.space}/{run.id}.json", seal_document(msgspec.json.encode(run)))
+
+
+async def test_each_cluster_gets_its_own_and_a_new_one_the_only_ones_or_must_ask() -> None:
+    repository = Repository(Memory({}, random.Random(1)))
+    with pytest.raises(NoBackup):
+        await consistent(repository, "", None, NEW)
+    await note(repository, "one", "", 1, {"a": "a1", "b": "b1"})
+    await note(repository, "one", "", 2, {"a": "a2", "b": "b1"})
+    assert await consistent(repository, "", None, NEW) == {"a": "a2", "b": "b1"}
+    assert await consistent(repository, "b", None, NEW) == {"b": "b1"}
+    # A later run over fewer spaces is not all of them.
+    await note(repository, "one", "a", 3, {"a": "a3"})
+    await note(repository, "one", None, 4, {"a": "a4"})
+    assert await consistent(repository, "", None, ONE) == {"a": "a2", "b": "b1"}
+    assert await consistent(repository, "a", None, ONE) == {"a": "a3"}
+    await note(repository, "two", "", 5, {"a": "a5"})
+    assert await consistent(repository, "", None, ONE) == {"a": "a2", "b": "b1"}
+    assert await consistent(repository, "", None, TWO) == await consistent(repository, "", "two", ONE) == {"a": "a5"}
+    with pytest.raises(SeveralSpaces, match="one, two; name one with --cluster"):
+        await consistent(repository, "", None, NEW)
+    with pytest.raises(NoBackup, match="not of three"):
+        await consistent(repository, "", "three", NEW)
+
+
+async def test_to_a_time_the_state_of_another_cluster_is_never_taken_in_its_place() -> None:
+    repository = Repository(Memory({}, random.Random(1)))
+    await note(repository, "one", "", 1, {"a": "a1"}, key="k1")  # the lost one
+    await note(repository, "two", "", 5, {"a": "a5"}, key="k2")  # its successor, whose older runs have gone
+    with pytest.raises(SeveralSpaces, match=r"one \(k1\), two \(k2\); name one with --cluster"):
+        await consistent(repository, "", None, NEW, at(3))
+    with pytest.raises(NoBackup, match=r"no run over such spaces of two \(k2\) that had ended by"):
+        await consistent(repository, "", None, TWO, at(3))
+    assert await consistent(repository, "", "one", TWO, at(3)) == {"a": "a1"}
+    assert await consistent(repository, "", None, TWO, at(6)) == {"a": "a5"}
+
+
+async def test_clusters_of_one_name_are_told_apart_by_their_keys() -> None:
+    repository = Repository(Memory({}, random.Random(1)))
+    await note(repository, "one", "", 1, {"a": "a1"})  # by a release that wrote the name alone
+    assert await consistent(repository, "", None, ONE) == {"a": "a1"}
+    await note(repository, "one", "", 2, {"a": "a2"}, key="k1")
+    assert await consistent(repository, "", None, ONE) == await consistent(repository, "", None, NEW) == {"a": "a2"}
+    assert await consistent(repository, "", None, ONE, at(1)) == {"a": "a1"}
+    await note(repository, "one", "", 3, {"a": "a3"}, key="k3")
+    assert await consistent(repository, "", None, ONE) == await consistent(repository, "", "k1", NEW) == {"a": "a2"}
+    for asked in (None, "one"):
+        with pytest.raises(SeveralSpaces, match=r"one \(k1\), one \(k3\)"):
+            await consistent(repository, "", asked, NEW)

@@ -1,0 +1,44 @@
+"""`lastgood node --systemd-unit`."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from lastgood_server.cluster.node_main import EXIT_FATAL, EXIT_USAGE
+from lastgood_server.tools.cli.main import cli
+
+
+def test_systemd_takes_it_and_leaves_a_node_that_must_not_go_on(tmp_path: Path) -> None:
+    done = CliRunner().invoke(cli, ["node", "--systemd-unit", "--config", "/etc/lastgood/n1.toml"])
+    lines = done.output.splitlines()
+    (start,) = [line for line in lines if line.startswith("ExecStart=")]
+    assert start.endswith("/bin/lastgood node --config /etc/lastgood/n1.toml")
+    assert f"RestartPreventExitStatus={EXIT_USAGE} {EXIT_FATAL}" in lines
+    # With systemd's own limit of five starts in ten seconds a node would stay down after its fault has passed.
+    assert "StartLimitIntervalSec=0" in lines[lines.index("[Unit]") : lines.index("[Service]")]
+    if shutil.which("systemd-analyze") is None:
+        pytest.skip("systemd-analyze (systemd) is not installed")
+    unit = tmp_path / "lastgood.service"
+    unit.write_text(done.output)
+    checked = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    assert (checked.returncode, checked.stderr) == (0, "")
+
+
+def test_systemd_takes_the_units_of_the_manual(tmp_path: Path) -> None:
+    if shutil.which("systemd-analyze") is None:
+        pytest.skip("systemd-analyze (systemd) is not installed")
+    page = (Path(__file__).parents[4] / "docs" / "backup.md").read_text(encoding="utf-8")
+    units = []
+    for name, text in re.findall(r"^# /etc/systemd/system/(\S+)\n(.*?)```", page, re.DOTALL | re.MULTILINE):
+        units.append(tmp_path / name)
+        units[-1].write_text(text.replace("/opt/lastgood/bin/lastgood", sys.executable))
+    assert [unit.suffix for unit in units] == [".service", ".timer"]
+    checked = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
+    assert (checked.returncode, checked.stderr) == (0, "")

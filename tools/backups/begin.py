@@ -1,0 +1,373 @@
+"""Begins backups: takes snapshots of several spaces at one moment, and announces in the repository what will be
+made."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hashlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec import UNSET
+
+import lastgood
+from lastgood.connection.calls import if_there
+from lastgood.files import in_parallel
+from lastgood_server.tools.backups.objects import StorageFailed
+from lastgood_server.tools.backups.repository import (
+    VERSION,
+    Backup,
+    Intent,
+    NoBackup,
+    Origin,
+    Repository,
+    SpaceInRun,
+    backup_id,
+    moment_of,
+    rfc3339,
+)
+from lastgood_server.tools.streams.format import DamagedStream
+from lastgood_server.tools.streams.outgoing import beside, root_of
+
+LABEL: Final = "backup"
+NAMED_MAX: Final = 10_000  # spaces in one request
+AT_ONCE: Final = 16
+"""Spaces processed at a time."""
+NONE_KNOWN: Final[Mapping[str, SpaceInRun]] = {}
+SNAPSHOT_TTL_S: Final = 7 * 24 * 3600.0
+BEGINNING: Final = timedelta(hours=1)
+WORKING_S: Final = 3600.0
+"""Interval at which a client confirms that it still works on a backup. After `repository.STALE` without that it
+counts as dead."""
+Now = Callable[[], datetime]
+
+
+def now_utc() -> datetime:
+    return datetime.now(UTC)
+
+
+@dataclass(frozen=True)
+class Made:
+    """A finished backup. `went_on`: an earlier attempt had begun it. `unchanged`: it is from an earlier run, and
+    still has the present state."""
+
+    backup: Backup
+    went_on: bool
+    unchanged: bool = False
+
+
+class Same(NamedTuple):
+    """A space that, as far as is known, has not changed since its last backup."""
+
+    info: lastgood.SpaceInfo
+    backup: Backup
+
+
+NONE_SAME: Final[Mapping[str, Same]] = {}
+
+
+@dataclass(frozen=True)
+class Begun:
+    """A backup that was begun: its snapshot is pinned, and the repository has its intent. For `went_on` see `Made`."""
+
+    handle: lastgood.Space
+    snapshot: lastgood.Snapshot
+    intent: Intent
+    base: Backup | None
+    went_on: bool
+
+
+async def begin(
+    store: lastgood.Store,
+    repository: Repository,
+    spaces: Sequence[str],
+    *,
+    full_every: int,
+    latest: Mapping[str, SpaceInRun] = NONE_KNOWN,
+    same: Mapping[str, Same] = NONE_SAME,
+    now: Now = now_utc,
+) -> dict[str, Begun | Made | Exception]:
+    """Takes snapshots of all spaces at one moment, and begins a backup of each.
+
+    A backup builds on the newest one, unless that would make a chain of more than `full_every`. `latest`: the newest
+    backups, if known, to avoid searching long histories. Spaces that are still the `same` at that moment need no
+    backup.
+
+    If an earlier run was interrupted, this continues it: `Made` are the backups that it had finished. A space that
+    fails does not stop the others.
+    """
+    outcomes: dict[str, Begun | Made | Exception] = {}
+    fresh: dict[str, lastgood.Space] = {}
+
+    async def look(name: str) -> None:
+        if name in same:
+            fresh[name] = lastgood.Space(await store.home(name), same[name].info)
+            return
+        try:
+            handle = await store.space(name)
+            found = await _go_on(repository, handle, now)
+        except Exception as error:
+            outcomes[name] = error
+            return
+        if found is None:
+            fresh[name] = handle
+        else:
+            outcomes[name] = found
+
+    await in_parallel(dict.fromkeys(spaces), AT_ONCE, look)
+    moments = {one.snapshot.created for one in outcomes.values() if isinstance(one, Begun)}
+    for name in [one for one in fresh if one not in same] if moments else ():
+        origin = await living(store, name)
+        for backup in await repository.backups(name):
+            if backup.origin == origin and backup.created in moments:
+                outcomes[name] = Made(backup, True)
+                fresh.pop(name, None)
+    cut, holder = await _cut(store, fresh, outcomes), holder_of(repository)
+    needless = [one for one in cut if _holds(same.get(one.space), one, latest, full_every)]
+    outcomes.update({one.space: Made(same[one.space].backup, False, True) for one in needless})
+    cut = [one for one in cut if one.space not in outcomes]
+    # Pins all snapshots before the first request to the repository, which may take minutes, while spaces drop old
+    # snapshots.
+    pins = await asyncio.gather(*(pin(fresh[one.space], one, holder) for one in cut), return_exceptions=True)
+
+    async def announce(pinned: tuple[lastgood.Snapshot, BaseException | None]) -> None:
+        snapshot, failure = pinned
+        handle = fresh[snapshot.space]
+        try:
+            if failure is not None:
+                raise failure
+            base = await _base(repository, handle, full_every, latest.get(handle.name))
+            outcomes[handle.name] = Begun(handle, snapshot, *await _begin(repository, snapshot, base, now), False)
+        except Exception as error:
+            outcomes[handle.name] = error
+
+    await in_parallel(zip(cut, pins, strict=True), AT_ONCE, announce)
+    dropped = (_in_any_epoch(fresh[one.space], partial(fresh[one.space].delete_snapshot, one)) for one in needless)
+    await asyncio.gather(*dropped, return_exceptions=True)  # if this fails, they expire
+    return {name: outcomes[name] for name in dict.fromkeys(spaces)}
+
+
+def _holds(same: Same | None, snapshot: lastgood.Snapshot, latest: Mapping[str, SpaceInRun], full_every: int) -> bool:
+    """Tells whether the last backup has the state of the snapshot, and no full backup is due."""
+    if same is None or latest[snapshot.space].depth > full_every:
+        return False
+    return (same.backup.uid, same.backup.lvc) == (snapshot.uid, snapshot.lvc)
+
+
+async def _cut(
+    store: lastgood.Store, fresh: dict[str, lastgood.Space], outcomes: dict[str, Begun | Made | Exception]
+) -> list[lastgood.Snapshot]:
+    """Takes snapshots of these spaces at one moment. A space that is being deleted does not stop the others, and
+    neither does a cluster of a fleet that is down."""
+    if (fleet := await store.fleet()) is not None and fleet.down:
+        homes = {one: {name: it for name, it in fresh.items() if it.store is one} for one in fleet.members.values()}
+        return [snapshot for one, some in homes.items() for snapshot in await _cut(one, some, outcomes)]
+    while fresh:
+        below = _beginning(fresh) if len(fresh) > NAMED_MAX else None
+        names = list(fresh) if below is None else None
+        try:
+            cut = await store.snapshot_many(names, prefix=below, label=LABEL, ttl_s=SNAPSHOT_TTL_S)
+            return list(cut.snapshots) if cut.spaces is UNSET else await _named(store, cut, fresh, outcomes)
+        except lastgood.NotFound as error:
+            there = {info.name async for info in store.spaces()}
+            gone = fresh.keys() - there
+            outcomes.update(dict.fromkeys(gone or fresh, error))
+            for name in gone or list(fresh):
+                del fresh[name]
+        except lastgood.LastgoodError as error:
+            outcomes.update(dict.fromkeys(fresh, error))
+            return []
+    return []
+
+
+def _beginning(names: Iterable[str]) -> str:
+    """Returns the longest common prefix of the names."""
+    first, last = min(names), max(names)
+    same = (at for at, (a, b) in enumerate(zip(first, last, strict=False)) if a != b)
+    return first[: next(same, len(first))]
+
+
+async def _named(
+    store: lastgood.Store,
+    cut: lastgood.Cut,
+    fresh: dict[str, lastgood.Space],
+    outcomes: dict[str, Begun | Made | Exception],
+) -> list[lastgood.Snapshot]:
+    """Finds the snapshots of a request over more spaces than its answer lists."""
+    found: list[lastgood.Snapshot] = []
+
+    async def look(name: str) -> None:
+        try:
+            newest = await fresh[name].get_snapshot(f"@{LABEL}")
+            # Another backup may have begun since. The index of a fleet's cut is that of no cluster.
+            if newest.index != cut.index and fresh[name].store is store:
+                newest = await anext(one async for one in fresh[name].snapshots() if one.index == cut.index)
+        except (lastgood.LastgoodError, StopAsyncIteration) as error:
+            outcomes[name] = error
+        else:
+            found.append(newest)
+
+    await in_parallel(list(fresh), AT_ONCE, look)
+    return found
+
+
+async def _go_on(repository: Repository, handle: lastgood.Space, now: Now) -> Begun | None:
+    """Returns the backup of this space that an earlier attempt has begun, if it can be finished."""
+    found = await _begun(repository, handle, now())
+    holder = holder_of(repository)
+    await _let_go(repository, handle, holder, now())
+    if found is None:
+        return None
+    intent, snapshot, base = found
+    await pin(handle, snapshot, holder)
+    return Begun(handle, snapshot, intent, base, True)
+
+
+async def _let_go(repository: Repository, handle: lastgood.Space, holder: str, now: datetime) -> None:
+    """Removes snapshots of attempts that were abandoned: no intent names them, and they are not new."""
+    intents = await repository.intents(handle.name)
+    async for snapshot in handle.snapshots():
+        begun = now - moment_of(snapshot.created) < BEGINNING
+        if holder in snapshot.pins and not begun and not any(intent.is_of(snapshot) for intent in intents):
+            await let_go(handle, snapshot, holder)
+
+
+async def living(store: lastgood.Store, name: str) -> Origin | None:
+    """Returns the space that has this name in the cluster now."""
+    found = await if_there(store.space_info(name))
+    return None if found is None else Origin(found.name, found.uid, found.created)
+
+
+@asynccontextmanager
+async def working(
+    repository: Repository, intent: Intent, now: Now, every_s: float = WORKING_S
+) -> AsyncGenerator[None, None]:
+    """Confirms regularly that a client works on the backup, while the block runs. Otherwise it would count as
+    abandoned."""
+
+    async def say() -> None:
+        while True:
+            await asyncio.sleep(every_s)
+            with suppress(StorageFailed):  # the next confirmation is soon enough
+                await repository.say(msgspec.structs.replace(intent, begun=rfc3339(now())))
+
+    async with beside(say()):
+        yield
+
+
+async def pin(handle: lastgood.Space, snapshot: lastgood.Snapshot, holder: str) -> None:
+    """Pins the snapshot for the backup."""
+    await _in_any_epoch(handle, lambda: handle.pin(snapshot, holder))
+
+
+async def let_go(handle: lastgood.Space, snapshot: lastgood.Snapshot, holder: str) -> None:
+    """Unpins and deletes the snapshot, which the backup no longer needs."""
+    await _in_any_epoch(handle, lambda: handle.unpin(snapshot, holder))
+    await _in_any_epoch(handle, lambda: handle.delete_snapshot(snapshot))
+
+
+async def _in_any_epoch(handle: lastgood.Space, ask: Callable[[], Awaitable[object]]) -> None:
+    """Repeats a call after a rollback of the space: snapshots survive it, so it does not matter to a backup."""
+    uid = handle.uid
+    while True:
+        try:
+            await ask()
+            return
+        except lastgood.StaleEpoch:
+            await handle.resync()
+            if handle.uid != uid:  # now another space has that name
+                raise
+
+
+def holder_of(repository: Repository) -> str:
+    """Returns the name under which snapshots are pinned. It depends on the repository, so any client can continue
+    the backup."""
+    return f"backup-{hashlib.sha256(repository.objects.place.encode()).hexdigest()[:16]}"
+
+
+async def _begun(
+    repository: Repository, handle: lastgood.Space, now: datetime
+) -> tuple[Intent, lastgood.Snapshot, Backup | None] | None:
+    """Finds a backup that was begun and can be finished: its snapshot and the backups that it builds on still exist."""
+    for intent in await repository.intents(handle.name):
+        if intent.uid != handle.uid or await repository.is_there(handle.name, intent.id):
+            continue
+        snapshot = await if_there(handle.get_snapshot(intent.snapshot))
+        if snapshot is None or not intent.is_of(snapshot):
+            continue
+        if not await repository.stays(handle.name, intent.id, intent.base):
+            continue
+        intent = msgspec.structs.replace(intent, begun=rfc3339(now))
+        if await repository.begin(intent):
+            chain = await repository.lineage(handle.name, intent.base) if intent.base is not None else [None]
+            return intent, snapshot, chain[-1]
+    return None
+
+
+async def _begin(
+    repository: Repository, snapshot: lastgood.Snapshot, base: Backup | None, now: Now
+) -> tuple[Intent, Backup | None]:
+    """Announces the backup, and makes sure that its base stays. If it does not, begins a full backup."""
+    if base is not None:
+        intent = _intent(snapshot, base.id, now())
+        if await repository.begin(intent):
+            return intent, base
+        await repository.give_up(intent)
+    return await _begin_full(repository, snapshot, now), None
+
+
+async def _begin_full(repository: Repository, snapshot: lastgood.Snapshot, now: Now) -> Intent:
+    """Announces a full backup, which needs no other."""
+    intent = _intent(snapshot, None, now())
+    await repository.say(intent)
+    return intent
+
+
+async def without_base(repository: Repository, begun: Begun, now: Now) -> Begun:
+    """Begins a full backup of the same snapshot, because the digests of the base can't be read."""
+    intent = await _begin_full(repository, begun.snapshot, now)
+    await repository.give_up(begun.intent)
+    return dataclasses.replace(begun, intent=intent, base=None)
+
+
+def _intent(snapshot: lastgood.Snapshot, base: str | None, now: datetime) -> Intent:
+    return Intent(
+        version=VERSION,
+        id=backup_id(snapshot, base),
+        space=snapshot.space,
+        uid=snapshot.uid,
+        snapshot=snapshot.id,
+        root=root_of(snapshot).hex(),
+        base=base,
+        begun=rfc3339(now),
+    )
+
+
+async def _base(
+    repository: Repository, handle: lastgood.Space, full_every: int, latest: SpaceInRun | None
+) -> Backup | None:
+    """Returns the backup to build on, None if a full one is due."""
+    if latest is not None:
+        with suppress(NoBackup, DamagedStream):  # then search for another one
+            chain = await repository.lineage(handle.name, latest.backup)
+            if chain[-1].uid == handle.uid:  # else another space had the name
+                return chain[-1] if len(chain) < full_every and chain[-1].page_size == handle.page_size else None
+    origin = await living(handle.store, handle.name)
+    backups = await repository.backups(handle.name)
+    doomed = await repository.doomed(handle.name)
+    for backup in reversed([one for one in backups if one.origin == origin]):
+        if backup.page_size != handle.page_size:
+            return None
+        try:
+            chain = repository.chain(backup, backups)
+        except NoBackup:
+            return None
+        if not doomed & {one.id for one in chain}:
+            return backup if len(chain) < full_every else None
+    return None
