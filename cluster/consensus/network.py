@@ -43,7 +43,7 @@ from lastgood_server.node.log.levels import LINEAGE
 from lastgood_server.node.log.members import Configuration, MemberRecord
 
 if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import Membership
+    from lastgood_server.cluster.consensus.membership import Membership
     from lastgood_server.cluster.consensus.replica import Replica, ReplicaConfig
 
 

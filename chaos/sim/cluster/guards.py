@@ -9,20 +9,17 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.cluster.consensus.core import (
-    Answering,
-    Changes,
-    ConsensusCore,
-    Installer,
-    Membership,
-    PreVote,
-    ReadIndex,
-    ReplicationFlow,
-    RewindDetector,
-    Wire,
-)
+from lastgood_server.cluster.consensus.core import ConsensusCore
+from lastgood_server.cluster.consensus.elections import PreVote
+from lastgood_server.cluster.consensus.install import Installer
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
+from lastgood_server.cluster.consensus.member_changes import Changes
+from lastgood_server.cluster.consensus.membership import Membership
+from lastgood_server.cluster.consensus.read_index import ReadIndex
+from lastgood_server.cluster.consensus.replication import ReplicationFlow
+from lastgood_server.cluster.consensus.rewinds import RewindDetector
 from lastgood_server.cluster.consensus.seams import Message
+from lastgood_server.cluster.consensus.wire import Answering, Wire
 from lastgood_server.node.log.commands import configuration_of
 from lastgood_server.node.log.members import Configuration
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lastgood_server.cluster.consensus.core import Changes
+from lastgood_server.cluster.consensus.member_changes import Changes
 from lastgood_server.cluster.consensus.seams import Declined, EntryCommitted, NotSubmitted
 from lastgood_server.node.log.members import Configuration, MemberRecord
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood_server.cluster.consensus import core
+from lastgood_server.cluster.consensus import read_index, wire
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.node.log.commands import Tick, encode_command
 from lastgood_server.node.log.members import Configuration
@@ -98,11 +98,11 @@ def test_a_read_waits_for_what_is_not_applied_but_not_for_ever() -> None:
     reads = follower.core.reads
     for _ in range(5):
         reads._when_applied(leader.log.last_index + 1, answers.append)
-        cluster.run(core.UNAPPLIED_S_MAX / 10)
+        cluster.run(read_index.UNAPPLIED_S_MAX / 10)
     assert answers == []
-    cluster.run(core.UNAPPLIED_S_MAX / 2 + 1)
+    cluster.run(read_index.UNAPPLIED_S_MAX / 2 + 1)
     assert 0 < len(answers) < 5 and set(answers) == {None}
-    cluster.run(core.UNAPPLIED_S_MAX / 2 + 1)
+    cluster.run(read_index.UNAPPLIED_S_MAX / 2 + 1)
     assert answers == [None] * 5
 
 
@@ -125,7 +125,7 @@ def test_a_folder_that_founded_a_cluster_of_its_own_does_not_join() -> None:
 
 
 def test_what_waits_for_a_hung_disk_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core, "WAITING_MAX", 20)
+    monkeypatch.setattr(wire, "WAITING_MAX", 20)
     cluster = LittleCluster("a", "b", "c")
     cluster.until(lambda: any(member.core.accepting_writes for member in cluster.leaders()))
     leader = cluster.leader()

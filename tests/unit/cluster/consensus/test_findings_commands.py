@@ -9,7 +9,7 @@ import pysyncobj.journal
 import pysyncobj.pickle
 import pytest
 
-from lastgood_server.cluster.consensus.core import CommandTooLarge
+from lastgood_server.cluster.consensus.proposals import CommandTooLarge
 from lastgood_server.cluster.consensus.seams import COMMAND_BYTES_MAX, Base
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.checks import FailStop, InvariantViolation

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lastgood_server.cluster.consensus.core import Contradicted, Deliver, Reject, decide
+from lastgood_server.cluster.consensus.log_matching import Contradicted, Deliver, Reject, decide
 
 
 class Log:

@@ -1,0 +1,107 @@
+"""Detects a disk that was set back, by promises that its node has forgotten.
+
+A journal that was replaced by an older copy, or has lost its last segment, looks whole from inside. But each member
+remembers what every other one has promised from a durable journal: votes and acknowledgements with their term, and a
+leader's commit index. It sends that record first on each new connection. A member that has less than it once promised
+stops voting and acknowledging.
+
+These records are only in memory. If all members were down at once, one with an older disk may win a majority without
+entries that it had acknowledged. A member that still has them knows from its own journal that they were committed. It
+keeps them and does not follow that majority.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from lastgood_server.cluster.consensus.engine import Progress
+from lastgood_server.cluster.consensus.seams import (
+    Message,
+)
+
+if TYPE_CHECKING:
+    from lastgood_server.cluster.consensus.core import ConsensusCore
+
+TERMS_MAX: Final = 64  # terms remembered of this run; the oldest are forgotten
+
+
+class RewindDetector:
+    """Highest (term, index) that each peer has promised, and a check of what the others remember of this node.
+
+    `broken`: the reason why this node neither votes nor acknowledges, with the remedy; None if all is well.
+    """
+
+    def __init__(self, core: ConsensusCore) -> None:
+        self._core = core
+        self._seen: dict[str, tuple[str, int, int]] = {}  # peer -> incarnation, term, index in that term
+        log = core.journal
+        self._start_term = log.term
+        # Term -> highest index promised in this run; begins with the journal's end at start.
+        self._promised = {log.term: log.last_index}
+        self.broken: str | None = None
+
+    # ---------------------------------------------------------------- of others
+    def note(self, peer: Progress, term: int, index: int) -> None:
+        """Remembers a promise. The peer sent it only after its journal was durable up to `index`."""
+        seen, known = (peer.incarnation or "", term, index), self._seen.get(peer.id)
+        if known is None or known[0] != seen[0] or known < seen:
+            self._seen[peer.id] = seen
+
+    def tell(self, peer: Progress) -> None:
+        """Tells a peer, first of all on a new connection, what this node remembers of it."""
+        incarnation, term, index = self._seen.get(peer.id, ("", 0, 0))
+        if term and incarnation == peer.incarnation:
+            self._core.put(peer, {"type": "witness", "term": term, "index": index})
+
+    # ---------------------------------------------------------------- of ourselves
+    def promises(self, term: int, index: int) -> None:
+        """Remembers a promise of this node, which is sent once the journal is durable up to `index`."""
+        known = self._promised.get(term)
+        if known is None or known < index:
+            self._promised[term] = index
+            if len(self._promised) > TERMS_MAX:
+                del self._promised[min(self._promised)]
+                self._start_term = min(self._promised)
+
+    def on_told(self, peer: Progress, message: Message) -> None:
+        """Compares what another member remembers of this node with what it has promised in this run, and with its
+        journal at start. If something is missing, the disk was set back."""
+        core = self._core
+        term, index = message["term"], message["index"]
+        if self.broken is not None or term < self._start_term:
+            return
+        have = self._promised.get(term)
+        if have is not None and index <= have:
+            return
+        name, log = core.settings.node_id, core.journal
+        self.broken = (
+            f"The journal of {name} is an older one, or its end is missing: {peer.id} heard it promise term {term} up "
+            f"to entry {index}, but it began with term {self._start_term} and has entries up to {log.last_index}. "
+            "Votes and acknowledgements since then are lost, so this node neither votes nor acknowledges. Nothing else "
+            "is lost as long as a majority of the members is whole. Stop it and put the newest data folder back; or, "
+            f"if that is gone, `lastgood members remove {name}` and then `lastgood members add {name} …` with an empty "
+            "folder."
+        )
+        core.membership.resign()
+
+    def on_contradicted(self, leader: Progress, index: int) -> None:
+        """Stops following a leader whose log lacks the entry that is committed here at `index`, or has another one."""
+        name, core = self._core.settings.node_id, self._core
+        self.broken = (
+            f"{leader.id} leads, and lacks what {name} knows to be committed at entry {index}: acknowledged writes are "
+            "lost on the other members, which were started from older copies of their disks. "
+            f"{name} still has them, and neither votes nor acknowledges. To go back to what it has, stop all nodes and "
+            f"run `lastgood recover` on its data folder. To go on with what the others have, `lastgood members remove "
+            f"{name}` and then `lastgood members add {name} …` with an empty folder."
+        )
+        core.membership.resign()
+
+
+def promise_of(message: Message) -> int | None:
+    """Index up to which this message promises the sender's journal to be durable. None if it promises nothing."""
+    kind = message["type"]
+    if kind == "next_node_idx":
+        return int(message["next_node_idx"]) - 1 if message["success"] else None
+    if kind == "append_entries":
+        return int(message["commit_index"])  # committed entries are on the leader's own disk
+    return 0 if kind in ("request_vote", "response_vote") else None
