@@ -20,16 +20,10 @@ from lastgood.memento.frame import MementoError, looks_like_memento
 from lastgood.memento.placing import looks_placed, place
 from lastgood_server.cluster.sandbox import process as sandbox
 from lastgood_server.cluster.sandbox import sqlite_tables as tables
-from lastgood_server.cluster.sandbox.process import (
-    ABSENT,
-    DATABASE,
-    StateRefusal,
-    changes,
-    parse_state,
-    plain_state,
-    shown_state,
-    with_state,
-)
+from lastgood_server.cluster.sandbox.fields import ABSENT, changes
+from lastgood_server.cluster.sandbox.process import StateRefusal
+from lastgood_server.cluster.sandbox.sql import DATABASE
+from lastgood_server.cluster.sandbox.states import parse_state, plain_state, shown_state, with_state
 from lastgood_server.cluster.sandbox.where import (
     Binding,
     Condition,

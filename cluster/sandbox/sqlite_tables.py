@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
 
-from lastgood_server.cluster.sandbox.process import DATABASE, ChangingFile, Pages, StateRefusal, quoted, restrict
+from lastgood_server.cluster.sandbox.process import StateRefusal
+from lastgood_server.cluster.sandbox.sql import DATABASE, ChangingFile, Pages, quoted, restrict
 
 State: TypeAlias = dict[str, Any]
 Flat: TypeAlias = dict[tuple[Any, ...], dict[str, Any]]  # rows of a table by their whole key

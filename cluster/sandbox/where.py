@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from lastgood.names import pointer
-from lastgood_server.cluster.sandbox.process import ABSENT, NoSuchField, field, json_of, key_of
+from lastgood_server.cluster.sandbox.fields import ABSENT, NoSuchField, field, json_of, key_of
 from lastgood_server.cluster.sandbox.sqlite_tables import Rows
 
 CHARS_MAX: Final = 4_096

@@ -17,7 +17,8 @@ from lastgood import requests
 from lastgood.answers import FieldLog, FieldValue, Read
 from lastgood.memento.offenders import shown as abridged
 from lastgood_server.cluster.answer import Answer, DataStream, ProblemError, Reply, is_problem, problem, rfc3339
-from lastgood_server.cluster.sandbox import process as sandbox
+from lastgood_server.cluster.sandbox import sql
+from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.sandbox.process import Piece, Sandbox, StateRefusal
 from lastgood_server.cluster.service.conditions import is_snapshot
 from lastgood_server.cluster.service.pace import Places
@@ -43,7 +44,7 @@ class States:
     def __init__(self, dispatch: Callable[[str, Any, Reply], object], reads: Reads) -> None:
         self._dispatch, self._reads = dispatch, reads
         self._reader = Sandbox()
-        self._sql = [Sandbox(memory_bytes_max=MEMORY_BYTES_MAX) for _ in range(PROCESSES)]
+        self._sql = [Sandbox(memory_bytes_max=MEMORY_BYTES_MAX, module=sql.__name__) for _ in range(PROCESSES)]
         self._queries = Places(OPEN_MAX, "queries are open on this node, that is the limit")
 
     def close(self) -> None:
@@ -152,7 +153,7 @@ class States:
                 return
         with self._queries:
             pinned = await self._reads.pin(args.space, args.at, args.consistency)
-            task = sandbox.Query(pinned.size, pinned.lvc, args.query, args.params, args.limit)
+            task = sql.Query(pinned.size, pinned.lvc, args.query, args.params, args.limit)
             reader = min(self._sql, key=lambda reader: reader.waiting)
             found = await self._run_sandboxed(
                 task, reader, lambda at, length: self._reads.piece(pinned, at, at + length)
@@ -181,7 +182,7 @@ class States:
         return b"".join(pieces), _headers(body.etag, body.about.lvc, body.about.epoch, body.about.index)
 
     async def _run_sandboxed(
-        self, work: sandbox.Task | sandbox.Query, reader: Sandbox | None = None, piece: Piece | None = None
+        self, work: sandbox.Task | sql.Query, reader: Sandbox | None = None, piece: Piece | None = None
     ) -> bytes:
         """Runs `work` in a sandboxed process. `piece`: reads bytes of the database for a query. Raises ProblemError if
         the bytes are no state, or have no such path."""

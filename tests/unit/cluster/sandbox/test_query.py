@@ -11,7 +11,8 @@ import apsw
 import pytest
 import pytest_asyncio
 
-from lastgood_server.cluster.sandbox.process import Query, Sandbox, StateRefusal
+from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
+from lastgood_server.cluster.sandbox.sql import Query
 
 Ask = Callable[..., Awaitable[Any]]
 
@@ -33,7 +34,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def reader() -> AsyncIterator[Sandbox]:
-    made = Sandbox(seconds_max=60, memory_bytes_max=300 << 20)
+    made = Sandbox(seconds_max=60, memory_bytes_max=300 << 20, module=Query.__module__)
     yield made
     made.close()
 

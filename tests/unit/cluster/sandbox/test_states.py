@@ -19,7 +19,8 @@ from lastgood.memento.anything import pack_anything, unpack_anything
 from lastgood.memento.frame import Kind, Memento
 from lastgood.memento.placing import place, read_placed
 from lastgood_server.cluster.sandbox import process as sandbox
-from lastgood_server.cluster.sandbox.process import CompareStates, Replace, Sandbox, Show, StateRefusal, Trace, Traced
+from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
+from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, Trace, Traced
 from lastgood_server.node.archive.step import Back
 
 PAGE = 4096

@@ -1,0 +1,230 @@
+"""Tasks on saved states, for a sandboxed process. They get the content of a space, and answer JSON or the writes of a
+transaction."""
+
+from __future__ import annotations
+
+import re
+import sys
+from contextlib import closing
+from time import perf_counter
+from typing import Any, Final
+
+import msgspec
+
+from lastgood.answers import StateDiff
+from lastgood.memento.anything import ARRAY, READABLE, VALUE
+from lastgood.memento.frame import Kind, Memento, MementoError, Unsavable, looks_like_memento
+from lastgood.memento.placing import Placed, looks_placed, place, read_placed
+from lastgood.memento.plain import NO_SCHEMA, pack_plain
+from lastgood.memento.structs import encoded
+from lastgood_server.cluster.sandbox.fields import ABSENT, NoSuchField, changes, field, fitted, in_texts, json_of
+from lastgood_server.cluster.sandbox.process import StateRefusal, main
+from lastgood_server.cluster.sandbox.sql import DATABASE, Records
+from lastgood_server.cluster.units import check_names
+from lastgood_server.node.archive.step import Back
+
+# A number that is not finite in msgpack, or bytes that look like one.
+NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+TRACE_S: Final = 0.5  # for one `Trace`, because other tasks wait
+TRACE_BYTES_MAX: Final = 8 << 20  # for all values together
+
+
+class Show(msgspec.Struct, tag=True):
+    """Task: show a field. Answers the JSON of the field that the pointer names."""
+
+    content: bytes
+    path: str = ""
+
+
+class CompareStates(msgspec.Struct, tag=True):
+    """Task: compare two states. Answers JSON with the fields that differ."""
+
+    before: bytes
+    after: bytes
+    limit: int = 100
+
+
+class Replace(msgspec.Struct, tag=True):
+    """Task: replace the state in `content` by that JSON. Answers msgpack of the writes: (size, [(offset, data), …]).
+
+    `whole`: writes everything, whatever the space has.
+    """
+
+    content: bytes
+    json: bytes
+    page_size: int = 4096
+    whole: bool = False
+
+
+class Trace(msgspec.Struct, tag=True):
+    """Task: find the values that a field has had, from `content` back over the steps, or some of them. Answers msgpack
+    of `Traced`."""
+
+    content: bytes
+    page_size: int
+    path: str
+    steps: list[Back]
+    limit: int
+    strict: bool  # refuse if none of the contents is a state
+
+
+class Traced(msgspec.Struct, array_like=True):
+    """Answer to `Trace`. `values`: JSON of each value, newest first, with the number of the step before which the value
+    was another one; None if there was no field. `done`: steps that were taken. `last`: the value after these."""
+
+    values: list[tuple[int, bytes | None]]
+    done: int
+    last: bytes | None
+
+
+Task = Show | CompareStates | Replace | Trace
+
+
+def do(task: Task) -> bytes:
+    """Executes a task. Raises StateRefusal."""
+    try:
+        if isinstance(task, Show):
+            return json_of(field(shown_state(task.content), task.path))
+        if isinstance(task, CompareStates):
+            before, after = (shown_state(each) for each in (task.before, task.after))
+            return msgspec.json.encode(StateDiff(*changes(before, after, task.limit)))
+        if isinstance(task, Trace):
+            return msgspec.msgpack.encode(_traced(task))
+        return _replaced(task)
+    except NoSuchField as error:
+        raise StateRefusal("not_found", str(error)) from error
+    except Unsavable as error:
+        raise StateRefusal("bad_request", str(error)) from error
+    except (MementoError, RecursionError) as error:
+        raise StateRefusal("unsupported_media_type", str(error)) from error
+    except ValueError as error:
+        raise StateRefusal("bad_request", str(error)) from error
+
+
+def _traced(task: Trace) -> Traced:
+    with closing(Records(task.path)) as records:
+        return _traced_back(task, records)
+
+
+def _traced_back(task: Trace, records: Records) -> Traced:
+    until_s = perf_counter() + TRACE_S
+    pages, size = bytearray(task.content), len(task.content)
+    value, refused = _value(pages, size, task.path, records)
+    readable = refused is None and size > 0
+    found = Traced([], 0, None)
+    nbytes = 0
+    for step in task.steps:
+        if found.done and (perf_counter() > until_s or len(found.values) >= task.limit or nbytes > TRACE_BYTES_MAX):
+            break
+        size = step.size
+        for page, content in step.pages:
+            start = page * task.page_size
+            pages.extend(bytes(max(0, start - len(pages))))
+            pages[start : start + task.page_size] = content.ljust(task.page_size, b"\0")
+        pages.extend(bytes(max(0, size - len(pages))))
+        older, unreadable = _value(pages, size, task.path, records)
+        readable |= unreadable is None and size > 0
+        if _differ(value, older):
+            json = _json_or_none(value)
+            nbytes += 0 if json is None else len(json)
+            found.values.append((found.done, json))
+        value = older
+        found.done += 1
+    if task.strict and refused is not None and not readable:
+        raise refused
+    found.last = _json_or_none(value)
+    return found
+
+
+def _value(pages: bytearray, size: int, path: str, records: Records) -> tuple[Any, StateRefusal | None]:
+    """Returns the value of a field or database row, ABSENT if there is none; and the reason if the content can't be
+    read."""
+    if not size:
+        return ABSENT, None
+    try:
+        if pages.startswith(DATABASE):
+            return records.value(pages, size), None
+        return field(shown_state(bytes(memoryview(pages)[:size])), path), None
+    except NoSuchField:
+        return ABSENT, None
+    except StateRefusal as refusal:
+        return ABSENT, refusal
+    except (MementoError, RecursionError) as error:
+        return ABSENT, StateRefusal("unsupported_media_type", str(error))
+
+
+def _differ(value: Any, older: Any) -> bool:
+    """Compares two values as people see them: those with the same JSON are equal."""
+    if value is older or (type(value) is type(older) and value == older):
+        return False
+    return value is ABSENT or older is ABSENT or json_of(value) != json_of(older)
+
+
+def _json_or_none(value: Any) -> bytes | None:
+    return None if value is ABSENT else json_of(value)
+
+
+def parse_state(content: bytes, *, any_bytes: bool = False) -> tuple[Memento | None, Placed | None]:
+    """Finds the saved state in the content of a space, and how its parts are placed in pages, if they are. Returns
+    (None, None) for an empty space. Raises StateRefusal for other bytes, unless `any_bytes` allows them."""
+    if looks_placed(content):
+        placed = read_placed(content)
+        return placed.memento, placed
+    if looks_like_memento(content):
+        return Memento.from_bytes(content), None
+    if content and not any_bytes:
+        raise StateRefusal("unsupported_media_type", f"the space holds {len(content)} bytes that are no saved state")
+    return None, None
+
+
+def plain_state(memento: Memento | None) -> Any:
+    """Decodes a state to plain data. Raises StateRefusal if there is none, or only its own program can read it."""
+    if memento is None:
+        raise StateRefusal("not_found", "nothing has been saved in this space yet")
+    if memento.kind not in READABLE:
+        words = f"the state is of codec {memento.kind.name.lower()} ({memento.schema})"
+        raise StateRefusal("unsupported_media_type", f"{words}, which only the program can read")
+    return READABLE[memento.kind](memento.payload)
+
+
+def shown_state(content: bytes) -> Any:
+    """Decodes a state for display."""
+    memento = parse_state(content)[0]
+    state = plain_state(memento)
+    return in_texts(state) if memento is not None and NOT_FINITE.search(memento.payload) else state
+
+
+def _replaced(task: Replace) -> bytes:
+    memento, placed = parse_state(task.content, any_bytes=True)
+    try:
+        value = msgspec.json.decode(task.json)
+        # A name that is there twice makes the text longer than its value. The search for it takes long, so it runs only
+        # if that is likely.
+        if task.json.count(b'":') != msgspec.json.encode(value).count(b'":') or rb"\u0022" in task.json:
+            check_names(task.json.decode())
+    except msgspec.DecodeError as error:
+        if "truncated" not in str(error):
+            raise
+        # JavaScript writes "\ud83d" for a text that was cut within an emoji.
+        raise ValueError("the JSON ends too early, or has half a character near its end") from None
+    if memento is None:
+        new = pack_plain(value, VALUE)
+    else:
+        old = plain_state(memento)
+        if msgspec.json.decode(json_of(old)) != old:
+            value = fitted(value, old)
+        new = with_state(memento, value)
+    after, writes = place(new, task.page_size, None if task.whole else placed)
+    return msgspec.msgpack.encode((after.size, writes))
+
+
+def with_state(memento: Memento, state: Any) -> Memento:
+    """Packs a new state with the old schema and version, so that the program that saved it can still read it."""
+    if memento.fingerprint == NO_SCHEMA and memento.schema != ARRAY:
+        return pack_plain(state, memento.schema, exact=True)
+    form = msgspec.msgpack if memento.kind is Kind.STRUCT else msgspec.json
+    return msgspec.structs.replace(memento, payload=encoded(form, state, memento.schema))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), Task, do)
