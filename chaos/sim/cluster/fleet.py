@@ -53,7 +53,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SimStream:
-    """Sends requests to one cluster as `lastgood.connection.stream` does: retries under one key until the outcome is known."""
+    """Sends requests to one cluster as the SDK does: retries under one key until the outcome is known."""
 
     def __init__(self, world: World, life: Life, rng: random.Random) -> None:
         self._world, self._life, self._rng = world, life, rng
