@@ -11,7 +11,8 @@ from lastgood_server.cluster.consensus import frames as raft
 from lastgood_server.cluster.consensus.network import PeerSession
 from lastgood_server.cluster.transfer import frames as bulk
 from lastgood_server.cluster.transfer.frames import unpack
-from lastgood_server.cluster.transfer.manifest import decode_leaves, decode_manifest, decode_state, manifest_digest
+from lastgood_server.cluster.transfer.manifest import decode_leaves, decode_manifest, manifest_digest
+from lastgood_server.cluster.transfer.state_wire import decode_state
 from lastgood_server.wal.checks import invariant
 
 UNPACKED_BYTES: Final = 1 << 20

@@ -16,7 +16,8 @@ from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
-from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, FrozenLocal, Manifest, decode_manifest
+from lastgood_server.cluster.transfer.local_pages import FrozenLocal
+from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
 from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver, Work
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.store import TransferStore

@@ -22,7 +22,8 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads, done_elsewhere
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
-from lastgood_server.cluster.transfer.manifest import NO_SLOT, UNDO, Manifest, encode_leaf, encode_manifest
+from lastgood_server.cluster.transfer.local_pages import NO_SLOT
+from lastgood_server.cluster.transfer.manifest import UNDO, Manifest, encode_leaf, encode_manifest
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource
 from lastgood_server.cluster.transfer.wire import (

@@ -20,19 +20,12 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import in_thread
 from lastgood_server.cluster.transfer.bulk_client import BulkClient, TransferStopped
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.manifest import (
-    META,
-    UNDO,
-    FrozenLocal,
-    LeafEntries,
-    Manifest,
-    build_frozen,
-    decode_state,
-    read_pieces,
-    unpacked,
-)
+from lastgood_server.cluster.transfer.local_pages import FrozenLocal
+from lastgood_server.cluster.transfer.manifest import META, UNDO, LeafEntries, Manifest
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
+from lastgood_server.cluster.transfer.state_wire import build_frozen, decode_state, unpacked
 from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
+from lastgood_server.cluster.transfer.undo_chunks import read_pieces
 from lastgood_server.cluster.transfer.wire import LoopCalls, PeerAddress, TransferContext
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer, ContentDigest, InstallRun
 from lastgood_server.node.checkpoint.store import NoRoom

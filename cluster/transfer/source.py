@@ -19,6 +19,7 @@ import numpy as np
 
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
+from lastgood_server.cluster.transfer.local_pages import PinnedPages
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_BYTES,
     CHUNK_ROW,
@@ -26,19 +27,14 @@ from lastgood_server.cluster.transfer.manifest import (
     META,
     PAGE_SHIFTS,
     UNDO,
-    LeafBook,
     LeafEntries,
     Manifest,
-    PinnedPages,
-    UndoChunk,
     build_manifest,
     chunk_digest,
-    encode_refs,
-    encode_state,
     entries_of,
-    read_pieces,
-    undo_chunks,
 )
+from lastgood_server.cluster.transfer.state_wire import LeafBook, encode_state
+from lastgood_server.cluster.transfer.undo_chunks import UndoChunk, encode_refs, read_pieces, undo_chunks
 from lastgood_server.cluster.transfer.wire import OnLoop
 from lastgood_server.node.checkpoint.checkpointer import ContentDigest
 from lastgood_server.node.machine import StateMachine

@@ -25,30 +25,27 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, PageCodec
+from lastgood_server.cluster.transfer.local_pages import NO_SLOT, DigestIndex, FrozenLocal, first_of_each
 from lastgood_server.cluster.transfer.manifest import (
     ENTRIES,
     ENTRY_BYTES,
     LEAF_HEAD,
     META,
-    NO_SLOT,
     PAGE_SHIFTS,
     UNDO,
-    DigestIndex,
-    FrozenLocal,
     LeafEntries,
     Manifest,
     chunk_digest,
     decode_leaf,
     decode_leaves,
     decode_manifest,
-    decode_refs,
     encode_leaf,
     encode_manifest,
-    first_of_each,
     merge,
     page_digests_of,
 )
 from lastgood_server.cluster.transfer.receiver import FetchRequest
+from lastgood_server.cluster.transfer.undo_chunks import decode_refs
 from lastgood_server.cluster.transfer.wire import OnLoop
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.pages.digest import DIGEST_BYTES, leaf_digest, page_digests

@@ -14,13 +14,11 @@ import pytest
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer.bulk_client import BulkClient
 from lastgood_server.cluster.transfer.bulk_server import BulkServer
+from lastgood_server.cluster.transfer.local_pages import PinnedPages
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_BYTES,
     CHUNK_ROW,
     LEAF_ROW,
-    PinnedPages,
-    Place,
-    UndoChunk,
     build_manifest,
     entries_of,
     leaf_row,
@@ -28,6 +26,7 @@ from lastgood_server.cluster.transfer.manifest import (
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, Spool, spool_in
 from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
+from lastgood_server.cluster.transfer.undo_chunks import Place, UndoChunk
 from lastgood_server.cluster.transfer.wire import (
     LoopCalls,
     PeerAddress,

@@ -21,10 +21,10 @@ from lastgood_server.cluster.transfer.frames import (
     TransferHello,
     Welcome,
 )
+from lastgood_server.cluster.transfer.local_pages import DigestIndex, first_of_each
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_ROW,
     LEAF_ROW,
-    DigestIndex,
     LeafEntries,
     build_manifest,
     decode_leaves,
@@ -32,7 +32,6 @@ from lastgood_server.cluster.transfer.manifest import (
     empty_entries,
     encode_leaf,
     encode_manifest,
-    first_of_each,
     merge,
 )
 from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, spans_of

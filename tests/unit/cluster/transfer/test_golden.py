@@ -28,9 +28,9 @@ from lastgood_server.cluster.transfer.manifest import (
     empty_entries,
     encode_leaf,
     encode_manifest,
-    encode_refs,
 )
 from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, SlotPlan, encode_plan, spans_of
+from lastgood_server.cluster.transfer.undo_chunks import encode_refs
 
 # Nodes of release 0.2 tell more, which says nothing to this one.
 OLDER_TELL = {"total_bytes": 1 << 30, "done_bytes": 4096, "link": "limited", "limit_bytes_per_s": 1_000_000}

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES, TABLE_ROW, SpaceWire, StateWire, encode_state
+from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES
+from lastgood_server.cluster.transfer.state_wire import TABLE_ROW, SpaceWire, StateWire, encode_state
 from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, Tx
 from lastgood_server.node.log.levels import LEVEL, Build, NewerLevel
 from lastgood_server.node.rollback.undo_records import slots_to_undo

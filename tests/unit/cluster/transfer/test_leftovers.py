@@ -13,7 +13,7 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.manifest import NO_SLOT
+from lastgood_server.cluster.transfer.local_pages import NO_SLOT
 from lastgood_server.cluster.transfer.store import (
     FILE_NAME,
     ProgressFile,

@@ -12,10 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.manifest import (
+from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES, chunk_digest
+from lastgood_server.cluster.transfer.undo_chunks import (
     BLOCK_RECORDS,
-    CHUNK_BYTES,
-    chunk_digest,
     decode_refs,
     encode_refs,
     read_chunk,

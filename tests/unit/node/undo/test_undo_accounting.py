@@ -14,7 +14,8 @@ from functools import partial
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.cluster.transfer.manifest import LeafBook, build_frozen, decode_state, encode_state, undo_records
+from lastgood_server.cluster.transfer.state_wire import LeafBook, build_frozen, decode_state, encode_state
+from lastgood_server.cluster.transfer.undo_chunks import undo_records
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.log.commands import RollbackOp
 from lastgood_server.node.pages.heap import HeapFull

@@ -7,7 +7,7 @@ from random import Random
 import msgspec
 import pytest
 
-from lastgood_server.cluster.transfer.manifest import LeafBook, build_frozen, decode_state, encode_state
+from lastgood_server.cluster.transfer.state_wire import LeafBook, build_frozen, decode_state, encode_state
 from lastgood_server.node.log.commands import (
     Key,
     KvOp,

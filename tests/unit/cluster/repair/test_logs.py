@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.cluster.repair.repairer import LogDamages
+from lastgood_server.cluster.repair.logs import LogDamages
 from lastgood_server.cluster.repair.repairs import NodeRepairs
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.wire import PeerAddress

@@ -8,7 +8,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from lastgood_server.cluster.repair.repairer import HOPELESS_ROUNDS_AWAY
+from lastgood_server.cluster.repair.pages import HOPELESS_ROUNDS_AWAY
 from lastgood_server.cluster.transfer.frames import WANT, Damaged
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.pages.damage import RottenPage

@@ -1,0 +1,247 @@
+"""Finds what a frozen state of this node has, by digest: for a sender its pages, for a receiver also leaves and undo
+records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import numpy as np
+
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.threads import REAL_THREADS, Threads
+from lastgood_server.cluster.transfer.manifest import (
+    LeafEntries,
+    chunk_digest,
+    entries_of,
+)
+from lastgood_server.cluster.transfer.undo_chunks import (
+    Place,
+    ReadPieces,
+    UndoChunk,
+    read_chunk,
+    undo_chunks,
+)
+from lastgood_server.node.pages.digest import page_digest
+from lastgood_server.node.pages.heap import HASHED, U8, U32, Heap, RottenSlot, distinct, readable, runs_of
+from lastgood_server.node.pages.page_table import Leaf
+from lastgood_server.node.state.image import (
+    FrozenState,
+)
+from lastgood_server.node.state.packed import Borrowed
+from lastgood_server.node.state.roots import hash_leaf
+from lastgood_server.wal.checks import Corrupt
+
+# ------------------------------------------------------------------
+# Index of pages by digest, so that a node does not request pages that it has anywhere.
+
+NO_SLOT: Final = 0  # the heap never uses this slot
+
+
+def _halves(digests: U8) -> tuple[np.ndarray, np.ndarray]:
+    """Splits digests into two columns of 64-bit numbers: sorting these is many times faster than sorting bytes."""
+    wide = np.ascontiguousarray(digests).reshape(-1, 16).view(np.uint64)
+    return wide[:, 0], wide[:, 1]
+
+
+class DigestIndex:
+    """Maps digests to slots of one heap. Built from arrays and queried with arrays. Slot 0 = not here."""
+
+    def __init__(self, digests: U8, slots: U32) -> None:
+        first, second = _halves(digests)
+        order = np.argsort(first, kind="stable")
+        ordered = first[order]
+        if len(order) > 1 and (ordered[1:] == ordered[:-1]).any():  # rare; this sort takes three times as long
+            order = np.lexsort((second, first))
+        self._first, self._second, self._slots = first[order], second[order], slots[order]
+
+    def find(self, digests: U8) -> U32:
+        """Returns for each digest a slot with that page, or 0."""
+        found = np.zeros(len(digests), np.uint32)
+        if len(self._first) == 0 or len(digests) == 0:
+            return found
+        first, second = _halves(digests)
+        at = np.searchsorted(self._first, first)
+        at[at == len(self._first)] = 0
+        near = self._first[at] == first
+        hit = near & (self._second[at] == second)
+        found[hit] = self._slots[at[hit]]
+        # Two digests with equal first halves are made only on purpose, but even then one must not be taken for the
+        # other.
+        for row in np.flatnonzero(near & ~hit).tolist():
+            place = int(at[row])
+            while place < len(self._first) and self._first[place] == first[row]:
+                if self._second[place] == second[row]:
+                    found[row] = self._slots[place]
+                    break
+                place += 1
+        return found
+
+
+def first_of_each(digests: U8) -> np.ndarray:
+    """Positions of the first occurrence of each distinct digest, ascending."""
+    first, second = _halves(digests)
+    ordered = np.sort(first)
+    if not (ordered[1:] == ordered[:-1]).any():  # the usual case, and four times as fast
+        return np.arange(len(first))
+    order = np.lexsort((second, first))  # stable: equal digests stay in the order of their places
+    new = np.ones(len(order), bool)
+    new[1:] = (first[order[1:]] != first[order[:-1]]) | (second[order[1:]] != second[order[:-1]])
+    return np.sort(order[new])
+
+
+# ------------------------------------------------------------------
+# Pages of a frozen state: its leaves stay referenced, so their slots are neither written nor reused. It never changes,
+# so reading takes no lock.
+
+
+class PinnedPages:
+    """Pages of a frozen state, found by digest. Its references to the leaves keep their slots from being reused. Any
+    thread.
+
+    `index`: of the state. `prepare` builds the index of digests, which takes a while; otherwise the first lookup does.
+    """
+
+    def __init__(self, index: int, leaves: Sequence[Leaf], threads: Threads = REAL_THREADS) -> None:
+        self.index = index
+        self.heaps: dict[int, Heap] = {leaf.heap.page_size: leaf.heap for leaf in leaves}
+        self._leaves = leaves
+        self._lock = threads.lock()
+        self._tables: dict[int, DigestIndex] = {}
+
+    @property
+    def prepared(self) -> bool:
+        return len(self._tables) == len(self.heaps)
+
+    def prepare(self) -> None:
+        """Builds the index of digests: about 50 ms for 1 GiB."""
+        for heap in self.heaps.values():
+            self._table(heap)
+
+    def slots(self, page_size: int, digests: np.ndarray) -> U32:
+        """Returns for each digest the slot of that page; NO_SLOT if the page is not here, or rotten.
+
+        Verifies pages that were not read since the heap was opened.
+        """
+        heap = self.heaps.get(page_size)
+        if heap is None:
+            return np.zeros(len(digests), np.uint32)
+        return readable(heap, self._table(heap).find(digests))
+
+    def views(self, page_size: int, slots: U32) -> list[memoryview]:
+        """Bytes of these slots, without copying them. Adjacent slots share a view."""
+        if len(slots) == 0:
+            return []
+        view = self.heaps[page_size].view
+        return [view[first * page_size : (first + count) * page_size] for first, count in runs_of(slots)]
+
+    def _table(self, heap: Heap) -> DigestIndex:
+        with self._lock:
+            table = self._tables.get(heap.page_size)
+            if table is None:
+                slots = distinct(np.concatenate([leaf.slots for leaf in self._leaves if leaf.heap is heap]))
+                slots = slots[(slots != NO_SLOT) & (heap.flags[slots] & HASHED != 0)]
+                table = self._tables[heap.page_size] = DigestIndex(heap.digests[slots], slots)
+            return table
+
+
+# ------------------------------------------------------------------
+# Data that the receiver already has, as a transfer looks it up: leaves by digest, leaves by place, pages by digest.
+
+log = get_log("cluster.transfer")
+
+
+class FrozenLocal(PinnedPages):
+    """Frozen state of the receiver before the transfer. Nothing in it is written or reused as long as this object
+    lives.
+
+    Made in a worker thread, because it hashes all leaves that have no digest yet. Rotten leaves count as missing.
+    """
+
+    def __init__(self, frozen: FrozenState, read: ReadPieces, threads: Threads) -> None:
+        """`read`: reads blobs of this node's undo log."""
+        leaves = readable_leaves(frozen)
+        super().__init__(frozen.meta.applied_index, leaves, threads)
+        self._frozen = frozen
+        self._read = read
+        self._undo: dict[bytes, Place] | None = None  # chunk digest -> its place; None before the first `has_undo`
+        # Page digest -> its chunk's digest, the chunk's length, offset of the page.
+        self._undo_pages: dict[bytes, tuple[bytes, int, int]] = {}
+        self._last_read: tuple[bytes, bytes] = (b"", b"")  # chunk and its bytes
+        self._readable = {id(leaf) for leaf in leaves}
+        self._by_content = {hash_leaf(leaf.heap, leaf) + entries_of(leaf).meta_digest(): leaf for leaf in leaves}
+
+    def leaf(self, digest: bytes, meta: bytes) -> Leaf | None:
+        """Leaf with these digests; None if this node lacks it."""
+        return self._by_content.get(digest + meta)
+
+    def older_leaf(self, uid: int, leaf_no: int) -> tuple[int, LeafEntries] | None:
+        """Returns the present entries of a space's leaf, and the LVC that they are of, so that only newer entries have
+        to be requested. None if this node lacks that leaf."""
+        image = self._frozen.spaces.get(uid)
+        leaf = image.leaves.get(leaf_no) if image is not None else None
+        if image is None or leaf is None or not (id(leaf) in self._readable or isinstance(leaf, Borrowed)):
+            return None
+        return image.meta.lvc, entries_of(leaf)
+
+    def has_undo(self, digest: bytes) -> bool:
+        """True if this node has the chunk of undo records with that digest. The first call reads and hashes all
+        records."""
+        if self._undo is None:
+            self._undo = {}
+            try:
+                for chunk in undo_chunks(self._frozen, self._read):
+                    self._add_undo(chunk)
+            except Corrupt as error:
+                log.warning("transfer.undo_unreadable", reason=str(error))
+        return digest in self._undo
+
+    def _add_undo(self, chunk: UndoChunk) -> None:
+        digest = chunk_digest(chunk.raw)
+        if self._undo is not None:
+            self._undo[digest] = chunk.place
+        raw, size = memoryview(chunk.raw), chunk.page_size
+        for at in chunk.pages:
+            self._undo_pages[page_digest(raw[at : at + size])] = digest, len(raw), at
+
+    def undo(self, digest: bytes, nbytes: int) -> bytes:
+        """Reads a chunk of this node's undo records. Raises Corrupt."""
+        return read_chunk(self._frozen, self._read, (self._undo or {})[digest], nbytes)
+
+    def undo_page(self, digest: bytes, page_size: int) -> memoryview | None:
+        """Returns a page from this node's undo records; None if it is not there or can't be read. The page is not
+        verified: the caller checks the digest of the chunk that it becomes part of."""
+        place = self._undo_pages.get(digest)
+        if place is None:
+            return None
+        chunk, nbytes, at = place
+        last, raw = self._last_read
+        if last != chunk:
+            try:
+                raw = self.undo(chunk, nbytes)
+            except Corrupt:
+                return None
+            self._last_read = chunk, raw
+        return memoryview(raw)[at : at + page_size]
+
+
+def readable_leaves(frozen: FrozenState) -> list[Leaf]:
+    """Hashes and returns the distinct leaves of a frozen state, except rotten ones. Worker thread."""
+    found: dict[int, Leaf] = {}
+    for leaf in _leaves_of(frozen):
+        if id(leaf) not in found:
+            try:
+                hash_leaf(leaf.heap, leaf)
+            except RottenSlot:
+                continue
+            found[id(leaf)] = leaf
+    return list(found.values())
+
+
+def _leaves_of(frozen: FrozenState) -> Iterator[Leaf]:
+    for image in frozen.spaces.values():
+        yield from image.leaves.values()
+        for snapshot in image.snapshots:
+            yield from snapshot.leaves.values()
+        for leaves in image.window.retained.values():
+            yield from leaves.values()
