@@ -1,15 +1,18 @@
-"""Random logs with every operation of feature level 3, over so few names that the operations meet each other."""
+"""Random logs with every operation of a feature level, over so few names that the operations meet each other."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from random import Random
 from typing import Any, Final, TypeVar
 
-from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, FLEET_STEP
+from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, FLEET_STEP, Author
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import Build
 from lastgood_server.node.rollback.many_spaces import plan_of, restores_namesakes
+from lastgood_server.node.rollback.new_content import encode_replacements
+from lastgood_server.node.state.space import SpaceState
 from tests.compat.replay import Replay
 
 T = TypeVar("T")
@@ -25,6 +28,7 @@ KEYS: Final = (
     f"{FLEET_KEYS}step",
     FLEET_MAP,
 )
+AUTHORS: Final = (Author("ops", "lastgood", "10.0.0.1"), Author(None, "game 1.0", "::1"), Author(None, "", ""))
 SMALL_LIMITS: Final = {
     "undo_bytes_total": 60_000,
     "undo_records_max": 6,
@@ -48,8 +52,9 @@ POLICIES: Final[dict[str, tuple[float, ...]]] = {
 class RandomLog:
     """Writes a log. It applies each entry at once, so that later ones can name snapshots and updates that exist."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, level: int) -> None:
         self.rng = rng = Random(seed)
+        self.level = level  # the highest that the log reaches
         self.replay = Replay()
         self.registry = self.replay.machine.registry
         self.moments = [(0, 0)]  # the counter and replicated time after each entry
@@ -63,6 +68,10 @@ class RandomLog:
             self.end_update, self.keys, self.rollback_keys, self.rare,
         ]  # fmt: skip
         self.weights = [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds]
+        self.kinds_of_level_4 = [
+            self.take_over, self.write_as_owner, self.write_as_owner, self.delete_copy, self.prepare_packed,
+            self.replace_spaces, self.undo_keys,
+        ]  # fmt: skip
 
     def fill(self, entries: int) -> Replay:
         """Adds about so many entries, and audits between them."""
@@ -74,20 +83,32 @@ class RandomLog:
         for _ in range(rng.choice((0, 0, 20))):  # a past at level 2
             self.entry([rng.choice((self.write, self.create, self.snapshots, self.delete, self.keys))()])
         replay.apply(ops.RaiseLevel(Build(3, "0.3.0")))
+        if self.level >= 4:
+            self.add(rng.choice((0, 0, 40)))  # a past at level 3
+            replay.apply(ops.RaiseLevel(Build(4, "0.4.0")))
+            self.kinds += self.kinds_of_level_4
+            self.weights += [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds_of_level_4]
+        self.add(entries)
+        replay.apply(ops.Audit())
+        return replay
+
+    def add(self, entries: int) -> None:
+        rng = self.rng
         for _ in range(entries):
             if rng.random() < 0.02:  # more spaces than follow a rollback with one entry
                 self.entry([ops.Tx(name, self.writes()) for name in self.names])
-            batch = [kind() for kind in rng.choices(self.kinds, self.weights, k=rng.choice((1, 1, 1, 4)))]
+            kinds = rng.choices(self.kinds, self.weights, k=rng.choice((1, 1, 1, 4)))
+            # A `BulkSnapshotOp` is alone in its entry, and knows the index of that entry.
+            batch = [self.prepare()] if self.prepare in kinds else [kind() for kind in kinds]
             self.entry(self.as_proposed(batch))
-        replay.apply(ops.Audit())
-        return replay
+            if isinstance(batch[0], ops.BulkSnapshotOp) and self.registry.level >= 4 and rng.random() < 0.7:
+                for step in (self.prepare_packed, self.write, self.rollback_to_a_time):  # as a leader goes on
+                    self.entry([step()])
 
     def as_proposed(self, batch: list[ops.LogOperation]) -> list[ops.LogOperation]:
         """Leaves out what a leader would not put into one entry, or would refuse."""
         for one in batch:
-            if isinstance(one, ops.BulkSnapshotOp):
-                return [one]
-            if isinstance(one, ops.RollbackSpacesOp) and one.then is not None:
+            if isinstance(one, ops.RollbackSpacesOp) and one.then is not None and self.registry.level < 4:
                 (plan,) = filter(None, plan_of(self.registry, one))
                 return [ops.Tick() if restores_namesakes(self.registry, plan) else one]
         return batch
@@ -116,17 +137,27 @@ class RandomLog:
             return {"prefix": self.rng.choice(PREFIXES)}
         return {"spaces": self.rng.sample(self.names, self.rng.randint(1, 3))}
 
-    def ident(self) -> ops.Key | ops.Seat | None:
+    def ident(self) -> ops.RequestId | None:
+        if self.registry.level < 4 or self.rng.random() < 0.3:
+            return self.key()
+        known = self.registry.authors.seq
+        return ops.Authored(
+            self.maybe(self.rng.randint(1, known) if known else None) or self.rng.choice(AUTHORS), self.key()
+        )
+
+    def key(self) -> ops.Key | ops.Seat | None:
         number = self.replay.index + self.rng.randrange(40)
         idents = (ops.Key(f"k{number}", bytes(16)), ops.Key(f"{FLEET_STEP}{number}-1", bytes(16)))
         return self.maybe(self.rng.choice((*idents, ops.Seat(1, number, max(0, self.replay.index - 9)))))
 
     def caller(self) -> ops.RequestId | None:
-        return self.maybe(ops.WithCaller("ops", self.ident())) or self.ident()
+        return self.maybe(ops.WithCaller("ops", self.key())) or self.ident()
+
+    def space(self, name: str) -> SpaceState | None:
+        return self.registry.look_up(self.registry.spaces.uids.get(name, 0))
 
     def snapshot(self, name: str) -> str:
-        space = self.registry.look_up(self.registry.spaces.uids.get(name, 0))
-        newest = getattr(space, "snapshot_seq", 3)
+        newest = getattr(self.space(name), "snapshot_seq", 3)
         return self.rng.choice((f"@{self.rng.choice(LABELS)}", str(max(1, newest - self.rng.randrange(4)))))
 
     def update(self) -> int:
@@ -149,6 +180,30 @@ class RandomLog:
         rng = self.rng
         verbs = rng.choices(("set", "delete", "cas", "delete-tree", "get"), (8, 1, 1, 1, 1), k=rng.randint(1, 2))
         return [ops.KvStep(verb, rng.choice(KEYS), rng.choice(PREFIXES).encode()) for verb in verbs]
+
+    def spaces_then(self) -> list[SpaceState]:
+        """Some of the spaces that the last `BulkSnapshotOp` covers."""
+        prefix, then = self.prepared
+        uids = [*self.registry.spaces.uids.values(), *(uid for _, uid, _ in self.registry.gone)]
+        spaces = [self.registry.look_up(uid) for uid in sorted(uids) if uid <= then.counter and self.maybe(True)]
+        return [space for space in spaces if space is not None and space.lvc and space.name.startswith(prefix)]
+
+    def replacement(self, space: SpaceState) -> ops.Replacement:
+        rng, size = self.rng, self.rng.randrange(1, self.rng.choice((200, 30_000)))
+        pages = tuple(page for page in range(-(-size // space.page_size)) if page == 0 or rng.random() < 0.5)
+        content = (
+            rng.randbytes(min(size - page * space.page_size, 80)).ljust(space.page_size, b"\0") for page in pages
+        )
+        undone = self.maybe(rng.randint(1, 9), 0.7)
+        return ops.Replacement(
+            space.uid, space.lvc, rng.randint(1, space.lvc), size, pages, ops.pack_pages(content), undone
+        )
+
+    def room(self, made: list[ops.Replacement]) -> dict[int, int]:
+        pages = Counter[int]()
+        for one in made:
+            pages[self.registry.look_up(one.uid).page_size] += len(one.pages)
+        return dict(pages)
 
     # ------------------------------------------------------------ operations
 
@@ -195,7 +250,7 @@ class RandomLog:
 
     def rollback(self) -> ops.LogOperation:
         name = self.name()
-        space = self.registry.look_up(self.registry.spaces.uids.get(name, 0))
+        space = self.space(name)
         if space is not None and self.rng.random() < 0.4:
             return ops.RollbackOp(name, to_lvc=max(0, space.lvc - self.rng.randrange(5)), ident=self.caller())
         return ops.RollbackOp(name, self.maybe(self.target()) or self.snapshot(name), ident=self.caller())
@@ -212,21 +267,20 @@ class RandomLog:
         return ops.BulkSnapshotOp(prefix, counter)
 
     def recall(self) -> ops.LogOperation:
-        prefix, then = self.prepared
-        uids = [*self.registry.spaces.uids.values(), *(uid for _, uid, _ in self.registry.gone)]
-        spaces = [self.registry.look_up(uid) for uid in sorted(uids) if uid <= then.counter and self.maybe(True)]
         recalled = [
             ops.Recalled(space.uid, space.lvc, self.rng.randint(1, space.lvc), self.rng.randrange(200), self.writes())
-            for space in spaces
-            if space is not None and space.lvc and space.name.startswith(prefix)
+            for space in self.spaces_then()
         ]
-        return ops.RecallSpacesOp(then.snapshot_index, recalled)
+        return ops.RecallSpacesOp(self.prepared[1].snapshot_index, recalled)
+
+    def rollback_to_a_time(self) -> ops.LogOperation:
+        prefix, then = self.prepared
+        return ops.RollbackSpacesOp("14:05", prefix, self.rng.random() < 0.3, self.caller(), then=then)
 
     def rollback_many(self) -> ops.LogOperation:
         rng, keep_new = self.rng, self.rng.random() < 0.3
         if rng.random() < 0.25:
-            prefix, then = self.prepared
-            return ops.RollbackSpacesOp("14:05", prefix, keep_new, self.caller(), then=then)
+            return self.rollback_to_a_time()
         prefix, fence = self.maybe(rng.choice(PREFIXES), 0.7), self.maybe(rng.choice(PREFIXES), 0.1)
         steps = self.maybe(self.steps(), 0.1) or []
         return ops.RollbackSpacesOp(self.target(), prefix, keep_new, self.caller(), fence=fence, steps=steps)
@@ -257,4 +311,40 @@ class RandomLog:
 
     def rare(self) -> ops.LogOperation:
         others = (ops.Tick(), ops.OpenSessionOp(), ops.AbsenceOp("n1", 9_000), ops.PurgeOp())
-        return self.maybe(ops.RefoundOp(f"cluster-{self.replay.index}"), 0.02) or self.rng.choice(others)
+        refound = ops.RefoundOp(f"cluster-{self.replay.index}", f"key-{self.replay.index}" * (self.registry.level >= 4))
+        return self.maybe(refound, 0.02) or self.rng.choice(others)
+
+    # ------------------------------------------------------------ operations of level 4
+
+    def take_over(self) -> ops.LogOperation:
+        return ops.TakeOverOp(self.name(), self.caller(), self.maybe(1, 0.05), leave=self.rng.random() < 0.6)
+
+    def write_as_owner(self) -> ops.LogOperation:
+        owners = {name: space.owner for name in self.names if (space := self.space(name)) and space.owner}
+        name, origin = self.rng.choice([*owners, self.name()]), self.name()
+        owner = self.maybe(1, 0.1) or owners.get(name, 1)
+        if self.rng.random() < 0.3:
+            return ops.OwnedAdoptOp(name, origin, self.snapshot(origin), self.caller(), owner=owner)
+        return ops.OwnedTx(name, self.writes(), self.ident(), owner=owner)
+
+    def delete_copy(self) -> ops.LogOperation:
+        return ops.DeleteCopyOp(self.name(), self.caller())
+
+    def prepare_packed(self) -> ops.LogOperation:
+        made = [self.replacement(space) for space in self.spaces_then()]
+        return ops.PrepareSpacesOp(self.prepared[1].snapshot_index, made, self.room(made))
+
+    def replace_spaces(self) -> ops.LogOperation:
+        prefix = self.rng.choice(PREFIXES)
+        spaces = [self.space(name) for name in self.names if name.startswith(prefix) and self.maybe(True, 0.6)]
+        made = [self.replacement(space) for space in spaces if space is not None and space.lvc]
+        asked = ops.ReplaceSpacesOp("14:05", made, self.room(made), prefix, self.maybe("gold"), self.caller())
+        if len(made) > 1 and self.maybe(True):
+            asked.stage, asked.stage_parts, asked.spaces = f"stage-{self.replay.index}", 1, made[:1]
+            asked.without = self.maybe([made[-1].uid]) or []
+            self.entry([ops.StagePart(asked.stage, 0, [(0, memoryview(encode_replacements(made[1:])))])])
+        return asked
+
+    def undo_keys(self) -> ops.LogOperation:
+        index = max(1, self.registry.kv.meta.newest - self.rng.choice((0, 0, self.rng.randrange(60))))
+        return ops.UndoKvOp(self.rng.choice(("", "k/", "route/")), index, self.caller())

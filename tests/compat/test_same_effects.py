@@ -1,4 +1,4 @@
-"""At feature level 3, each entry has the same results, events and digests as with release 0.3.0.
+"""At each released feature level since 3, each entry has the same results, events and digests as with that release.
 
 Otherwise nodes diverge during a rolling upgrade, or when they replay their journals after it. After a change of apply,
 try more logs than the test suite has time for: `LOGS=1000 pytest tests/compat/test_same_effects.py`.
@@ -17,11 +17,11 @@ import msgspec
 import pytest
 
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import Build
+from lastgood_server.node.log.levels import LEVEL, Build
 from tests.compat.random_log import RandomLog
 from tests.compat.replay import Replay
 
-WHEEL: Final = Path(__file__).parent / "a2b52d54" / "lastgood-0.3.0-py3-none-any.whl"
+RELEASES: Final = {3: "0.3.0", 4: "0.4.0"}  # by feature level
 LOGS: Final = int(os.environ.get("LOGS", "6"))
 
 
@@ -38,9 +38,13 @@ def recall_that_drops_a_snapshot() -> Replay:
 
 
 @pytest.mark.timeout(60 + 3 * LOGS)
-def test_entries_have_the_same_effects_as_with_the_release(tmp_path: Path) -> None:
-    today = {"recall": recall_that_drops_a_snapshot()} | {seed: RandomLog(seed).fill(200) for seed in range(LOGS)}
-    with zipfile.ZipFile(WHEEL) as wheel:
+@pytest.mark.parametrize("level", range(3, LEVEL))
+def test_entries_have_the_same_effects_as_with_the_release(level: int, tmp_path: Path) -> None:
+    today = {seed: RandomLog(seed, level).fill(200) for seed in range(LOGS)} | {
+        "recall": recall_that_drops_a_snapshot()
+    }
+    (path,) = Path(__file__).parent.glob(f"*/lastgood-{RELEASES[level]}-*.whl")
+    with zipfile.ZipFile(path) as wheel:
         wheel.extractall(tmp_path)
     done = subprocess.run(
         [sys.executable, "-m", "tests.compat.replay"],
@@ -50,8 +54,8 @@ def test_entries_have_the_same_effects_as_with_the_release(tmp_path: Path) -> No
         env={**os.environ, "PYTHONPATH": str(tmp_path)},
         check=True,
     )
-    level, released = msgspec.msgpack.decode(done.stdout)
-    assert level == 3, "the release's code has not run"
+    its_level, released = msgspec.msgpack.decode(done.stdout)
+    assert its_level == level, "the release's code has not run"
     for (log, replay), effects in zip(today.items(), released, strict=True):
         for index, (raw, now, then) in enumerate(zip(replay.raws, replay.effects, effects, strict=True), 1):
             assert now == then, (log, index, ops.decode_command(raw))
