@@ -21,6 +21,7 @@ from lastgood_server.cluster.answer import Answer, CommitStaged, PassedPart, Pro
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import refusal
+from lastgood_server.cluster.service.gate import Gate
 from lastgood_server.cluster.service.holders import Holding
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import KeyReads
@@ -58,6 +59,7 @@ class NodeService:
     def __init__(self, host: NodeParts) -> None:
         self._host = host
         barrier = Barrier(host)
+        self._gate = Gate(host, barrier)
         self._reads = Reads(host, barrier, self._spawn)
         self._holding = Holding(host, barrier)
         self._keys, self._watches = KeyReads(host, barrier), Watches(host, barrier)
@@ -106,16 +108,20 @@ class NodeService:
         caller cancels it when the client disconnects, and then `reply` is not called.
         """
         try:
-            local = (self._dry_runs if getattr(args, "dry_run", False) else self._local).get(op)
+            if op in self._dry_runs and args.dry_run:
+                return self._start(op, self._dry_run(op, args, reply), reply)
+            local = self._local.get(op)
             if op == "getSpace" and args.holder is not None:  # only the leader knows which holders are alive
                 self._change(op, self._holding.settled_space, args, reply, forwarded)
             elif local is not None:
                 waiting = local(args, reply)
                 return self._start(op, waiting, reply) if isinstance(waiting, Coroutine) else waiting
-            elif op in self._on_leader:
-                self._change(op, self._on_leader[op], args, reply, forwarded)
             elif op == "getCluster":
                 self._cluster(args, reply, forwarded)
+            elif self._gate.holds(op, args):
+                self._gate.wait(partial(self.dispatch, op, args, reply, forwarded=forwarded), reply)
+            elif op in self._on_leader:
+                self._change(op, self._on_leader[op], args, reply, forwarded)
             elif op == "getTime":
                 self._start(op, self._time(args, reply, forwarded), reply)
             else:
@@ -132,6 +138,12 @@ class NodeService:
         another node after the last `seq` that it saw. Raises FallenBehind if the next events are no longer kept.
         """
         return await self.views.subscribe(args)
+
+    async def _dry_run(self, op: str, args: Any, reply: Reply) -> None:
+        """Any node answers a dry run, once it has applied all that the leader has."""
+        await self._reads.caught_up()
+        if (waiting := self._dry_runs[op](args, reply)) is not None:
+            await waiting
 
     def _change(self, op: str, handler: Handler, args: Any, reply: Reply, forwarded: bool) -> None:
         """Calls `handler` on the leader; on another node passes the request on to it."""
