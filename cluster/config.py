@@ -62,6 +62,7 @@ class NodeConfig:
     raft_listen: str = "127.0.0.1:7811"
     bulk_listen: str = "127.0.0.1:7821"
     peers: tuple[Peer, ...] = ()
+    join: bool = False  # with an empty data folder, never found a cluster; wait to be added to one
     token_file: str | None = None
     tls_cert: str | None = None
     tls_key: str | None = None
@@ -98,6 +99,7 @@ class NodeConfig:
     http_connections_max: Annotated[int, Meta(ge=16)] = 4_096
     drain_ms: Natural = 5_000  # time for running requests after SIGTERM
     # consensus
+    founding_wait_ms: Natural = 2_000  # an empty node listens so long for an existing cluster before it founds one
     heartbeat_ms: Annotated[int, Meta(ge=5)] = 50
     election_ms_min: int = 400
     election_ms_max: int = 800
@@ -212,6 +214,10 @@ def _check_times(config: NodeConfig) -> None:
         raise ConfigError(
             f"need 3 * heartbeat_ms < election_ms_min < election_ms_max, have {config.heartbeat_ms}, "
             f"{config.election_ms_min}, {config.election_ms_max}"
+        )
+    if config.leader_fallback_ms <= config.election_ms_min:
+        raise ConfigError(
+            f"need election_ms_min < leader_fallback_ms, have {config.election_ms_min}, {config.leader_fallback_ms}"
         )
 
 

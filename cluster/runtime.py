@@ -267,6 +267,8 @@ class NodeRuntime:
                 listen=split_address(config.raft_listen, name="raft_listen"),
                 peers={peer.id: split_address(peer.raft, name="raft") for peer in config.others},
                 addresses={peer.id: (peer.raft, peer.bulk, peer.http) for peer in self.addresses.known()},
+                join=config.join,
+                founding_wait_s=config.founding_wait_ms / 1000,
                 heartbeat_s=config.heartbeat_ms / 1000,
                 election_min_s=config.election_ms_min / 1000,
                 election_max_s=config.election_ms_max / 1000,

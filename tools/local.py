@@ -338,7 +338,8 @@ class LocalCluster:
             raise NotReady(f"{who}; see {self.folder}/<id>/node.log")
 
     def _spawn(self, node_id: str) -> subprocess.Popen[bytes]:
-        environ = node_environ({**os.environ, **self._env})
+        # These nodes have ports of their own, so no member of another cluster can call.
+        environ = node_environ({"LASTGOOD_FOUNDING_WAIT_MS": "0", **os.environ, **self._env})
         folder = self.folder / node_id
         command: Sequence[str] = [*self._command, "--config", str(folder / "node.toml")]
         if self._launch is not None:

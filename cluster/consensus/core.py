@@ -39,6 +39,7 @@ from lastgood_server.wal.journal import RaftJournal
 
 # Messages that only a leader sends; they have a term and a sequence number.
 FROM_LEADER: Final = frozenset({"append_entries", "install", "beat"})
+FROM_MEMBER: Final = FROM_LEADER | {"ping", "prevote", "request_vote"}  # of leaders and candidates
 EVERYDAY: Final = frozenset({"append_entries", "next_node_idx", "beat", "ping", "pong", "read_ask", "read_answer"})
 """Messages after which nobody begins or ends to lead, join or install: the timers need not be looked at."""
 COMMIT_NEWS_S: Final = 0.005
@@ -252,6 +253,7 @@ class ConsensusCore:
             if peer.out:
                 self.wire.flush(peer)
         self.flow.on_durable()
+        self.prevote.on_durable()
 
     def on_raw(self, peer_id: str, cid: int, message: Message) -> None:
         """Handles one message of connection `cid`. Messages come in the order in which they were sent."""
@@ -327,7 +329,7 @@ class ConsensusCore:
         peer = self.peer(peer_id)
         if in_message and self.engine.leader == peer_id:
             self.prevote.leader_is_alive()
-            self.engine.heard_from_leader()
+            self.engine.restart_election_timer()
         elif peer.inflight_bytes and self.engine.is_leader and self.membership.follows(peer):
             now = self.io.now()
             if now - peer.progress_at < self.settings.unanswered_s:
@@ -336,6 +338,10 @@ class ConsensusCore:
     # ---------------------------------------------------------------- dispatch
     def _dispatch(self, peer: Progress, cid: int, message: Message) -> None:
         kind = message["type"]
+        if kind in FROM_MEMBER and not self.membership.is_member(peer):
+            # If it has become one since its hello, the next hello shows that.
+            self.stats["not_a_member_dropped"] += 1
+            return self.io.hang_up(peer.id, cid, f"{peer.id} leads or stands for election, and is no member")
         if kind == "ping":
             return self._on_ping(peer, message)
         if kind == "pong":
@@ -349,8 +355,7 @@ class ConsensusCore:
             self._on_ack(peer, cid, message)
         elif kind == "request_vote":
             # A learner votes too when asked: the candidate knows it as a voter, and decides whether its vote counts.
-            forgetful = self.membership.is_known_by_another_disk(peer, message["inc"])
-            if self.membership.lost_disk is None and not forgetful:
+            if self.membership.lost_disk is None:
                 self.engine.receive(peer.node, message)
         elif kind == "response_vote":
             self._on_vote(peer, message)

@@ -34,6 +34,7 @@ class PreVote:
         self._made_way = False  # has let members with free disk space go first
         self._missed_since: float | None = None  # when the election timer had fired; None once a leader is heard
         self._back_at = LONG_AGO  # this node lets others lead until then
+        self._vote_lsn: int | None = None  # of this node's last vote, until that is durable and sent
         self.leader_heard_at = LONG_AGO
 
     def stand_back(self) -> None:
@@ -53,16 +54,29 @@ class PreVote:
         once."""
         self.leader_heard_at = LONG_AGO
 
+    def voted(self, lsn: int) -> None:
+        """Takes note of a vote, for this node or another, that waits for the disk. Meanwhile this node neither begins
+        nor supports another election: with slow disks, each would be overtaken by the next."""
+        self._vote_lsn = lsn
+
+    def on_durable(self) -> None:
+        """Gives the election its whole time, from the moment at which the vote leaves."""
+        if self._vote_lsn is not None and self._vote_lsn <= self._core.journal.log.durable_lsn:
+            self._vote_lsn = self._granted = None
+            self._core.engine.restart_election_timer()
+
     def may_stand(self) -> bool:
         """Tells whether this node may stand for election now. Asked in every tick after the election timer has
         fired."""
         core = self._core
         self._give_up_leader()
-        if not core.membership.may_stand or core.installer.state_invalid:
+        if not core.membership.may_lead or core.membership.listens or core.installer.state_invalid:
             return False
         if core.membership.is_majority(()) or core.engine.transfer_asked:
             return True
-        if self._granted is not None and core.membership.is_majority(self._granted):
+        if self._vote_lsn is not None:
+            return False
+        if self._granted is not None and core.membership.lets_stand(self._granted):
             self._granted = None
             # Terms follow the clock, so a new term is higher than any that a restored disk has forgotten. No term is
             # used twice, and this leader can't overwrite entries that another node committed in a forgotten term.
@@ -118,7 +132,7 @@ class PreVote:
         theirs, ours = (message["last_term"], message["last_index"]), (log.last_term, log.last_index)
         behind, ahead = theirs < ours, theirs > ours
         leaderless = silent and not core.engine.is_leader
-        granted = leaderless and not behind and message["term"] + 1 >= log.term
+        granted = leaderless and not behind and message["term"] + 1 >= log.term and self._vote_lsn is None
         now = core.io.now()
         if leaderless and behind and self._granted is None and not core.full and now >= self._back_at:
             # The asking member may win with the vote of an older copy of a disk. But it lets a newer log go first, if

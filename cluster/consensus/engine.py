@@ -229,8 +229,8 @@ class Engine:
         """Postpones the engine's next heartbeat, after all followers were sent an append without the engine."""
         self.raw._SyncObj__newAppendEntriesTime = now + self.raw.conf.appendEntriesPeriod
 
-    def heard_from_leader(self) -> None:
-        """Restarts the election timer because the leader is alive, unless that has asked this node to take over."""
+    def restart_election_timer(self) -> None:
+        """Restarts the election timer, unless the leader has asked this node to take over."""
         if not self.transfer_asked:
             self.raw._SyncObj__raftElectionDeadline = (
                 self.raw._lastgood_now() + self.raw._SyncObj__generateRaftTimeout()

@@ -117,8 +117,8 @@ class Changes:
             core.io.hang_up(
                 peer.id,
                 peer.cid,
-                f"the folder of {peer.id} founded a cluster of its own: stop it, name the members in its `peers`, and "
-                "start it with an empty folder",
+                f"the folder of {peer.id} founded a cluster of its own: stop it, set `join = true`, and start it "
+                "with an empty folder",
             )
         elif not learner.incarnation:
             named = msgspec.structs.replace(learner, incarnation=peer.incarnation)

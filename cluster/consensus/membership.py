@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 HEEDED: Final = (CONFIGURE_HEAD, RAISE_HEAD)  # first bytes of commands that count as soon as they are appended
 
 
+class SecondCluster(Exception):
+    """Raised to end a node that has founded a cluster beside the one that it belongs to."""
+
+
 class Membership:
     """Configurations of the cluster's members. The newest one in the log is in force; truncating the log undoes it.
 
@@ -54,6 +58,7 @@ class Membership:
         # Member that joins with an unknown data folder, and the index of the entry that added it.
         self._awaited: tuple[str, int] | None = None
         self.followers: list[Progress] = []  # the other members whose incarnation is recorded, by id
+        self._listens_until = core.io.now() + core.settings.founding_wait_s
         self._enforce()
 
     def restore(self) -> None:
@@ -107,24 +112,47 @@ class Membership:
         theirs = peer.incarnation if incarnation is None else incarnation
         return theirs is not None and self._disks.get(peer.id) == theirs
 
-    def is_known_by_another_disk(self, peer: Progress, incarnation: str) -> bool:
-        """True for a candidate that has another data folder than the one recorded: it has forgotten its promises. False
-        for an unknown one, which may know more than this node."""
-        found, state_invalid = self.configuration, self._core.installer.state_invalid
-        if (
-            found is None and state_invalid
-        ):  # state and first entry are lost: use the configuration that peers reported; without one, no vote
-            found = self.heard
-            if found is None:
-                return True
-        member = found.find(peer.id) if found is not None else None
-        return member is not None and member.incarnation not in ("", incarnation)
+    def is_member(self, peer: Progress) -> bool:
+        """True if this node may follow the peer or vote for it: a configuration that may be in force records its data
+        folder. This node's log can lag, so a newer one from a hello counts too."""
+        if peer.id in self._disks and self._disks[peer.id] == peer.incarnation:
+            return True
+        known = [configuration for _, configuration in self._row]
+        oldest = known[0].number if known else -1
+        known += [told for told in (self.heard, peer.told) if told is not None and told.number > oldest]
+        if any(configuration.records(peer.id, peer.incarnation) for configuration in known):
+            return True
+        return self.founds and peer.id in self._core.settings.peers
 
     @property
-    def may_stand(self) -> bool:
-        """True if this node may stand for election. A new node that was given the addresses of an existing cluster may
-        not: the first member that it reaches answers that it is not a member."""
-        return self._core.settings.node_id in self.voters and self.lost_disk is None and self.outside is None
+    def founds(self) -> bool:
+        """True if this node takes part in founding a cluster: it has no configuration, and has heard of none but a
+        first one that names it. That cluster can't have opened, because this node lacks its first entry."""
+        settings, heard = self._core.settings, self.heard
+        if self._row or settings.join or self._core.installer.state_invalid:
+            return False
+        return heard is None or (heard.number == 0 and heard.records(settings.node_id, settings.incarnation))
+
+    @property
+    def listens(self) -> bool:
+        """True while an empty node waits for members of an existing cluster to call, before it founds one."""
+        return not self._row and self._core.io.now() < self._listens_until
+
+    @property
+    def may_lead(self) -> bool:
+        """True for a founder, and for a voter whose configuration records this data folder. A replaced member that has
+        copied only the beginning of the log finds its name there, with the folder that it had then."""
+        settings, found = self._core.settings, self.configuration
+        if self.lost_disk is not None or self.outside is not None:
+            return False
+        if found is None:
+            return self.founds
+        return settings.node_id in self.voters and found.records(settings.node_id, settings.incarnation)
+
+    def lets_stand(self, granted: set[str]) -> bool:
+        """True if these pre-votes are enough: a majority, but all founders for a new cluster. The one that is missing
+        may have a cluster already, which the others are to join."""
+        return self.is_majority(granted) if self._row else granted.issuperset(self._core.settings.peers)
 
     # ---------------------------------------------------------------- the log's side
     def on_append(self, index: int, command: bytes) -> None:
@@ -244,19 +272,15 @@ class Membership:
 
     def admits(self, peer: str, incarnation: str, told: Configuration | None) -> bool:
         """True if this node accepts a connection with `peer`: it is a contact, or shows a newer configuration that has
-        both."""
+        both. If that knows this node by another data folder, this node has to hear it."""
         if peer in self.contacts():
             return True
         if told is None or (self.configuration is not None and told.number <= self.configuration.number):
             return False
-        settings, them = self._core.settings, told.find(peer)
-        us = told.find(settings.node_id)
-        if them is None or us is None:
-            return False
-        return them.incarnation == incarnation and us.incarnation in ("", settings.incarnation)
+        return told.records(peer, incarnation) and told.find(self._core.settings.node_id) is not None
 
     def on_told(self, told: Configuration | None) -> None:
-        """Takes note of another member's configuration, from its hello or its refusal."""
+        """Takes note of another member's configuration, from its hello or its refusal. Raises SecondCluster."""
         known = self.heard or self.configuration
         if told is None:
             return
@@ -265,15 +289,28 @@ class Membership:
             self.heard = told
             self.resign()
             self._tell()
+            self._require_one_cluster(told)
+
+    def _require_one_cluster(self, told: Configuration) -> None:
+        """Halts a node that has founded a cluster with the id of one that knows it by another data folder. To step
+        down is not enough: at its next start it would lead again."""
+        me, incarnation, own = self._core.settings.node_id, self._core.settings.incarnation, self.configuration
+        known = told.find(me)
+        if own is None or known is None or known.incarnation in ("", incarnation) or not own.records(me, incarnation):
+            return
+        if not any(told.records(member.id, member.incarnation) for member in own.members):
+            raise SecondCluster(
+                f"cluster {self._core.settings.cluster_id} has the members {', '.join(told.incarnations)}, and knows "
+                f"{me} by another data folder; this folder holds a second cluster of that name. Move the folder away, "
+                f"set `join = true`, and replace the member: `lastgood members remove {me}`, then `lastgood members "
+                f"add {me} …`. If this is the cluster to keep, stop the other nodes instead"
+            )
 
     def resign(self) -> None:
-        """Steps down if this node must not vote.
-
-        It may lead already: if most disks were lost, the nodes with empty ones can have elected it. A member with the
-        full log would then replace its entries by this node's few.
-        """
+        """Steps down if this node must not lead. It may lead already: if all founders have lost their disks, they can
+        have elected it before a later member was heard."""
         self._look()
-        if self.lost_disk is not None and self._core.engine.role != FOLLOWER:
+        if not self.may_lead and self._core.engine.role != FOLLOWER:
             self._core.engine.step_down()
 
     def on_leader(self) -> None:
@@ -303,11 +340,13 @@ class Membership:
 
     @property
     def outside(self) -> str | None:
-        """Reason why this node is no member at present, with the remedy. None for a member, or if no other node has
-        reported a configuration yet."""
-        if self._view is not None or (self.heard is None and self.configuration is None):
+        """Reason why this node is no member at present, with the remedy. None for a member, and for a founder that has
+        heard of no configuration yet."""
+        settings = self._core.settings
+        unknown = self.heard is None and self.configuration is None
+        if self._view is not None or (unknown and (not settings.join or self._core.installer.state_invalid)):
             return None
-        name = self._core.settings.node_id
+        name = settings.node_id
         if self.configuration is not None:
             return (
                 f"{name} was removed from the cluster: it neither votes nor serves. Stop it; or let it join again by "
@@ -337,7 +376,7 @@ class Membership:
             return
         if self.configuration is None:
             seen = {peer.id: peer.incarnation for peer in self.followers if peer.incarnation is not None}
-            if len(seen) == len(self.followers) and self.heard is None:
+            if len(seen) == len(self.followers) and self.founds:
                 incarnations = {core.settings.node_id: core.settings.incarnation} | seen
                 self._propose("init", core.io.init_command(dict(sorted(incarnations.items()))))
         elif self.opened_at is None and self._all_have(self.configured_at):

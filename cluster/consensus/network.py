@@ -54,9 +54,9 @@ log = get_log("cluster.consensus")
 
 CONNECT_S: Final = 1.0  # time for a connection, and again for its hello
 REDIAL_S: Final = 0.2  # longest pause between two attempts
-KNOCK_S: Final = 3.0  # time without a connection after which the member that should be dialled dials itself
-# First pause after the start; grows to KNOCK_S. The other side's answer may keep this node from serving.
-KNOCK_FIRST_S: Final = 0.1
+# The same for the member with the smaller id. Both dial, because perhaps only one knows the other, or can reach it. A
+# node with an empty disk must be called within `founding_wait_ms`.
+KNOCK_S: Final = 0.5
 STEADY_S: Final = 1.0  # after a connection that lasted this long, the next attempt follows quickly
 WATCH_S: Final = 0.05
 OPENING_MAX: Final = 64  # connections without a hello; a further one replaces the oldest
@@ -89,7 +89,8 @@ def addresses_of(own: Mapping[str, Address], contacts: Mapping[str, MemberRecord
 
 
 class RaftNetwork:
-    """Connections of this node, on one event loop. In each pair the member with the greater id dials."""
+    """Connections of this node, on one event loop. Either member of a pair dials; if both succeed, the connection that
+    the greater id has dialled stays."""
 
     def __init__(
         self,
@@ -114,6 +115,8 @@ class RaftNetwork:
         self._tasks: list[asyncio.Task[None]] = []
         self._complained: dict[str, str] = {}
         self._closing = False
+        # A closed connection starts an election at once, so it must outlast the times that the settings allow.
+        self._dead_s = max(DEAD_S, config.election_max_s, config.fallback_s)
         self._run = config.run or f"{int(random() * 2**64):016x}"
 
     # ---------------------------------------------------------------- life
@@ -177,9 +180,7 @@ class RaftNetwork:
     def _dial(self, peer: str) -> None:
         if peer not in self._dialling:
             loop, address = asyncio.get_running_loop(), self._addresses[peer]
-            ours = self._config.node_id > peer
-            work = self._keep_dialling(peer, address) if ours else self._knock(peer, address)
-            self._dialling[peer] = loop.create_task(work)
+            self._dialling[peer] = loop.create_task(self._keep_dialling(peer, address))
 
     # ---------------------------------------------------------------- use
     def send(self, peer: str, cid: int, message: Message) -> None:
@@ -200,7 +201,7 @@ class RaftNetwork:
                     link.send(message | {"seq": seq})
 
     def hang_up(self, peer: str, cid: int, reason: str) -> None:
-        """Closes connection `cid`, if it still exists. The member that has to dial does so again."""
+        """Closes connection `cid`, if it still exists. The members dial again."""
         link = self._links.get(peer)
         if link is not None and link.cid == cid:
             link.close(reason)
@@ -225,29 +226,19 @@ class RaftNetwork:
 
     # ---------------------------------------------------------------- dialling
     async def _keep_dialling(self, peer: str, address: Address) -> None:
+        first = self._config.node_id > peer
+        pause_s = 0.0 if first else REDIAL_S
         while True:
-            started, pause_s = self._now(), REDIAL_S
+            await asyncio.sleep(pause_s * (0.25 + 0.75 * self._random()))
+            started, pause_s = self._now(), REDIAL_S if first else KNOCK_S
             try:
-                link = await self._connect(peer, address)
+                link = self._links.get(peer) or await self._connect(peer, address)
             except (OSError, TimeoutError) as error:
                 self._complain(peer, getattr(error, "strerror", None) or str(error) or type(error).__name__)
             else:
                 await link.lost.wait()
-                if self._now() - started > STEADY_S:
+                if first and self._now() - started > STEADY_S:
                     pause_s = REDIAL_S / 10  # it was good for a while, so the next attempt follows at once
-            await asyncio.sleep(pause_s * (0.25 + 0.75 * self._random()))
-
-    async def _knock(self, peer: str, address: Address) -> None:
-        """Dials a member that should dial this node, if it has not for a while. It may have removed this node, and then
-        says so."""
-        pause_s = KNOCK_FIRST_S
-        while True:
-            await asyncio.sleep(pause_s * (0.75 + 0.5 * self._random()))
-            pause_s = min(KNOCK_S, 2 * pause_s)
-            if peer in self._links:
-                continue
-            with suppress(OSError, TimeoutError):
-                await self._connect(peer, address)
 
     async def _connect(self, peer: str, address: Address) -> PeerSession:
         """Opens a connection. `_watch` closes it if no hello comes. Raises OSError, or TimeoutError after CONNECT_S."""
@@ -266,7 +257,7 @@ class RaftNetwork:
             await asyncio.sleep(WATCH_S)
             now = self._now()
             for link in list(self._links.values()):
-                link.watch(now)
+                link.watch(now, self._dead_s)
             for link in list(self._opening):
                 if now - link.opened_at > CONNECT_S:
                     link.close("no hello")
@@ -335,6 +326,7 @@ class RaftNetwork:
             old.close("a newer connection")
         self._opening.pop(link, None)
         self._cid += 1
+        link.limit_unacknowledged(max(UNACKNOWLEDGED_S, self._dead_s))
         link.peer, link.cid, link.reads_brief = peer, self._cid, hello.build.level >= BRIEF
         self._heard[peer] = (hello.run, hello.epoch)
         self._links[peer] = link
@@ -375,13 +367,17 @@ class RaftNetwork:
             return f"this is node {config.node_id}, not {hello.to}"
         if peer == config.node_id or (link.dialled is not None and link.dialled != peer):
             return f"node {peer} is not expected here"
-        known = self._members.admits(peer, hello.incarnation, hello.members)
-        if link.dialled is None and peer < config.node_id and known:
-            return f"node {config.node_id} dials {peer}, not the other way round"
         run, epoch = self._heard.get(peer, ("", 0))
+        present = self._links.get(peer)
+        if present is not None and run == hello.run and self._is_first(present, peer) > self._is_first(link, peer):
+            return "there is a connection already"
         if link.dialled is None and run == hello.run and hello.epoch <= epoch:
             return "an older connection"
         return self._wrong_certificate(link, peer)
+
+    def _is_first(self, link: PeerSession, peer: str) -> bool:
+        """True if the member with the greater id has dialled."""
+        return (link.dialled is not None) == (self._config.node_id > peer)
 
     def _wrong_certificate(self, link: PeerSession, peer: str) -> str | None:
         certificate = link.certificate_names()
@@ -407,7 +403,7 @@ class RaftNetwork:
             del self._links[link.peer]
             self._gone(link, reason)
         peer = link.peer or link.dialled
-        if peer is not None and (link.dialled is None or self._config.node_id > peer):
+        if peer is not None:
             self._complain(peer, reason)
 
     def _gone(self, link: PeerSession, reason: str) -> None:
@@ -416,7 +412,7 @@ class RaftNetwork:
             self._events.on_disconnect(link.peer, link.cid)
 
     def _complain(self, peer: str, reason: str) -> None:
-        if self._complained.get(peer) != reason and not self._closing:
+        if self._complained.get(peer) != reason and not self._closing and peer not in self._links:
             self._complained[peer] = reason
             log.warning("raft.no_connection", peer=peer, reason=reason)
 
@@ -425,10 +421,10 @@ class RaftNetwork:
 # One connection between two members: sends and receives frames and signs of life. Decides nothing about consensus.
 
 PING_S: Final = 0.1  # silence of this node after which it sends a ping
-DEAD_S: Final = 1.5  # silence of the other side after which the connection is closed
+DEAD_S: Final = 1.5  # least silence of the other side after which the connection is closed
 LIFE_S: Final = 0.04  # shortest interval at which the core is told of arriving bytes
 UNSENT_BYTES_MAX: Final = 128 * 1024  # limit for the kernel's send buffer, beyond what the network takes
-USER_TIMEOUT_MS: Final = 5000  # the kernel closes the connection if data is not acknowledged for so long
+UNACKNOWLEDGED_S: Final = 5.0  # least time after which the kernel closes a connection whose data is not acknowledged
 SOCKET_BYTES_MAX: Final = 128 * 1024  # bytes handed to the socket; the rest waits here, so that pings can overtake it
 QUEUE_BYTES_MAX: Final = 64 * 1024 * 1024
 COMPRESS_BACKLOG_BYTES: Final = 512 * 1024  # with this much waiting, entries are compressed
@@ -475,7 +471,6 @@ class PeerSession(asyncio.Protocol):
         if raw is not None:
             with suppress(OSError):
                 raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
                 raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
         self._events.on_open(self)
 
@@ -552,6 +547,13 @@ class PeerSession(asyncio.Protocol):
             return None
         return node_names(self._transport.get_extra_info("peercert") or {})
 
+    def limit_unacknowledged(self, seconds: float) -> None:
+        """Has the kernel close the connection if sent data is not acknowledged for so long."""
+        raw = self._transport.get_extra_info("socket") if self._transport is not None else None
+        if raw is not None:
+            with suppress(OSError):
+                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(seconds * 1000))
+
     @property
     def is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing()
@@ -627,12 +629,12 @@ class PeerSession(asyncio.Protocol):
             self.close("the dial was broken off")
             self.connection_lost(None)
 
-    def watch(self, now: float) -> None:
-        """Sends a ping after PING_S of own silence, and closes after DEAD_S of the other side's. Called every few
+    def watch(self, now: float, dead_s: float = DEAD_S) -> None:
+        """Sends a ping after PING_S of own silence, and closes after `dead_s` of the other side's. Called every few
         milliseconds."""
         if not self.is_open:
             return
-        if now - self.heard_at > DEAD_S:
+        if now - self.heard_at > dead_s:
             self.close(f"silent for {now - self.heard_at:.1f} s")
         elif self.peer is not None and now - self._written_at >= PING_S:
             self._write([PING_FRAME])

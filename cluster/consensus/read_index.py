@@ -151,7 +151,8 @@ class ReadIndex:
         def answer(index: int | None) -> None:
             if peer.cid != cid:
                 return
-            if index is not None and peer.commit_sent < index:
+            # The index stays right if this node was deposed while it applied a long entry, but it may send no append.
+            if index is not None and peer.commit_sent < index and core.engine.is_leader:
                 core.flow.send_now()
             core.put(peer, {"type": "read_answer", "id": question, "index": index})
 

@@ -65,6 +65,8 @@ class ReplicaConfig:
     listen: Address
     peers: Mapping[str, Address]
     addresses: Mapping[str, tuple[str, str, str]] = field(default_factory=dict)  # raft, bulk, http of every member
+    join: bool = False
+    founding_wait_s: float = 0.0
     heartbeat_s: float = 0.05
     election_min_s: float = 0.4
     election_max_s: float = 0.8
@@ -85,6 +87,8 @@ class ReplicaConfig:
             peers=tuple(sorted(self.peers)),
             cluster_id=self.cluster_id,
             incarnation=self.incarnation,
+            join=self.join,
+            founding_wait_s=self.founding_wait_s,
             heartbeat_s=self.heartbeat_s,
             election_min_s=self.election_min_s,
             election_max_s=self.election_max_s,
@@ -227,7 +231,7 @@ class Replica:
     async def move_leadership(self, timeout_s: float = MOVE_S, *, to: str | None = None, answered: bool = True) -> bool:
         """Hands the leadership to another voter: pauses writes, waits until that voter has caught up, and lets it take
         over. Returns True if this node no longer leads. Earlier proposals are committed and answered first; new ones
-        are not submitted.
+        are not submitted. `timeout_s` begins when this node's own disk has them: a slow one is a reason to move.
 
         `to`: the member that should lead. `answered` False: waits only until proposals are committed, because this node
         can't apply them now. Their clients hear that the outcome is unknown; the next leader knows it."""
@@ -237,7 +241,11 @@ class Replica:
         try:
             deadline = self.now() + timeout_s
             asked_at = -1e9
+            # A leader stays in office while a sync takes up to `fallback_s`, and a second may wait behind it.
+            synced_by = self.now() + 2 * self.config.fallback_s
             while self.role == "leader" and self.now() < deadline and not self._dead:
+                if self.core.journal.durable_index < self.last_index and self.now() < synced_by:
+                    deadline = self.now() + timeout_s
                 waiting = len(self.core.proposals) if answered else self.core.proposals.undecided
                 quiet = waiting == 0 and self.now() - asked_at > 4 * self.config.heartbeat_s
                 if quiet and self._guard(self.core.transfer, to) is not None:

@@ -113,6 +113,7 @@ class ReplicationFlow:
             "prevLogIdx": first - 1,
             "prevLogTerm": journal.term_at(first - 1),
         }
+        core.wire.require_leader()
         core.io.send_to_all(to, message)
         engine.appends_sent(now)
         return following

@@ -87,6 +87,13 @@ class RewindDetector:
     def on_contradicted(self, leader: Progress, index: int) -> None:
         """Stops following a leader whose log lacks the entry that is committed here at `index`, or has another one."""
         name, core = self._core.settings.node_id, self._core
+        if core.membership.opened_at is None and not core.installer.state_invalid:
+            self.broken = (
+                f"{name} began to found another cluster before it heard of {leader.id}'s. Nothing is lost. Stop it, "
+                f"empty its data folder and set `join = true`; then `lastgood members remove {name}` and `lastgood "
+                f"members add {name} …`."
+            )
+            return core.membership.resign()
         self.broken = (
             f"{leader.id} leads, and lacks what {name} knows to be committed at entry {index}: acknowledged writes are "
             "lost on the other members, which were started from older copies of their disks. "
@@ -94,7 +101,7 @@ class RewindDetector:
             f"run `lastgood recover` on its data folder. To go on with what the others have, `lastgood members remove "
             f"{name}` and then `lastgood members add {name} …` with an empty folder."
         )
-        core.membership.resign()
+        return core.membership.resign()
 
 
 def promise_of(message: Message) -> int | None:

@@ -34,6 +34,8 @@ class CoreSettings:
     peers: tuple[str, ...]  # ids of the other founding members; later the log names the members
     cluster_id: str = "lastgood"
     incarnation: str = ""
+    join: bool = False  # never found a cluster; wait to be added to one
+    founding_wait_s: float = 0.0  # time for members of an existing cluster to call, before an empty node founds one
     heartbeat_s: float = 0.05
     election_min_s: float = 0.4
     election_max_s: float = 0.8

@@ -16,7 +16,7 @@ from lastgood_server.cluster.consensus.rewinds import promise_of
 from lastgood_server.cluster.consensus.seams import (
     Message,
 )
-from lastgood_server.wal.checks import FailStop
+from lastgood_server.wal.checks import FailStop, InvariantViolation
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.core import ConsensusCore
@@ -57,6 +57,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
             self._answer(peer, self.answering or Answering(0), message)
         elif kind in ("request_vote", "response_vote"):
             vote = message | {"inc": core.settings.incarnation}
+            core.prevote.voted(core.journal.log.lsn)
             self._queue(peer, core.journal.log.lsn, vote)
         elif kind == "timeout_now":
             self._queue(peer, 0, message)
@@ -100,9 +101,17 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
             core.io.hang_up(peer.id, peer.cid, "our disk has been at work for too long")
 
     def queue(self, peer: Progress, message: Message) -> None:
-        """Sends a message that does not depend on this node's disk, but after those that wait already."""
+        """Sends an append, heartbeat or install. It does not depend on this node's disk, but goes after messages that
+        wait already."""
+        self.require_leader()
         if peer.cid is not None:
             self._queue(peer, self.needed_alone(), message)
+
+    def require_leader(self) -> None:
+        """Halts a node that is about to speak as the leader and is none: followers would take it for that of its
+        term, and replace acknowledged entries."""
+        if not self._core.engine.is_leader:
+            raise InvariantViolation("only a leader sends appends", term=self._core.engine.term)
 
     def needed_alone(self) -> int:
         """LSN that must be durable before other nodes hear of this one's term and commits. 0 if a majority has them.

@@ -42,6 +42,10 @@ class Barrier:
         if self._host.replica.state_invalid:
             reply(self.unreadable())
             return
+        if consistency == "stale" and self._host.replica.configuration is None:
+            # It would say that nothing exists, perhaps at the address of a member that has lost its disk.
+            reply(problem("no_leader", "this node has nothing of a cluster yet; ask another one"))
+            return
         if consistency == "stale":
             self._add_ready([(work, reply)])
             return

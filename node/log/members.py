@@ -44,6 +44,11 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
                 return member
         return None
 
+    def records(self, member_id: str, incarnation: str | None) -> bool:
+        """True if that member is there, with this data folder."""
+        member = self.find(member_id)
+        return member is not None and member.incarnation == incarnation
+
     @property
     def voters(self) -> frozenset[str]:
         return frozenset(member.id for member in self.members if member.voter)

@@ -100,9 +100,8 @@ async def propose(replica: Replica, command: bytes) -> Any:
 
 
 @pytest.fixture
-async def site(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+async def site(tmp_path: Any) -> Any:
     """The three share a loop. On a busy machine one tick of it may take seconds, and the leader must stay."""
-    monkeypatch.setattr("lastgood_server.cluster.consensus.network.DEAD_S", 15.0)
     site = Site(tmp_path, election_min_s=5, election_max_s=10, fallback_s=15)
     for node_id in ("a", "b", "c"):
         await site.start(node_id)

@@ -59,6 +59,7 @@ def config_of(name: str, names: list[str], scenario: Scenario) -> SimConfig:
         batch_operations_max=scenario.batch_operations_max,
         batches_in_flight_max=scenario.batches_in_flight_max,
         transfer_frame_bytes=scenario.transfer_frame_bytes,
+        founding_wait_ms=0,
         heartbeat_ms=scenario.heartbeat_ms,
         election_ms_min=scenario.election_ms_min,
         election_ms_max=scenario.election_ms_max,

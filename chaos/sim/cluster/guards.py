@@ -134,7 +134,7 @@ def incarnations(patches: Patches) -> None:
         return follows(self, peer, incarnation if member is None else member.incarnation)
 
     patches.set(Membership, "follows", whatever_disk)
-    patches.set(Membership, "is_known_by_another_disk", lambda self, peer, incarnation: False)
+    patches.set(Membership, "is_member", lambda self, peer: True)
     patches.set(Membership, "_why_lost", lambda self: self._core.rewind_detector.broken)
 
 

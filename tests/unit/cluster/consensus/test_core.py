@@ -325,7 +325,7 @@ def test_an_empty_disk_under_an_old_id_neither_votes_nor_acknowledges() -> None:
     assert not any(isinstance(answer, EntryCommitted) for answer in outcome) and not cluster.leaders()
 
 
-def test_empty_disks_that_elected_a_leader_take_nothing_from_the_member_that_has_everything() -> None:
+def test_empty_disks_take_nothing_from_the_member_that_has_everything() -> None:
     """Two volumes were not mounted, and the third member started last. Then the volumes are back."""
     cluster = filled(20)
     whole, kept = cluster["a"], {name: cluster[name].disk for name in "bc"}
@@ -340,12 +340,8 @@ def test_empty_disks_that_elected_a_leader_take_nothing_from_the_member_that_has
     for name in "bc":
         start(cluster[name], type(whole.disk)(seed=2), name + "-2")
     cluster.connect("b")
-    for _ in range(3):  # each leader has an entry in a term that the cluster never had
-        old = cluster.leader()
-        old.stop()
-        start(old, old.disk, old.incarnation)
-        cluster.connect(old.id)
-    cluster.leader()
+    cluster.run(3)
+    assert not cluster.leaders(), "founders wait for each other"
     start(whole, whole.disk, "a-1")
     cluster.connect("a")
     cluster.run(3)
@@ -436,14 +432,16 @@ def test_of_two_that_would_stand_at_once_one_gives_way_but_only_once() -> None:
         solo.tick(after=2)
         asked = solo.take("prevote")[0]
         solo.receive(rival, **ask)
-        solo.receive(rival, type="prevote_answer", round=asked["round"], term=0, granted=True)
+        for peer in solo.settings.peers:
+            solo.receive(peer, type="prevote_answer", round=asked["round"], term=0, granted=True)
         solo.tick()
         assert solo.take("prevote_answer")[0]["granted"] is True
     assert (low.core.role, high.core.role) == ("follower", "candidate")
     low.tick(after=0.4)
     asked = low.take("prevote")[0]
     low.receive("b", **ask)
-    low.receive("b", type="prevote_answer", round=asked["round"], term=0, granted=True)
+    for peer in low.settings.peers:
+        low.receive(peer, type="prevote_answer", round=asked["round"], term=0, granted=True)
     low.tick()
     assert low.core.role == "candidate"
 

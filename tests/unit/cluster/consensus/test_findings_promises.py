@@ -103,6 +103,7 @@ def test_more_who_is_cut_off_keeps_its_term(without: Removal | None) -> None:
     solo = Solo()
     for _ in range(10):
         solo.tick(after=2)
+        solo.sync()
     assert (solo.core.term >= 10) is bool(without)
 
 

@@ -190,7 +190,8 @@ def test_who_is_admitted() -> None:
     assert not members.admits("d", "d-2", newer), "it is not the folder that its configuration names"
     assert not members.admits("d", "d-1", Configuration(0, newer.members)), "not newer than ours"
     strangers = Configuration(7, (MemberRecord("d", "d-1"), MemberRecord("a", "a-9")))
-    assert not members.admits("d", "d-1", strangers), "it means another a"
+    assert members.admits("d", "d-1", strangers), "it knows another a, which this one has to hear"
+    assert not members.admits("d", "d-1", strangers.without("a"))
 
 
 def test_a_lost_disk_is_forgiven_once_the_log_names_the_new_one() -> None:
@@ -198,7 +199,7 @@ def test_a_lost_disk_is_forgiven_once_the_log_names_the_new_one() -> None:
     members = solo.core.membership
     old = Configuration.initial(ABC | {"a": "a-0"})
     members.on_told(old)
-    assert members.lost_disk is not None and not members.may_stand
+    assert members.lost_disk is not None and not members.may_lead
     without = old.without("a")
     members.on_told(without)
     assert members.lost_disk is None and "not a member yet" in (members.outside or "")

@@ -105,3 +105,41 @@ def test_an_address_that_changed_is_dialled_once() -> None:
                 await side.connected.get()
 
     under_uvloop(story)
+
+
+class Member(Side):
+    """One of two real networks."""
+
+    def __init__(self, node_id: str) -> None:
+        self.connected, self.lost = asyncio.Queue(), asyncio.Queue()
+        self.messages: asyncio.Queue[Any] = asyncio.Queue()
+        config = ReplicaConfig(node_id, "c", node_id, ("127.0.0.1", 0), {})
+        self.network = RaftNetwork(config, self, now=time.monotonic, random=lambda: 0.0, members=self)
+
+    def introduction(self, to: str) -> None: ...
+
+    def on_message(self, peer: str, cid: int, message: Any) -> None:
+        self.messages.put_nowait(message)
+
+
+@pytest.mark.parametrize("diallers", ["n1", "n2", "n1 n2"])
+async def test_either_member_dials_and_one_connection_stays(diallers: str) -> None:
+    members = {"n1": Member("n1"), "n2": Member("n2")}
+    other = {"n1": "n2", "n2": "n1"}
+    for member in members.values():
+        await member.network.start()
+    try:
+        async with asyncio.timeout(30):
+            addresses = {name: ("127.0.0.1", members[other[name]].network.port) for name in diallers.split()}
+            for name, address in addresses.items():
+                members[name].network.set_contacts({other[name]: address})
+            for member in members.values():
+                await member.connected.get()
+            if len(addresses) == 2:  # as if both had dialled at the same moment
+                await (await members["n1"].network._connect("n2", addresses["n1"])).lost.wait()
+            for name, member in members.items():
+                member.network.send(other[name], member.network._links[other[name]].cid, PING)
+                assert await members[other[name]].messages.get() == PING
+    finally:
+        for member in members.values():
+            await member.network.stop()

@@ -9,17 +9,36 @@ from typing import Any
 from lastgood_server.cluster.consensus.replica import Replica
 
 
-async def test_writes_are_paused_until_the_last_move_is_over() -> None:
-    """A stop in the middle of another move: let in again, writes kept the successor from ever having all of the log."""
+def leader(now_s: list[float]) -> Any:
+    """A leader with a proposal on its way, which its own disk has."""
     replica: Any = Replica.__new__(Replica)
-    now_s = [0.0]
     replica._moves, replica._dead = 0, False
-    replica.now, replica.config = lambda: now_s[0], SimpleNamespace(heartbeat_s=0.05)
+    replica.now, replica.config = lambda: now_s[0], SimpleNamespace(heartbeat_s=0.05, fallback_s=1.4)
     replica.core = SimpleNamespace(
         role="leader",
         membership=SimpleNamespace(is_majority=lambda others: False, accepting_writes=True),
         proposals=["on its way"],
+        journal=SimpleNamespace(durable_index=7, last_index=7),
     )
+    return replica
+
+
+async def test_the_time_of_a_move_begins_when_the_own_disk_is_done() -> None:
+    now_s = [0.0]
+    replica = leader(now_s)
+    replica.core.journal.last_index = 9
+    move = asyncio.create_task(replica.move_leadership(1.0))
+    for now_s[0] in (0.0, 0.9, 1.8, 2.7):
+        await asyncio.sleep(0.02)
+        assert not move.done()
+    now_s[0] = 3.8
+    assert not await move, "a disk that hangs pauses no writes for ever"
+
+
+async def test_writes_are_paused_until_the_last_move_is_over() -> None:
+    """A stop in the middle of another move: let in again, writes kept the successor from ever having all of the log."""
+    now_s = [0.0]
+    replica = leader(now_s)
     first = asyncio.create_task(replica.move_leadership(1.0))
     second = asyncio.create_task(replica.move_leadership(2.0))
     await asyncio.sleep(0)

@@ -13,6 +13,7 @@ WAIT_S = 20
 class Replica:
     """Confirms nothing until `confirm` is called."""
 
+    configuration = ()
     state_invalid = job_running = installing = False
 
     def __init__(self):

@@ -69,3 +69,10 @@ async def test_what_waited_for_one_round_leaves_the_loop_to_others():
         assert len(read) - before <= 5
     assert 20 <= ticks < 60
     assert read == [None] * 100
+
+
+async def test_a_node_without_a_cluster_answers_no_stale_read():
+    replica, answers = Replica(), []
+    replica.configuration = None
+    barrier_over(replica, 60_000).run("stale", lambda: answers.append("read"), answers.append)
+    assert [answer.body["code"] for answer in answers] == ["no_leader"]

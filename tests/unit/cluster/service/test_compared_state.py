@@ -51,7 +51,12 @@ class Machine:
 async def test_the_place_is_that_of_the_state_compared(ask: Callable[[Reads, Callable[[Answer], None]], None]) -> None:
     loop = asyncio.get_running_loop()
     replica = SimpleNamespace(
-        state_invalid=False, installing=False, job_running=False, now=loop.time, read_barrier=lambda done: done(40)
+        configuration=(),
+        state_invalid=False,
+        installing=False,
+        job_running=False,
+        now=loop.time,
+        read_barrier=lambda done: done(40),
     )
     config = SimpleNamespace(request_timeout_ms=60_000, repair_wait_ms=0)
     host: Any = SimpleNamespace(replica=replica, config=config, machine=Machine(), repairs=None)

@@ -67,7 +67,12 @@ async def test_from_now_on_begins_when_what_happened_before_is_applied() -> None
         done(40)
 
     replica = SimpleNamespace(
-        state_invalid=False, installing=False, job_running=False, now=lambda: 0.0, read_barrier=catch_up
+        configuration=(),
+        state_invalid=False,
+        installing=False,
+        job_running=False,
+        now=lambda: 0.0,
+        read_barrier=catch_up,
     )
     host: Any = SimpleNamespace(
         machine=machine,

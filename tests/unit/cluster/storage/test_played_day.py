@@ -80,7 +80,7 @@ class Node:
             work_s=lambda: 0.0, wall_ms=lambda: service.wall_ms,
         )  # fmt: skip
         replica = SimpleNamespace(
-            state_invalid=False, installing=False, job_running=False, now=lambda: 0.0,
+            configuration=(), state_invalid=False, installing=False, job_running=False, now=lambda: 0.0,
             read_barrier=lambda then: then(1), peers=lambda: [node for node in service.nodes if node is not self],
         )  # fmt: skip
         self.id = self.name

@@ -71,7 +71,7 @@ class Service:
             work_s=lambda: 0.0, wall_ms=lambda: self.now_ms + AHEAD_MS,
         )  # fmt: skip
         replica = SimpleNamespace(
-            now=time.monotonic, state_invalid=False, installing=False, job_running=False, peers=list,
+            now=time.monotonic, configuration=(), state_invalid=False, installing=False, job_running=False, peers=list,
             read_barrier=lambda done: done(1),
         )  # fmt: skip
         host: Any = SimpleNamespace(

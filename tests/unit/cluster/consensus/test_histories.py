@@ -1,0 +1,165 @@
+"""One cluster whatever its history: who may found one, lead, be followed and get votes after members were replaced."""
+
+from __future__ import annotations
+
+import pytest
+
+from lastgood_server.cluster.consensus.membership import SecondCluster
+from lastgood_server.node.log.commands import Configure, encode_command
+from lastgood_server.node.log.members import Configuration, MemberRecord
+from lastgood_server.wal.checks import InvariantViolation
+from tests.unit.cluster.consensus.little_cluster import LittleCluster
+from tests.unit.cluster.consensus.solo import Solo
+
+ABC = {"a": "a-1", "b": "b-1", "c": "c-1"}
+ASK = {"type": "prevote", "round": 1, "term": 5, "last_index": 90, "last_term": 5}
+
+
+def configuration(number, **incarnations):
+    return Configuration(number, Configuration.initial(incarnations).members)
+
+
+def follower_of_b(incarnations=ABC):
+    solo = Solo()
+    solo.append("b", 1, (1, 0), [(solo.init_command(incarnations), 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.sync()
+    solo.tick()
+    return solo
+
+
+def hello(solo, peer, incarnation, told):
+    solo.cids[peer] = max(solo.cids.values(), default=0) + 1
+    solo.core.on_connect(peer, solo.cids[peer], incarnation, told)
+
+
+def test_a_replaced_first_node_does_not_lead_by_the_beginning_of_the_log():
+    solo = Solo(peers=("b",), join=True)
+    hello(solo, "b", "b-1", configuration(9, a="a-1", b="b-1"))
+    solo.append("b", 5, (1, 0), [(solo.init_command({"a": "a-0"}), 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.sync()
+    assert solo.core.membership.voters == {"a"} and solo.core.membership.lost_disk is None
+    for _ in range(3):
+        solo.tick(after=2)
+    assert (solo.core.role, solo.core.term) == ("follower", 5)
+
+
+def test_an_empty_node_listens_before_it_founds_a_cluster():
+    unheard, called = (Solo(peers=(), founding_wait_s=2.0) for _ in range(2))
+    for solo in (unheard, called):
+        solo.tick(after=1.9)
+        assert solo.core.role == "follower"
+    told = configuration(6, a="a-0", b="b-1")
+    assert called.core.membership.admits("b", "b-1", told)
+    hello(called, "b", "b-1", told)
+    for solo in (unheard, called):
+        solo.tick(after=0.2)
+    assert (unheard.core.role, called.core.role) == ("leader", "follower")
+    assert "another data folder" in called.core.membership.lost_disk
+
+
+@pytest.mark.parametrize("told", [None, configuration(4, a="", b="b-1"), configuration(5, a="a-1", b="b-1")])
+def test_a_node_that_is_to_join_founds_nothing(told):
+    solo = Solo(peers=(), join=told is None)
+    solo.core.membership.on_told(told)
+    solo.tick(after=60)
+    assert (solo.core.role, solo.core.term) == ("follower", 0)
+
+
+def test_a_node_that_has_founded_a_second_cluster_halts_when_it_hears_of_the_first():
+    cluster = LittleCluster("a")
+    cluster.until(lambda: cluster["a"].core.accepting_writes)
+    with pytest.raises(SecondCluster, match="has the members a, b, and knows a by another data folder"):
+        cluster["a"].core.on_connect("b", 1, "b-1", configuration(6, a="a-0", b="b-1"))
+    assert not cluster["a"].core.accepting_writes
+
+
+def test_the_old_disk_of_a_replaced_member_is_no_second_cluster():
+    solo = follower_of_b()
+    hello(solo, "b", "b-1", configuration(6, **ABC | {"a": "a-2"}))
+    assert "another data folder" in solo.core.membership.lost_disk
+
+
+@pytest.mark.parametrize("third", ["is down", "is to join"])
+def test_founders_elect_nobody_without_all_of_them(third):
+    cluster = LittleCluster("a", "b", "c")
+    cluster["c"].stop()
+    if third == "is to join":
+        cluster["c"].settings = {"join": True}
+        cluster["c"].start()
+        cluster.connect("c")
+    cluster.run(5)
+    assert [member.core.term for member in cluster.members.values()] == [0, 0, 0]
+
+
+def test_a_founder_that_leads_steps_down_when_it_hears_of_a_cluster_without_it():
+    solo = Solo()
+    solo.lead("b", "c")
+    assert solo.core.role == "leader"
+    solo.core.membership.on_told(configuration(0, b="b-0"))
+    assert solo.core.role == "follower"
+
+
+@pytest.mark.parametrize(
+    "message", [ASK, {"type": "beat", "term": 5, "seq": 1}, {"type": "ping", "term": 5, "round": 0}]
+)
+def test_a_node_that_is_no_member_is_not_followed(message):
+    solo = follower_of_b()
+    joining = solo.core.membership.configuration.with_member(MemberRecord("d", "", voter=False, since=1))
+    solo.append("b", 1, (3, 1), [(encode_command([Configure(joining)], stamp_ms=0, wall_ms=0), 4, 1)], commit=4)
+    hello(solo, "d", "d-1", None)
+    solo.sent.clear()
+    solo.receive("d", **message)
+    assert (solo.core.term, solo.core.leader, solo.sent) == (1, "b", [])
+    assert solo.hung_up == [("d", solo.cids["d"])], "its next hello may show that it has become one"
+
+
+@pytest.mark.parametrize(("told", "votes"), [(configuration(4, **ABC | {"c": "c-2"}), 1), (None, 0)])
+def test_a_member_that_lags_votes_for_a_replaced_one(told, votes):
+    solo = follower_of_b()
+    hello(solo, "c", "c-2", told)
+    solo.receive("c", type="request_vote", term=6, last_log_index=90, last_log_term=5, inc="c-2")
+    solo.sync()
+    assert len(solo.take("response_vote")) == votes
+
+
+def test_a_deposed_leader_answers_an_old_read_without_an_append():
+    cluster = LittleCluster("a", "b", "c")
+    cluster.until(lambda: cluster.leaders() and cluster.leader().core.accepting_writes)
+    old = cluster.leader()
+    reader = next(member for member in cluster.members.values() if member is not old)
+    cluster.propose(b"job: a long rollback")
+    cluster.run(0.1)
+    reader.core.read_index(lambda index: None)
+    cluster.run(0.02)
+    old.core.peers[reader.id].commit_sent = 0  # as after a new connection
+    old.core.engine.learn_term(old.core.term + 1)
+    old.core.settle()
+    cluster.sent.clear()
+    old.machine.jobs_may_end = True
+    old.core.tick()
+    assert [message["type"] for sender, _, message in cluster.sent if sender == old.id] == ["read_answer"]
+    with pytest.raises(InvariantViolation, match="only a leader sends appends"):
+        old.core.flow.send_now()
+
+
+@pytest.mark.parametrize("ids", ["abc", "abcde"])
+@pytest.mark.parametrize("sync_s", [0.45, 0.65])
+def test_members_with_slow_disks_elect_a_leader(ids, sync_s):
+    cluster = LittleCluster(*ids)
+    syncs = {}  # member -> what its disk is writing, and when that is done
+
+    def serves():
+        for member in cluster.members.values():
+            member.auto_sync = False
+            if member in syncs and syncs[member][1] <= cluster.now:
+                mark, _ = syncs.pop(member)
+                member.log.sync(mark)
+                member.log.synced(mark)
+                member.core.on_durable()
+            if member not in syncs and (mark := member.log.flush()) is not None:
+                syncs[member] = mark, cluster.now + sync_s
+        return [one for one in cluster.leaders() if one.core.accepting_writes and one.core.has_committed_in_its_term()]
+
+    cluster.until(serves, seconds=15)
+    serves()[0].stop()
+    cluster.until(serves, seconds=8)
