@@ -1,4 +1,7 @@
-"""Applies every committed command once, in order, and a few at a time, so that heartbeats never wait for it."""
+"""Applies every committed command once, in order, and a few at a time, so that heartbeats never wait for it.
+
+Other parts that it uses: engine, install, membership, proposals.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
-"""Elections.
+"""Elections: when this node stands, and whom it lets stand.
 
 A member wins if it is the first to hear no leader for an election timeout, and its log is as new as those of a
 majority. A member lets others go first if its disk is full, or if a member with a newer log asks for votes. PreVote:
 a member asks whether it could win before it raises its term, so that a node that was cut off can't disrupt the
 cluster. The engine counts the votes.
+
+Other parts that it uses: engine, install, membership.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The engine decides elections, terms, votes, commits and the follower's log. Overridden are: who may stand for election
 (PreVote), the apply loop (bounded, one call per command, jobs), the command queue (no command is forwarded), and which
 members get an append now (flow control, members that need a snapshot).
+
+Other parts that it uses: applying, elections, proposals, replication, wire.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A change is appended only once an entry of the current term and the previous change are committed. A new member is a
 learner without an incarnation. Its first hello names that, and when its log has nearly caught up, it becomes a voter.
+
+Other parts that it uses: engine, membership.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ The cluster's first command names the initial members with the incarnations of t
 replace it, one member at a time (`Changes`). A member that comes with an empty disk under an old id has forgotten its
 votes and acknowledgements, so they must not count. And no client may write before every initial member has the first
 command on disk, so that such a member can be recognised. docs/raft.md, "Configurations".
+
+Other parts that it uses: engine, install, proposals, rewinds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Commands from proposal to outcome. Each `done` is called exactly once, also if the leader is lost."""
+"""Commands from proposal to outcome. Each `done` is called exactly once, also if the leader is lost.
+
+Other parts that it uses: engine, replication.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 One round of pings serves all callers that came before it was sent; later ones share the next round. A follower asks
 the leader, with one question at a time for all its callers.
+
+Other parts that it uses: applying, elections, engine, install, membership, replication.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Replication on the leader: which follower gets an append now, and what its answer means. The engine decides what to
 send. Members whose window is full, or that need a snapshot, are hidden from it meanwhile.
+
+Other parts that it uses: engine, install, membership, rewinds, wire.
 """
 
 from __future__ import annotations

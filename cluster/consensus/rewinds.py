@@ -8,6 +8,8 @@ stops voting and acknowledging.
 These records are only in memory. If all members were down at once, one with an older disk may win a majority without
 entries that it had acknowledged. A member that still has them knows from its own journal that they were committed. It
 keeps them and does not follow that majority.
+
+Other parts that it uses: install, membership.
 """
 
 from __future__ import annotations

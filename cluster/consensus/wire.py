@@ -2,6 +2,8 @@
 
 A vote or an acknowledgement stays in its connection's queue until the journal is durable up to the promised entry.
 Later messages wait behind it, to keep their order.
+
+Other parts that it uses: elections, engine, replication, rewinds.
 """
 
 from __future__ import annotations
