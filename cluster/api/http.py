@@ -44,6 +44,7 @@ from lastgood_server.cluster.api.connections import (
 )
 from lastgood_server.cluster.api.console import console
 from lastgood_server.cluster.api.consul import Speaker, is_consul, not_served, plain, translate, writes
+from lastgood_server.cluster.api.fleet import FleetDoor
 from lastgood_server.cluster.api.openapi import openapi_json
 from lastgood_server.cluster.api.render import BYTES_TYPE, JSON_TYPE, ON_ALL, respond
 from lastgood_server.cluster.api.requests import (
@@ -123,6 +124,7 @@ class Api:
         self._ticks = LoopBudget(processor_s=thread_time)
         self._outbox = outbox
         self._consul = Speaker()
+        self._fleet = FleetDoor(service)
         self._open = 0
         # A long read pins its version, which takes disk space.
         self._downloads = Places(options.downloads_max, "long reads are under way, the most of this node")
@@ -185,7 +187,7 @@ class Api:
             reached = reached_address(request)
             check_headers(request, self._hosts, reached)
             caller = self._access.identify(request)
-            if CLUSTER in request.headers:
+            if CLUSTER in request.headers and not self._service.fleet.has_cluster(request.headers[CLUSTER]):
                 self._service.views.require_cluster(request.headers[CLUSTER])
             path, raw_query = split_target(request.raw_path, self._hosts, reached)
             response = console(request, path)
@@ -267,12 +269,17 @@ class Api:
             check = CHECKS[asked.operation.id]
             if (refusal := check(asked)) is not None:
                 raise ProblemError.of(refusal)
+        passage = None
+        # A path that answers without coming here must first ask `service.fleet.is_home(space)`.
+        if not self._service.fleet.is_alone():
+            passage = await self._fleet.admit(request, asked, f"{path}?{raw_query}".removesuffix("?"))
+            asked = asked if passage is None else passage.asked
         if isinstance(asked, GetChanges) or (isinstance(asked, PostRollbacks) and asked.dry_run):
             _end_with_client(request)
         elif isinstance(asked, GetEvents) or (isinstance(asked, ListKeys | WatchSpaces) and asked.index is not None):
             _end_with_client(request)
             if isinstance(asked, GetEvents) and asked.sse:
-                return await self._events(request, caller, asked)
+                return await self._events(request, caller, asked, {} if passage is None else passage.headers)
             if asked.wait is not None and parse_wait_ms(asked.wait) > POLL_MS_MAX:
                 asked.wait = f"{POLL_MS_MAX}ms"
         # A command of `lastgood` ends with its answer, so it can't spoil the space later.
@@ -285,6 +292,8 @@ class Api:
         answer = await self._ask(asked, caller, request.headers.get("traceparent"))
         if ONLY_WAITS in request:
             self._access.admit_still(caller, operation)
+        if passage is not None:
+            answer = passage.shown(answer)
         if consul is not None:
             return respond(self._consul.speak(consul, answer, self._service.contact_ms()))
         if answer.replayed:
@@ -375,14 +384,18 @@ class Api:
             await body.aclose()
         return await self._ask(msgspec.structs.replace(asked, range=None), caller)
 
-    async def _events(self, request: web.BaseRequest, caller: Caller, asked: GetEvents) -> web.StreamResponse:
+    async def _events(
+        self, request: web.BaseRequest, caller: Caller, asked: GetEvents, headers: dict[str, str]
+    ) -> web.StreamResponse:
         with self._event_streams:
             feed = await self._service.subscribe_events(asked)
             if isinstance(feed, Answer):
                 return respond(feed)
             ending = self._end_of(caller)
             try:
-                return await render.send_events(request, feed, comment_s=self._options.sse_comment_s, stopping=ending)
+                return await render.send_events(
+                    request, feed, headers, comment_s=self._options.sse_comment_s, stopping=ending
+                )
             finally:
                 if ending is not self._stopping:
                     ending.cancel()  # otherwise `_stopping` would remember every stream that ever existed
@@ -424,8 +437,8 @@ class Api:
             raise ProblemError("bad_request", "this is a WebSocket: expected Upgrade: websocket, version 13")
         if CLUSTER in request.headers:
             socket.headers[CLUSTER] = self._service.views.identity or "?"
-            if fleet := self._service.views.fleet:
-                socket.headers[FLEET] = fleet
+            if (index := self._service.fleet.map_index) is not None or not self._service.views.identity:
+                socket.headers[FLEET] = str(index or "?")
         await socket.prepare(request)
         session = self._sockets[socket] = StreamSession(
             self._service,

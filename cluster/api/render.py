@@ -175,13 +175,19 @@ class _Written:
 
 
 async def send_events(
-    request: web.BaseRequest, feed: AsyncIterator[bytes], *, comment_s: float, stopping: asyncio.Future[None]
+    request: web.BaseRequest,
+    feed: AsyncIterator[bytes],
+    headers: dict[str, str],
+    *,
+    comment_s: float,
+    stopping: asyncio.Future[None],
 ) -> web.StreamResponse:
     """Writes events until the feed ends, the client disconnects (ConnectionError) or `stopping` is done. Closes the
     feed."""
     response = web.StreamResponse(
         headers={
             **ON_ALL,
+            **headers,
             "Content-Type": f"{EVENTS_TYPE}; charset=utf-8",
             "X-Accel-Buffering": "no",
         }

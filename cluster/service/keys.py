@@ -15,6 +15,7 @@ from msgspec import UNSET
 
 from lastgood import requests
 from lastgood.answers import Found, KeyBack, KeyChange, KeyEntry, RouteChoice
+from lastgood.api.fleet import is_map
 from lastgood.api.operation import FLEET_KEYS, FLEET_MAP, STREAM_MESSAGE_BYTES_MAX
 from lastgood.names import is_space_name
 from lastgood.routes import BadRules, Router, parse_rules
@@ -35,7 +36,7 @@ from lastgood_server.cluster.service.waits import Question, Waiter, Waits
 from lastgood_server.node.log.results import KeptKeys, KvRow, UpdateInfo
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.keys import KvBook
-from lastgood_server.node.writes.keys import changes
+from lastgood_server.node.writes.keys import changes, has_fleet_map
 
 FOUND_BYTES_MAX: Final = 8 << 20  # of an answer with all keys below a prefix
 LIST_BYTES: Final = 1 << 20  # of an answer with the next keys of a list
@@ -153,10 +154,12 @@ def first_shown(backs: Sequence[KeyBack]) -> list[KeyBack]:
 
 
 def check_fleet_stays(book: KvBook, steps: Iterable[requests.KeyStep]) -> None:
-    """Raises ProblemError for a step that deletes the keys of a fleet without naming them. Without its map, clients
-    would take this cluster for the whole service."""
+    """Raises ProblemError for a step that deletes the keys of a fleet without naming them, or replaces its map by
+    something else. Without the map, clients would take this cluster for the whole service."""
     for step in steps:
-        if step.verb == "delete-tree" and FLEET_KEYS[:-1].startswith(step.key) and book.get(FLEET_MAP) is not None:
+        if step.key == FLEET_MAP and step.verb in ("set", "cas") and has_fleet_map(book) and not is_map(step.value):
+            raise ProblemError("bad_request", f"{FLEET_MAP} is the map of the fleet, and this value is no map")
+        if step.verb == "delete-tree" and FLEET_KEYS[:-1].startswith(step.key) and has_fleet_map(book):
             detail = f"the fleet needs its own keys, {FLEET_KEYS}…: name a prefix that they don't begin with"
             raise ProblemError("bad_request", detail)
 

@@ -21,6 +21,7 @@ from lastgood_server.cluster.answer import Answer, CommitStaged, PassedPart, Pro
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import refusal
+from lastgood_server.cluster.service.fleet import FleetView
 from lastgood_server.cluster.service.gate import Gate
 from lastgood_server.cluster.service.holders import Holding
 from lastgood_server.cluster.service.host import NodeParts
@@ -63,7 +64,7 @@ class NodeService:
         self._reads = Reads(host, barrier, self._spawn)
         self._holding = Holding(host, barrier)
         self._keys, self._watches = KeyReads(host, barrier), Watches(host, barrier)
-        self.views = Views(host)
+        self.views, self.fleet = Views(host), FleetView(host, barrier)
         # Called by the API to report its clients.
         self.add_holder, self.wrote, self.left = (
             host.holder_connections.add,

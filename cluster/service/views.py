@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from lastgood import requests
 from lastgood.answers import BackedUp, DiskStatus, Happening, NodeSample, NodeSamples
-from lastgood.api.operation import FLEET_MAP
 from lastgood_server.cluster.answer import (
     OWN_EVENT_TYPES,
     Answer,
@@ -161,13 +160,6 @@ class Views:
         ancestors = registry.lineage.ancestors
         first = ancestors[0].key if ancestors else registry.cluster_key
         return f"{registry.cluster_key} {len(ancestors)} {first} {registry.cluster_id}"
-
-    @property
-    def fleet(self) -> str:
-        """Log index at which the map of the fleet was written, so that clients notice a new one. Empty if the cluster
-        belongs to no fleet, `?` if this node does not know that yet."""
-        row = self._host.machine.registry.kv.get(FLEET_MAP)
-        return str(row.modify_index) if row is not None else "" if self.identity else "?"
 
     def require_cluster(self, known: str) -> None:
         """Checks the identity that a client has stored. Raises ProblemError if that is another cluster, unless this one

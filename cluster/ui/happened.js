@@ -5,7 +5,7 @@ import { clock, useLoad, useNow } from "./store.js";
 import { ago, author, count, day, duration, many, time as timeAndDay } from "./format.js";
 import { Changed } from "./changed.js";
 import { health, warnings } from "./cluster.js";
-import { Action, Cancel, Dialog, OnlyHere, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
+import { Action, Cancel, Dialog, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
 import { Undone } from "./selective.js";
 import { takeBack, wouldTakeBack } from "./takeback.js";
 
@@ -87,7 +87,6 @@ function TakeBack({ one, onClose }) {
         ${one.service && html`<li>Everybody meets the version of <b>${one.service}</b> that was there before.</li>`}
         <li>What is there now stays as a snapshot of each space, so that you can come back.</li>
       </ul>
-      ${dry.value && html`<${OnlyHere} />`}
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>
       <${Trouble} problem=${problem ?? dry.problem}>${problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
       <footer>

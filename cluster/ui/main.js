@@ -106,7 +106,7 @@ function Console() {
         ${others(cluster).map((one) => html`<a href=${consoleOf(one)}>${one.id}</a> `)}</p>`}
       ${!problem && state?.text === "no majority" && view.view !== Happened && html`<p class="trouble" role="alert">
         No majority of the nodes answers. You see what this one knows, which may be old, and nothing can be changed.</p>`}
-      ${fleet && html`<p class="now warn">This is one cluster of a fleet. You see and change only its own spaces.</p>`}
+      ${fleet && html`<p class="now warn">This is one cluster of a fleet. You see only its own spaces; the command line reaches all.</p>`}
       ${urgent.slice(0, URGENT).map((one) => html`<${UpdateRow} key=${one.id} update=${one} />`)}
       <${name ? view.one : view.view} key=${`${view.path}/${name}`} ...${query} cluster=${cluster} go=${go} name=${name} />
     </main>`;

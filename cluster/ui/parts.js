@@ -35,10 +35,6 @@ export function Action({ kind = "", disabled, children, ...rest }) {
   return html`<button type="button" class=${kind} disabled=${disabled || !!why} title=${why} ...${rest}>${children}</button>`;
 }
 
-/** In a dialog about many spaces, if other clusters have some of them. */
-export const OnlyHere = () => useStore(session).fleet && html`<p class="warning">Only spaces of this cluster go back.${" "}
-  <code>lastgood rollback</code> reaches the whole fleet.</p>`;
-
 /** Closes a dialog. That stops no change that was sent. */
 export const Cancel = ({ sent, onClose }) => html`<button type="button" onClick=${onClose}>${sent ? "Close" : "Cancel"}</button>`;
 

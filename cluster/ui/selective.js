@@ -3,7 +3,7 @@ import { html, useId, useState } from "./html.js";
 import { ask } from "./session.js";
 import { clock } from "./store.js";
 import { clockText, count, many, time, timeText } from "./format.js";
-import { Cancel, Dialog, OnlyHere, SpaceLinks, Trouble, useChange } from "./parts.js";
+import { Cancel, Dialog, SpaceLinks, Trouble, useChange } from "./parts.js";
 import { Fields } from "./state.js";
 
 const SHOWN = 20, NAMED = 3;
@@ -117,7 +117,6 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
               disabled=${!!toGood} required=${!toGood} /></label>
         </div>
       </fieldset>
-      <${OnlyHere} />
       ${dry && html`<${DryRun} ...${dry} />
         <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>`}
       <${Trouble} problem=${problem}>${dry && problem?.open && " It may have happened. Ask again: it happens once at most."}<//>

@@ -108,10 +108,10 @@ export const page = (path, signal) => look(path, signal, async (answer) => {
 
 export const spacePath = (space, rest = "") => `v1/spaces/${encodeURIComponent(space)}${rest}`;
 
-/** Whether the cluster has the map of a fleet. A node that can't say so now leaves it as it was. */
+/** Whether the cluster is one of a fleet: then lists lack the others. A node that can't say so now leaves it as it was. */
 export async function lookForFleet(signal) {
-  const found = await get("v1/keys?key=fleet/map&only=keys&consistency=stale", signal).catch(() => null);
-  const fleet = found ? found.entries.length > 0 : session.value.fleet;
+  const lacks = (answer) => answer.headers.has("Lastgood-Missing-Clusters");
+  const fleet = await look("v1/spaces?limit=1&consistency=stale", signal, lacks).catch(() => session.value.fleet);
   if (fleet !== session.value.fleet) session.set({ fleet });
 }
 

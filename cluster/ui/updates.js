@@ -33,8 +33,8 @@ export function UpdateRow({ update }) {
   const [sure, setSure] = useState(false);
   const [busy, problem, run] = useChange();
   const release = update.keys && update.holder;  // whoever holds it confirms it, after its last step
-  // In a fleet all clusters must agree before one confirms, and the first one decides: the others name its update.
-  const [ofFleet, first] = /^fleet\/update\/(?:(\d+)\/$)?/.exec(update.keys ?? "") ?? [];
+  // In a fleet all clusters must end it together, and a node reaches only its own.
+  const ofFleet = update.keys?.startsWith("fleet/update/");
   const whole = Date.parse(update.deadline) - Date.parse(update.opened);
   const left = Date.parse(update.deadline) - now;
   const end = (how) => run((headers) => ask("POST", `v1/updates/${update.id}/${how}`, { headers }));
@@ -44,13 +44,12 @@ export function UpdateRow({ update }) {
       <progress max=${whole} value=${Math.max(0, left)} aria-label="Time left"></progress>
       <span>${left > 0 ? `${release ? "goes on by itself, or back" : "goes back"} in ${duration(left)}` : "goes back now"}</span>
     </div>
-    <div class="buttons">${first
-      ? html`<span>A part of the fleet's: <code>lastgood update confirm ${first}</code>, or <code>abort</code></span>`
+    <div class="buttons">${ofFleet
+      ? html`<span>Over all clusters: <code>lastgood update confirm ${update.id}</code>, or <code>abort</code></span>`
       : sure ? html`<${Sure} text=${`Take all of it back to before ${update.label}?`} go="Go back now" kind="danger" busy=${busy}
           onNo=${() => setSure(false)} onGo=${() => end("abort")} />`
       : html`<${Action} kind="danger" disabled=${busy} onClick=${() => setSure(true)}>${release ? "Take it back …" : "Abort …"}<//>
-          ${ofFleet ? html`<code>lastgood update confirm ${update.id}</code>`
-            : !release && html`<${Action} kind="main" disabled=${busy} onClick=${() => end("confirm")}>Confirm<//>`}`}
+          ${!release && html`<${Action} kind="main" disabled=${busy} onClick=${() => end("confirm")}>Confirm<//>`}`}
     </div>
     <${Trouble} problem=${problem} />
   </div>`;

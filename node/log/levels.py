@@ -46,6 +46,8 @@ KEYS_FENCE: Final = 4  # a rollback of the keys of a route gives its spaces new 
 DELETED_PARTS: Final = 4  # a rollback to before an update over named spaces restores those that were deleted since
 OWN_KEYS: Final = 4  # a rollback of keys leaves those of `lastgood apply` and of a fleet
 
+REAL_MAP: Final = 5  # the keys below `fleet/` are a fleet's only if `fleet/map` holds a map
+
 
 def _release() -> str:
     try:

@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
+from lastgood.api.fleet import is_map
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP
 from lastgood_server.node.log.commands import KvOp, KvStep, RollbackKvOp, UndoKvOp
-from lastgood_server.node.log.levels import KEYS_FENCE, OWN_KEYS
+from lastgood_server.node.log.levels import KEYS_FENCE, OWN_KEYS, REAL_MAP
 from lastgood_server.node.log.results import KeptKeys, KvDone, KvFound, KvRolledBack, KvRow, Refusal, Result, UpdateInfo
 from lastgood_server.node.snapshots.take import Moment
 from lastgood_server.node.state.registry import Registry
@@ -231,6 +232,12 @@ def _changes(book: KvBook, prefix: str) -> Iterator[tuple[KvChange, KvRow]]:
 Past = dict[str, KvRow | None]
 
 
+def has_fleet_map(book: KvBook) -> bool:
+    """Tells whether the cluster belongs to a fleet. Otherwise the keys below FLEET_KEYS are a user's."""
+    row = book.get(FLEET_MAP)
+    return row is not None and is_map(row.value)
+
+
 def _going_back(registry: Registry, prefix: str) -> Callable[[str], bool]:
     """Returns a test of whether a rollback of that prefix covers a key.
 
@@ -239,7 +246,8 @@ def _going_back(registry: Registry, prefix: str) -> Callable[[str], bool]:
     the file would be applied again too.
     """
     book = registry.kv
-    own = (APPLIED_KEYS, FLEET_KEYS) if book.get(FLEET_MAP) is not None else (APPLIED_KEYS,)
+    in_fleet = has_fleet_map(book) if registry.level >= REAL_MAP else book.get(FLEET_MAP) is not None
+    own = (APPLIED_KEYS, FLEET_KEYS) if in_fleet else (APPLIED_KEYS,)
     stay = tuple(one for one in own if registry.level >= OWN_KEYS and not prefix.startswith(one))
     return lambda key: (
         key.startswith(prefix)

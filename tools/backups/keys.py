@@ -16,6 +16,7 @@ from blake3 import blake3
 
 import lastgood
 from lastgood.answers import Found
+from lastgood.api.fleet import is_map
 from lastgood.api.keys import KEY_STEPS_MAX
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP
 from lastgood.connection.calls import if_there
@@ -105,7 +106,7 @@ async def save(
     folder = _folder(owner.folder)
     before, _ = await _shelf(repository, f"{folder}/")
     found = await if_there(store.kv.list(""))
-    if found is not None and any(one.key == FLEET_MAP for one in found.entries):  # else they are a user's keys
+    if found is not None and any(one.key == FLEET_MAP and is_map(one.value) for one in found.entries):
         found = Found(found.index, [one for one in found.entries if not one.key.startswith(FLEET_KEYS)])
     if found is None or not (before or found.entries):  # also if the nodes are of an older release
         return None
@@ -200,7 +201,7 @@ async def restore(
 
     The keys of a fleet stay in any case. So do those of `lastgood apply`, or it would apply a bad file again.
     """
-    in_fleet = await store.kv.get(FLEET_MAP) is not None
+    in_fleet = (entry := await store.kv.get(FLEET_MAP)) is not None and is_map(entry.value)
     there = {one.key: (one.value, one.flags) for one in (await store.kv.list(prefix)).entries}
     written, differ = 0, list[str]()
     async for rows in read(repository, saved):

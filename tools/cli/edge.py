@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from typing import IO, Any, Final, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
@@ -27,6 +28,7 @@ CHUNK_BYTES: Final = 64 * 1024
 RETRY_S_MAX: Final = 300.0
 SAVED: Final = (b"LGST", b"LGMM")  # first bytes of saved objects (lastgood/memento)
 BUSY: Final = frozenset({429, 500, 502, 503, 504})
+ELSEWHERE: Final = frozenset({307, 421})
 
 
 class Job(NamedTuple):
@@ -59,9 +61,10 @@ class NoLink(Exception):
 class Refused(Exception):
     """A node refused the request."""
 
-    def __init__(self, status: int, detail: str) -> None:
+    def __init__(self, status: int, detail: str, nodes: Sequence[str] = ()) -> None:
+        """`nodes`: in a fleet, those of the cluster that has the space."""
         super().__init__(detail)
-        self.status = status
+        self.status, self.nodes = status, nodes
 
 
 class Link:
@@ -69,7 +72,7 @@ class Link:
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._at = 0
+        self._urls, self._at = job.endpoints, 0
         self._open: http.client.HTTPConnection | None = None
 
     def ask(self, path: str, **query: object) -> Any:
@@ -86,14 +89,19 @@ class Link:
         """
         start, target = into.tell(), f"/v1/spaces/{self._job.space}{path}?{urlencode(query)}"
         why: Exception | None = None
-        for _ in range(len(self._job.endpoints) + 1):
-            fresh = self._open is None
+        left, followed = len(self._urls) + 1, False
+        while left:
+            left, fresh = left - 1, self._open is None
             try:
                 return self._once(into, whole.copy(), target)
             except Refused as error:
-                if error.status not in BUSY:
+                nodes = [url for url in error.nodes if self._may_ask(url)]
+                if not nodes and error.status not in BUSY:
                     raise
                 why, fresh = error, True
+                if nodes and not followed:  # the endpoints stay, to tell of new addresses
+                    self._urls, self._at = [*nodes, *self._job.endpoints], 0
+                    left, followed, fresh = len(nodes), True, False
             except (OSError, http.client.HTTPException) as error:
                 into.seek(start)
                 into.truncate()
@@ -105,7 +113,12 @@ class Link:
 
     @property
     def _url(self) -> str:
-        return self._job.endpoints[self._at % len(self._job.endpoints)]
+        return self._urls[self._at % len(self._urls)]
+
+    def _may_ask(self, url: str) -> bool:
+        """Without TLS a token goes only to hosts that the user has named, as in the SDK (`may_get_token`)."""
+        named = {urlsplit(one).hostname for one in self._job.endpoints}
+        return self._job.token_file is None or url.startswith("https:") or urlsplit(url).hostname in named
 
     def close(self) -> None:
         if self._open is not None:
@@ -121,7 +134,7 @@ class Link:
         self._open.request("GET", target, headers=headers)
         answer = self._open.getresponse()
         if answer.status not in (200, 206):
-            raise Refused(answer.status, _detail(answer.read()))
+            raise _refusal(answer.status, answer.read())
         digest = hashlib.sha256()
         while chunk := answer.read(CHUNK_BYTES):
             into.write(chunk)
@@ -143,11 +156,12 @@ class Link:
         return http.client.HTTPSConnection(host, port, timeout=timeout_s, context=trusted)
 
 
-def _detail(body: bytes) -> str:
+def _refusal(status: int, body: bytes) -> Refused:
     try:
-        return str(json.loads(body)["detail"])
+        told = json.loads(body)
+        return Refused(status, str(told["detail"]), told.get("nodes", ()) if status in ELSEWHERE else ())
     except (ValueError, KeyError, TypeError):
-        return "no reason was given"
+        return Refused(status, "no reason was given")
 
 
 class Part(NamedTuple):

@@ -13,7 +13,8 @@ import msgspec
 import lastgood
 from lastgood import requests
 from lastgood.answers import DeletedSpace
-from lastgood.api.operation import FLEET_MAP
+from lastgood.api.fleet import FLEET_NAME
+from lastgood.api.operation import FLEET_KEYS, FLEET_MAP
 from lastgood.connection.calls import if_there
 from lastgood.connection.endpoints import Endpoints
 from lastgood.fleet import Map, new_map
@@ -94,8 +95,8 @@ async def make_fleet(client: Client, clusters: Mapping[str, str], *, split: bool
                     f"cluster {name} has the {what} {stray.name!r}, which belongs in cluster {made.home(stray.name)}: "
                     "take clusters without data, or make a new fleet of copies of one cluster with --split"
                 )
-        steps = [KeyStep("set", FLEET_MAP, msgspec.json.encode(made))]
-        for store in stores.values():
+        for name, store in stores.items():
+            steps = [KeyStep("set", FLEET_NAME, name.encode()), KeyStep("set", FLEET_MAP, msgspec.json.encode(made))]
             await store.stream.ask(requests.PostKeys(steps=steps))
         return made
     finally:
@@ -113,8 +114,13 @@ async def _look(name: str, store: lastgood.Store) -> tuple[str, str, Map | None]
     key = (cluster.identity or "").partition(" ")[0]
     urls = Endpoints(list(store.endpoints.urls))
     urls.urls += [node.http for node in cluster.nodes if node.http and urls.find(node.http) is None]
-    found = await store.stream.ask(requests.ListKeys(key=FLEET_MAP))
-    return key, ",".join(urls.urls), read_map(found.entries[0].value) if found.entries else None
+    own = {one.key: one.value for one in (await store.stream.ask(requests.ListKeys(prefix=FLEET_KEYS))).entries}
+    old = read_map(own.get(FLEET_MAP))
+    if old is None and (taken := min(own.keys() - {SPLIT}, default=None)):
+        raise lastgood.Conflict(f"cluster {name} has the key {taken!r}, and a fleet needs all keys below {FLEET_KEYS}")
+    if (was := own.get(FLEET_NAME, name.encode()).decode(errors="replace")) != name:
+        raise lastgood.Conflict(f"{urls.urls[0]} belongs to cluster {was} of its fleet, not to cluster {name}")
+    return key, ",".join(urls.urls), old
 
 
 async def _strays(name: str, store: lastgood.Store, made: Map) -> AsyncIterator[Stray]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -250,10 +250,9 @@ class Credentials:
         self._origins = frozenset(origin_of(url) for url in endpoints)
 
     def beside(self, endpoints: Sequence[str]) -> Credentials:
-        """Returns the same token for other endpoints, which were read from a cluster's keys. Without TLS the token goes
-        to no new host: a client that may write keys could otherwise redirect it."""
+        """Returns the same token for other endpoints, which were read from a cluster's keys."""
         known = {host for _, host, _ in self._origins}
-        trusted = [url for url in endpoints if url.startswith("https:") or origin_of(url)[1] in known]
+        trusted = [url for url in endpoints if may_get_token(url, known)]
         found = Credentials(None, trusted)
         found._token = self._token
         return found
@@ -287,6 +286,12 @@ class Credentials:
             return None if token is None else _cleaned(token)
         except Exception as error:
             raise NoToken(f"no token: {error or type(error).__name__}") from error
+
+
+def may_get_token(url: str, named_hosts: Container[str | None]) -> bool:
+    """Tells whether a token may go to an address from a cluster's keys. Without TLS it goes to no new host: a client
+    that may write keys could otherwise redirect it."""
+    return url.startswith("https:") or origin_of(url)[1] in named_hosts
 
 
 def origin_of(url: str) -> tuple[str, str | None, int | None]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -30,33 +29,17 @@ from lastgood.connection.calls import PAGE, if_there, listed
 from lastgood.connection.endpoints import Endpoints, parse_endpoints
 from lastgood.errors import BadRequest, Conflict, NoAnswer, NoLeader, NotFound, Refused, Unavailable, UpdateInProgress
 from lastgood.fleet import history
+from lastgood.fleet.ids import UNDO, UPDATE_MOMENT, own_label, place_of, undo_in, update_in, whole_of, with_update
 from lastgood.fleet.map import Map, read_map
-from lastgood.fleet.steps import UNDO, Steps, Taken, chooses, joined, needing, newest, overlap, undo_in, whole_of
+from lastgood.fleet.steps import OF_AN_UPDATE, OF_FIRST, Steps, Taken, chooses, joined, needing, newest, overlap
 from lastgood.routes.state import ROUTES
 from lastgood.store import Store
 from lastgood.updates import Updates
 
 DOWN: Final = (Unavailable, NoAnswer, NoLeader)
-IDS: Final = 10**9  # updates of cluster `b` are 2,000,000,001 and so on; the first cluster keeps its own ids
-RECOVERED: Final = 1 << 40  # each `lastgood recover` adds this to the ids of a cluster
 PLACES_MAX: Final = 1_000
-_OF_FIRST: Final = (
-    requests.ListKeys,
-    requests.PostKeys,
-    requests.ListKeyChanges,
-    requests.PostKeysRollback,
-    requests.GetRoute,
-)
-_OF_AN_UPDATE: Final = (
-    requests.GetUpdate,
-    requests.ListUpdateSpaces,
-    requests.HoldUpdate,
-    requests.ConfirmUpdate,
-    requests.AbortUpdate,
-    requests.ExtendUpdate,
-)
 _WITH_IDS: Final = (
-    *_OF_AN_UPDATE,
+    *OF_AN_UPDATE,
     requests.OpenUpdate,
     requests.OpenUpdates,
     requests.ListUpdates,
@@ -64,7 +47,6 @@ _WITH_IDS: Final = (
     requests.PostRollbacks,
 )
 """Requests that name updates, or whose answers or refusals name them."""
-_UPDATE: Final = "update:"
 
 
 async def join(store: Store) -> Fleet | None:
@@ -73,9 +55,9 @@ async def join(store: Store) -> Fleet | None:
     starts = store.stream.fleet == "?"
     asked = requests.ListKeys(key=FLEET_MAP, consistency="linearizable" if starts else "stale")
     found = await store.stream.ask(asked)
-    if not found.entries:
+    if not found.entries or (known := read_map(found.entries[0].value)) is None:
         return None
-    fleet = Fleet(store, read_map(found.entries[0].value))
+    fleet = Fleet(store, known)
     await fleet.open()
     return fleet
 
@@ -132,13 +114,12 @@ class Member(Store):
 
     async def moment_text(self, moment: int | str | datetime | timedelta) -> str:
         text = await super().moment_text(moment)
-        if text.startswith(_UPDATE):
-            return f"{_UPDATE}{await self._own_update(text.removeprefix(_UPDATE))}"
+        if text.startswith(UPDATE_MOMENT):
+            return f"{UPDATE_MOMENT}{await self._own_update(text.removeprefix(UPDATE_MOMENT))}"
         return self._own_label(text)
 
     def _own_label(self, label: str) -> str:
-        undo = UNDO.fullmatch(label)
-        return label if undo is None else undo[1] + undo[2].removeprefix(self.name) + undo[3]
+        return own_label(self.name, label)
 
     def beside(self, space: str) -> Member:
         return self if space.startswith(".") or self._fleet is None else self._fleet.home(space)
@@ -197,7 +178,7 @@ class Fleet:
                 text = f"{args.from_.space} and {space} are in two clusters of the fleet: `lastgood send` copies there"
                 raise BadRequest(text)
             return await self.ask_one(self.home(space), args, **how)
-        if isinstance(args, _OF_FIRST):
+        if isinstance(args, OF_FIRST):
             cleared = [step.key for step in getattr(args, "steps", ()) if step.verb == "delete-tree"]
             if isinstance(args, requests.PostKeysRollback) and not args.dry_run:
                 cleared.append(args.prefix)
@@ -209,7 +190,7 @@ class Fleet:
         merge = _LISTS.get(type(args))
         if merge is not None:
             return await merge(self, args)
-        if isinstance(args, _OF_AN_UPDATE):
+        if isinstance(args, OF_AN_UPDATE):
             return await self._ask_update(args, **how)
         if isinstance(args, requests.PostRollbacks):
             return await self._roll_back(args, **how)
@@ -225,15 +206,15 @@ class Fleet:
                     return await self.ask_one(member, args, **how)
             if all(one.undo != args.to for one in await self._history(requests.ListHistory(limit=PAGE))):
                 raise BadRequest(f"each cluster of the fleet may have its own {args.to}: name one with --cluster")
-        if (args.at or "").startswith(_UPDATE):
-            args = replace(args, at=UNSET, update=str(args.at).removeprefix(_UPDATE))
+        if (args.at or "").startswith(UPDATE_MOMENT):
+            args = replace(args, at=UNSET, update=str(args.at).removeprefix(UPDATE_MOMENT))
         # With where, only and so on, each space goes back to its own update of that label.
         if args.update is not UNSET and (str(args.update).isdigit() or not chooses(args)):
             member, update = await self._update_named(args.update)
             covers = args.prefix is None or (update.prefix is not UNSET and args.prefix.startswith(update.prefix))
             if not covers and not str(args.update).isdigit():  # each cluster finds the updates of its spaces
                 return await self._step(args, **how)
-            if member is not self.first and (whole := whole_of(update)) is not None:
+            if member is not self.first and (whole := whole_of(update.keys)) is not None:
                 args = replace(args, update=whole)
             elif update.id <= self.map.copied or (member is self.first and update.keys is not None):
                 args = replace(args, update=update.id)
@@ -331,18 +312,17 @@ class Fleet:
         if (own := error.extra.get("update", asked)) is None:
             return error
         shown = self._shown(member, await member.own.get(own)).id
-        detail = re.sub(rf"\bupdate {own}\b", f"update {shown}", error.detail)
+        detail = with_update(error.detail, own, shown)
         return type(error)(detail, extra=error.extra | ({"update": shown} if "update" in error.extra else {}))
 
     def _shown(self, member: Member, update: Update) -> Update:
         """Returns an update of one cluster with its fleet-wide id. A part gets the id of the whole update."""
-        place = 0 if member is self.first or update.id <= self.map.copied else ord(member.name) - ord("a") + 1
-        return replace(joined(update, ()), id=whole_of(update) or place * IDS + update.id)
+        return replace(joined(update, ()), id=update_in(self.map, member.name, update.id, update.keys))
 
     def known(self, update: int) -> tuple[Member, int]:
         """Returns the cluster of an update, and its id there."""
-        place = update % RECOVERED // IDS
-        return self.only(chr(ord("a") + place - 1)) if place else self.first, update - place * IDS
+        name, own = place_of(self.map, update)
+        return self.only(name), own
 
     # ------------------------------------------------------------ lists
 

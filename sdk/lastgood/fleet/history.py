@@ -14,7 +14,7 @@ from lastgood.answers import Happening, Update
 from lastgood.api.events import NAMED, rollback_text
 from lastgood.api.operation import FLEET_KEYS
 from lastgood.connection.calls import PAGE, listed
-from lastgood.fleet.steps import UNDO, undo_in
+from lastgood.fleet.ids import UNDO, undo_in
 from lastgood.store import Store
 
 _EVENTS: Final = msgspec.msgpack.Decoder(list[dict[str, Any]]).decode

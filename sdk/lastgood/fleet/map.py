@@ -9,11 +9,11 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from lastgood.api.fleet import SHARES, is_map
 from lastgood.connection.endpoints import parse_endpoints
 from lastgood.errors import BadRequest
 from lastgood.routes.rules import hash_of
 
-SHARES: Final = 1024
 _SHIFT: Final = 32 - SHARES.bit_length() + 1
 
 
@@ -53,12 +53,10 @@ def new_map(clusters: Mapping[str, str]) -> Map:
     return Map(1, addresses, "".join(names[share % len(names)] for share in range(SHARES)))
 
 
-def read_map(value: bytes) -> Map:
-    """Raises BadRequest for a map that this release does not know."""
+def read_map(value: bytes | None) -> Map | None:
+    """Returns the map in a value of the key FLEET_MAP; None if the key is a user's own. Raises BadRequest for the map
+    of a later release."""
     try:
-        found = msgspec.json.decode(value, type=Map)
-    except msgspec.MsgspecError as error:
+        return msgspec.json.decode(value or b"", type=Map) if is_map(value) else None
+    except msgspec.ValidationError as error:
         raise BadRequest(f"this release can't read the fleet's map, the key fleet/map: {error}") from None
-    if len(found.shares) != SHARES or not set(found.shares) <= found.clusters.keys():
-        raise BadRequest("the fleet's map, the key fleet/map, names clusters that it does not have")
-    return found

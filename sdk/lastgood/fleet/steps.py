@@ -45,6 +45,7 @@ from lastgood.errors import (
     UnknownOutcome,
     UpdateInProgress,
 )
+from lastgood.fleet.ids import UPDATES, whole_of
 from lastgood.requests import KeyStep
 from lastgood.routes.rules import hash_of
 from lastgood.routes.state import ROUTES, moved_spaces
@@ -55,7 +56,6 @@ if TYPE_CHECKING:
 
 LOCK: Final = "fleet/lock"
 LATER: Final = "fleet/later/"
-UPDATES: Final = "fleet/update/"
 DONE: Final = "fleet/done"
 KEEP_S: Final = 0.5
 ABANDONED_S: Final = 2.0
@@ -67,8 +67,6 @@ MARGIN_S: Final = 5.0  # by which the other clusters' deadlines are later than t
 LONG_S: Final = 1_800.0
 OPEN: Final = (Unavailable, NoAnswer, NoLeader, UnknownOutcome)
 """Errors after which a cluster may still have to do a step."""
-UNDO: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
-"""Label that a rollback in one cluster leaves. Each numbers its own, so clients add the cluster's name."""
 _FENCE: Final = "fleet-fence"
 _NONE: Final = "no space begins with"
 _NONE_THEN: Final = "there was no space then"
@@ -76,6 +74,22 @@ _NOTHING: Final = re.compile(
     f"{_NONE}|has what the condition names|were deleted since|of many spaces are known|over spaces below"
 )
 """Refusals which say that a cluster has no space that a step is about."""
+OF_FIRST: Final = (
+    requests.ListKeys,
+    requests.PostKeys,
+    requests.ListKeyChanges,
+    requests.PostKeysRollback,
+    requests.GetRoute,
+)
+"""Requests about keys, which are in the first cluster."""
+OF_AN_UPDATE: Final = (
+    requests.GetUpdate,
+    requests.ListUpdateSpaces,
+    requests.HoldUpdate,
+    requests.ConfirmUpdate,
+    requests.AbortUpdate,
+    requests.ExtendUpdate,
+)
 
 Args = (
     requests.PostRollbacks
@@ -579,7 +593,7 @@ class Steps:
             return await member.own.get(update)
         if (record := await self.record(update)) is not None:
             return await member.own.get(record.ids[member.name])
-        if (found := await newest(member, lambda one: whole_of(one) == update)) is None:
+        if (found := await newest(member, lambda one: whole_of(one.keys) == update)) is None:
             raise NotFound(f"there is no part of update {update}, or it ended long ago")
         return found
 
@@ -819,12 +833,6 @@ def _undo(step: Step) -> str:
     return f"@before-rollback-fleet-{step.number}"
 
 
-def undo_in(cluster: str, label: str | None) -> str | None:
-    """Returns the label of an undo as the fleet knows it."""
-    undo = UNDO.fullmatch(label or "")
-    return label if undo is None else undo[1] + cluster + undo[3]
-
-
 def _later_than(deadline_s: float) -> float:
     return min(deadline_s + MARGIN_S, PROMISED_S)
 
@@ -840,12 +848,6 @@ async def newest(member: Store, matches: Callable[[Update], bool]) -> Update | N
         if matches(one):
             return one
     return None
-
-
-def whole_of(update: Update) -> int | None:
-    """Returns the id of the first cluster's update that this one is a part of, None if there is none."""
-    found = re.fullmatch(f"{UPDATES}([0-9]+)/", update.keys or "")
-    return None if found is None else int(found[1])
 
 
 def joined(first: Update, parts: Iterable[Update]) -> Update:

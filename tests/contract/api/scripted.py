@@ -41,8 +41,20 @@ def from_node(node_id: str) -> dict[str, str]:
     return pass_headers(SECRET, sender=node_id, receiver="n1")
 
 
+class NoFleet:
+    """What a cluster that belongs to no fleet knows of it."""
+
+    def is_alone(self) -> bool:
+        return True
+
+    def is_home(self, space: str) -> bool:
+        return True
+
+
 class ScriptedService:
     """Remembers what it was asked, answers by `script`: at once, or when `release` is called while `held`."""
+
+    fleet = NoFleet()
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, Request]] = []

@@ -10,6 +10,7 @@ from msgspec import UNSET
 
 from lastgood.answers import KeyBack
 from lastgood.api.operation import FLEET_MAP, STREAM_MESSAGE_BYTES_MAX
+from lastgood.fleet import new_map
 from lastgood.requests import KeyStep
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.service.keys import (
@@ -97,8 +98,11 @@ def test_a_dry_run_shows_what_one_message_holds() -> None:
 
 def test_the_keys_of_a_fleet_are_deleted_only_by_name() -> None:
     keys = KvBook()
-    check_fleet_stays(keys, [KeyStep("delete-tree", "")])
-    keys.put(FLEET_MAP, b"{}", 0, 2)
+    keys.put(FLEET_MAP, b'{"depot": "north"}', 0, 1)  # a user's
+    check_fleet_stays(keys, [KeyStep("delete-tree", ""), KeyStep("set", FLEET_MAP, b"south")])
+    keys.put(FLEET_MAP, msgspec.json.encode(new_map({"a": "7801", "b": "7802"})), 0, 2)
+    with pytest.raises(ProblemError, match="this value is no map"):
+        check_fleet_stays(keys, [KeyStep("set", FLEET_MAP, b"south")])
     for prefix in ("", "f", "fleet"):
         with pytest.raises(ProblemError, match="the fleet needs its own keys"):
             check_fleet_stays(keys, [KeyStep("delete-tree", prefix)])

@@ -7,6 +7,7 @@ from random import Random
 import msgspec
 import pytest
 
+from lastgood.fleet import new_map
 from lastgood_server.cluster.transfer.state_wire import LeafBook, build_frozen, decode_state, encode_state
 from lastgood_server.node.log.commands import (
     Key,
@@ -18,7 +19,7 @@ from lastgood_server.node.log.commands import (
     UndoKvOp,
     encode_command,
 )
-from lastgood_server.node.log.levels import KV, OWN_KEYS, Build
+from lastgood_server.node.log.levels import KV, OWN_KEYS, REAL_MAP, Build
 from lastgood_server.node.log.results import KvDone, Refusal, Replayed
 from lastgood_server.node.tables import keys as kv
 from lastgood_server.node.tables.keys import KvBook
@@ -261,6 +262,17 @@ def test_keys_that_record_what_was_done_go_back_only_if_they_are_named(level: in
     assert [key for key, value in values(rig).items() if value == b"old"] == (keys if level < OWN_KEYS else ["a"])
     rig.one(RollbackKvOp("applied/route/", old.index))
     assert values(rig)["applied/route/a"] == b"old"
+
+
+@pytest.mark.parametrize("is_fleet", [False, True])
+def test_the_keys_below_fleet_are_a_user_s_unless_there_is_a_map(is_fleet: bool) -> None:
+    rig = Rig()
+    rig.one(RaiseLevel(Build(REAL_MAP, "")))
+    found = msgspec.json.encode(new_map({"a": "7801", "b": "7802"})) if is_fleet else b'{"depot": "north"}'
+    old = rig.one(KvOp([put("fleet/map", found), put("fleet/done", b"old")]))
+    rig.one(KvOp([put("fleet/done", b"new")]))
+    rig.one(RollbackKvOp("", old.index))
+    assert values(rig)["fleet/done"] == (b"new" if is_fleet else b"old")
 
 
 @pytest.mark.parametrize("undo", [False, True])
