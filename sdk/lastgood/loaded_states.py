@@ -56,14 +56,16 @@ async def follows_undone(space: Space, *, guarded: bool) -> bool:
 class Memory:
     """Epoch and version (`lvc`) of the state that one part of the program has of a space."""
 
-    def __init__(self, space: Space, lvc: int | None = None, name: str | None = None) -> None:
-        """`name`: how the names of all its transactions begin, if those of an earlier process count too."""
+    def __init__(self, space: Space, lvc: int | None = None, name: str | None = None, *, pooled: bool = False) -> None:
+        """`name`: how the names of all its transactions begin, if those of an earlier process count too. `pooled`: such
+        parts come and go on one handle, so a new one knows what the program knows, however old the handle is."""
         self._space = space
         self._name = name or f"{secrets.token_hex(8)}-"
         self.in_doubt = name is not None
         """Whether a write may have an unknown outcome."""
         known = known_of(space)
-        self._epoch: int | None = space._opened if known is None else min(known[1], space._opened)
+        epoch = space._opened if known is None else known[1]
+        self._epoch: int | None = epoch if pooled else min(epoch, space._opened)
         self.lvc = lvc
         self.has_state = False
         """Whether the program has tried to save a state of its own."""

@@ -4,7 +4,8 @@
 
 The copy of SQLite in `sqlite3` can't open spaces, so apsw's copy runs the statements. Errors, rows, adapters and
 converters are those of `sqlite3`, and connections and cursors are also instances of its classes, because programs check
-for that. One difference: by default connections may be used by several threads, as pools need it.
+for that. Two differences: by default connections may be used by several threads, as pools need it; and within
+`with db:` a change of the schema begins a transaction, so that a migration that fails leaves nothing.
 """
 
 from __future__ import annotations
@@ -318,6 +319,10 @@ SPACE: Final = re.compile(r"(?:\s|--[^\n]*(?:\n|$)|/\*.*?(?:\*/|$))*", re.S)
 ROWS: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE"})
 BEGINS: Final = ROWS
 """Statements that begin a transaction, unless there is one."""
+SCHEMA: Final = frozenset({"CREATE", "DROP", "ALTER"})
+"""Statements that do so only within `with db:`. Here that transaction is called a migration."""
+OUTSIDE: Final = frozenset({"VACUUM", "BEGIN", "PRAGMA", "DETACH"})
+"""Statements that fail or have no effect within a transaction, where `sqlite3` would have none."""
 LEVELS: Final = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 NAMES: Final = sqlite3.connect(":memory:", check_same_thread=False)
 """Connection of `sqlite3`, for `sqlite3.Row`: a row gets its column names from a cursor of `sqlite3`. So each cursor
@@ -380,7 +385,10 @@ class Cursor(sqlite3.Cursor):
 
     def execute(self, sql: str, values: Any = ()) -> Self:
         with self._guard:
-            sql = self.connection.raw.answering(sql) if isinstance(sql, str) else sql
+            if isinstance(sql, str):
+                if _word(sql) in OUTSIDE:  # before it is compiled: that is when some pragmas act
+                    self.connection._commit_migration()
+                sql = self.connection.raw.answering(sql)
             raw = self._start(sql, values, many=False)
             try:
                 # apsw names the columns as of when it compiled the statement. For `*` they may have changed since.
@@ -396,6 +404,7 @@ class Cursor(sqlite3.Cursor):
                     self._commit_ahead()
             finally:
                 raw.exec_trace = None
+                self.connection._end_empty_migration()
             self.lastrowid = self.connection.raw.last_insert_rowid()
         return self
 
@@ -464,8 +473,7 @@ class Cursor(sqlite3.Cursor):
                 raise ProgrammingError("executemany() can only execute DML statements.")
             self._asked = statement, values
             self._describe(raw.get_description())
-            if word in BEGINS:
-                owner._begin()
+            owner._begin(word)
 
         self._raw = owner.raw.cursor()
         self._raw.exec_trace = compiled
@@ -714,6 +722,9 @@ class Connection(sqlite3.Connection):
         self.detect_types = detect_types
         self._guard = _Lock(threading.get_ident() if check_same_thread else None)
         self._autocommit = LEGACY_TRANSACTION_CONTROL
+        self._blocks = 0  # `with` blocks that are open
+        self._migration: int | None = None
+        """Number of open savepoints, while there is a transaction only because the schema was changed in a block."""
         if uri and isinstance(space, str) and space.startswith("file:"):
             space, asked = _place(space)
             kwargs = {**asked, **kwargs}
@@ -798,13 +809,32 @@ class Connection(sqlite3.Connection):
 
     def _anew(self) -> None:
         """Starts a new transaction number: reads from now on belong to the next transaction."""
-        patience = self.raw._files.patience
+        patience, self._migration = self.raw._files.patience, None
         patience.transaction = (patience.transaction or 0) + 1 if self._begins else None
 
-    def _begin(self) -> None:
-        """Begins a transaction before a statement that changes something, if needed."""
-        if self._begins and not self.raw.in_transaction:
-            self.raw.execute(f"BEGIN {self._level}")
+    def _begin(self, word: str) -> None:
+        """Begins a transaction before a statement with this first word, if needed."""
+        if not self.raw.in_transaction:
+            migrates = self._begins and self._blocks > 0 and word in SCHEMA
+            self._migration = 0 if migrates else None
+            if migrates or (self._begins and word in BEGINS):
+                self.raw.execute(f"BEGIN {self._level}")
+        elif self._migration == 0 and word in BEGINS:  # from here on `sqlite3` has a transaction too
+            self._migration = None
+        elif self._migration is not None:
+            self._migration = max(0, self._migration + (word == "SAVEPOINT") - (word == "RELEASE"))
+
+    def _commit_migration(self) -> None:
+        """Commits a transaction that `sqlite3` would not have, before something that needs to run outside of one."""
+        if self._migration == 0 and self.raw.in_transaction:
+            self._migration = None
+            self.raw.execute("COMMIT")
+
+    def _end_empty_migration(self) -> None:
+        """Ends a migration that has changed nothing, as `create table if not exists` may: it would keep the write
+        lease, and later reads would miss what others write."""
+        if self._migration == 0 and self.raw.txn_state() != apsw.SQLITE_TXN_WRITE:
+            self._commit_migration()
 
     def commit(self) -> None:
         """Commits the transaction. If that is refused, it has been rolled back."""
@@ -826,10 +856,13 @@ class Connection(sqlite3.Connection):
                     self.raw.execute("BEGIN")
 
     def __enter__(self) -> Self:
-        self._guard.check()
+        with self._guard:
+            self._blocks += 1
         return self
 
     def __exit__(self, kind: Any, error: Any, at: Any, /) -> Any:
+        with self._guard:
+            self._blocks = max(0, self._blocks - 1)
         if kind is not None:
             self.rollback()
             return False
@@ -962,7 +995,10 @@ class Connection(sqlite3.Connection):
             raise ValueError("target cannot be the same connection instance")
         if progress is not None and not callable(progress):
             raise TypeError("progress argument must be a callable")
-        self._guard.check()
+        for side in (self, target):
+            if isinstance(side, Connection):
+                with side._guard:
+                    side._commit_migration()
         if not isinstance(target, Connection):  # the other copy of SQLite reads it from a file
             with tempfile.TemporaryDirectory() as folder:
                 path = str(Path(folder, "copy.db"))

@@ -140,7 +140,7 @@ class LiveFile(PagesFile):
         super().__init__(self._read, 0)
         self.space = space
         self._patience = patience
-        self._memory = Memory(space._twin)
+        self._memory = Memory(space._twin, pooled=True)
         self._read_in: int | None = None  # number of the transaction whose first read counts for its changes
         self._refusal: LastgoodError | None = None  # of a change in the present transaction: the space was rolled back
         self._refused_in: int | None = None

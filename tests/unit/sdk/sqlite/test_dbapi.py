@@ -95,6 +95,88 @@ def test_what_was_read_before_a_rollback_is_not_written_after_it(
     db.close()
 
 
+def test_new_connections_on_an_old_handle_are_refused_only_once_after_a_rollback(store: lastgood.sync.Store) -> None:
+    """A pool drops a connection at each error."""
+    handle = store.space("a.db", create=True)
+
+    def run(statement: str) -> None:
+        with closing(dbapi.connect(store, handle)) as db, db:
+            db.execute(statement)
+
+    run("create table a(x)")
+    for label in ("first", "second"):
+        handle.snapshot(label)
+        run("insert into a values ('bad')")
+        store.space("a.db").rollback(label)
+        with pytest.raises(dbapi.OperationalError, match="went back"):
+            run("insert into a values ('from memory')")
+        run(f"insert into a values ('{label}')")
+    with closing(dbapi.connect(store, handle)) as db:
+        assert db.execute("select x from a").fetchall() == [("first",), ("second",)]
+
+
+def tables(db: dbapi.Connection) -> list[str]:
+    return [name for (name,) in db.execute("select name from sqlite_master order by name")]
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        ["alter table a drop column y"],
+        ["drop table a", "create table b(x)"],
+        ["create table b(x)", "insert into b select x from a", "pragma foreign_key_check", "drop table a"],
+        ["create table if not exists a(x)", "drop table a"],
+        ["drop table a", "savepoint s", "pragma user_version = 2", "release s"],
+    ],
+)
+def test_a_migration_that_fails_in_a_block_leaves_nothing(store: lastgood.sync.Store, steps: list[str]) -> None:
+    with closing(dbapi.connect(store, "a.db")) as db:
+        db.executescript("create table a(x, y); insert into a values (1, 2)")
+        with pytest.raises(ZeroDivisionError), db:
+            for step in steps:
+                db.execute(step)
+            raise ZeroDivisionError
+        assert (tables(db), db.execute("select * from a").fetchall()) == (["a"], [(1, 2)])
+        db.execute("create table c(x)")
+        assert not db.in_transaction
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        ["vacuum"],
+        ["begin immediate", "insert into a values (1)"],
+        ["pragma foreign_keys = on"],
+        ["savepoint s", "insert into a values (1)", "release s", "vacuum"],
+    ],
+)
+def test_what_needs_no_transaction_commits_a_migration_first(store: lastgood.sync.Store, steps: list[str]) -> None:
+    with closing(dbapi.connect(store, "a.db")) as db, closing(dbapi.connect(store, "a.db")) as other, db:
+        db.execute("create table a(x)")
+        assert tables(other) == []
+        for step in steps:
+            db.execute(step)
+        assert tables(other) == ["a"]
+        assert db.execute("pragma foreign_keys").fetchone() == ("foreign_keys" in steps[0],)
+
+
+def test_a_backup_commits_a_migration_first(store: lastgood.sync.Store) -> None:
+    with closing(dbapi.connect(store, "a.db")) as db, closing(sqlite3.connect(":memory:")) as copy, db:
+        db.execute("create table a(x)")
+        db.backup(copy)
+        assert tables(copy) == ["a"]
+
+
+def test_a_block_that_makes_sure_of_its_table_sees_what_others_write(store: lastgood.sync.Store) -> None:
+    with closing(dbapi.connect(store, "a.db")) as db, closing(dbapi.connect(store, "a.db")) as other:
+        db.execute("create table a(x)")
+        with db:
+            db.execute("create table if not exists a(x)")
+            with other:
+                other.execute("insert into a values (1)")
+            assert db.execute("select x from a").fetchall() == [(1,)]
+
+
 def test_arguments_are_checked(url: str, store: lastgood.sync.Store) -> None:
     with pytest.raises(TypeError, match="colour"):
         dbapi.connect(url, "a.db", colour="red")
