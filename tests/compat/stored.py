@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
+
 import lastgood
 from lastgood.files import in_parallel
 from lastgood_server.tools.local import LocalCluster, free_ports
@@ -35,7 +37,7 @@ def opened(files: Path, folder: Path, **options: Any) -> Iterator[tuple[Path, Lo
 
 
 async def compare(endpoint: str, facts: dict[str, Any]) -> None:
-    """Every byte, every snapshot, states and keys, as one node has them."""
+    """Every byte, every snapshot, states, keys, authors, owners and deleted spaces, as one node has them."""
     async with lastgood.connect(endpoint) as store:
         for name, states in facts.get("states", {}).items():
             space = await store.space(name)
@@ -43,6 +45,14 @@ async def compare(endpoint: str, facts: dict[str, Any]) -> None:
             assert held == states, name
         for key, value in facts.get("kv", {}).items():
             assert (await store.kv.get(key)).value == value.encode(), key
+        for name, program in facts.get("authors", {}).items():
+            assert {record.program async for record in (await store.space(name)).wal()} == {program}, name
+        for name, owner in facts.get("owners", {}).items():
+            space = await store.space(name)
+            assert (await space.info()).owner == owner, name
+            with pytest.raises(lastgood.StaleEpoch, match="owner"):
+                await space.write(0, b"by another")
+        assert {each.name async for each in store.deleted_spaces()} >= set(facts.get("deleted", ()))
         assert {each.name async for each in store.spaces()} >= set(facts["spaces"])
 
         async def look(name: str) -> None:

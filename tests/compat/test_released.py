@@ -55,7 +55,8 @@ def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 
 @pytest.mark.cluster
 def test_stored_data_opens_whole(released: Released) -> None:
-    """Every byte and every snapshot, on every node; then the way back to the oldest snapshot still works."""
+    """Every byte and every snapshot, on every node; then the way back to the oldest snapshot still works, and
+    deleted spaces come back."""
     every = json.loads((released.stored / "facts.json").read_text())
     facts = every["spaces"]
 
@@ -70,6 +71,8 @@ def test_stored_data_opens_whole(released: Released) -> None:
                 assert again.root == snapshots[str(first)]["root"], name
 
             await in_parallel([name for name, fact in facts.items() if fact["snapshots"]], AT_ONCE, back)
+            for name, state in every.get("deleted", {}).items():
+                assert await (await store.restore_space(name)).load() == state, name
 
     for endpoint in released.cluster.endpoints:
         asyncio.run(compare(endpoint, every))
@@ -107,6 +110,9 @@ def test_a_program_of_then_runs_unchanged(released: Released, client: str) -> No
     path = os.pathsep.join(filter(None, [*old, os.environ.get("PYTHONPATH")]))
     command = [sys.executable, str(released.files / "program.py"), ",".join(released.cluster.endpoints)]
     done = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, capture_output=True, text=True, timeout=60)
+    with lastgood.sync.connect(released.cluster.endpoints) as store:
+        for made in list(store.spaces(prefix="program-words")):  # the program of 0.4.0 needs this name to be free
+            store.space(made.name).delete()
     assert (done.stdout, done.returncode) == ("ok\n", 0), done.stderr
 
 
