@@ -42,7 +42,7 @@ from lastgood.connection.calls import PAGE, Limits, listed
 from lastgood.connection.endpoints import Allegiance, Credentials, Endpoints, Token, Trust, parse_endpoints
 from lastgood.connection.http_client import HttpClient, agent
 from lastgood.connection.stream import ELSEWHERE, Socket, Stream, Timing
-from lastgood.errors import NotFound, StorageFull
+from lastgood.errors import NotFound, StorageFull, UnknownOutcome
 from lastgood.keys import Keys, SyncKeys
 from lastgood.loaded_states import follows_undone
 from lastgood.names import ago_of, check_seconds, is_snapshot_text, moment_text, several, time_of
@@ -358,8 +358,10 @@ class Store:
         found: SpaceInfo | None = None
         try:
             found = await self.ask(args)
-        except StorageFull:  # an existing space needs no room: its service may start, and read
-            if fork is None:
+        except (StorageFull, UnknownOutcome) as error:
+            # An existing space needs no room: its service may start, and read. The outcome is unknown if a leader with
+            # room took the request, and had to give way to one without.
+            if fork is None and error.code == "storage_full":
                 with suppress(NotFound):
                     found = await self.space_info(name)
             if found is None:

@@ -34,6 +34,20 @@ async def test_rollback_by_label_id_and_lvc(room: lastgood.Space) -> None:
     assert refused.value.oldest_lvc == 0
 
 
+@pytest.mark.parametrize(
+    ("answers", "error"),
+    [(["storage_full"], lastgood.StorageFull), (["unknown_outcome", "storage_full"], lastgood.UnknownOutcome)],
+)
+async def test_a_space_that_exists_is_opened_on_full_disks(
+    store: lastgood.Store, room: lastgood.Space, cluster: FakeCluster, answers: list[str], error: type[Exception]
+) -> None:
+    cluster.refuse = [*answers]
+    assert (await store.space("room", create=True)).uid == room.uid
+    cluster.refuse = [*answers]
+    with pytest.raises(error, match="storage_full"):
+        await store.space("missing", create=True)
+
+
 async def test_unsendable(room: lastgood.Space) -> None:
     beside = [room.write(10 * number, b"beside") for number in range(3)]
     too_big = room.write(2**70, b"x")
