@@ -39,7 +39,7 @@ class File(Protocol):
         """Writes all of `buffers` one after the other from `offset`, or raises."""
 
     def fallocate(self, nbytes: int) -> None:
-        """Makes the file at least `nbytes` long with disk space behind every byte; new bytes read as zero."""
+        """Makes the file at least `nbytes` long with disk space behind the new bytes, which read as zero."""
 
     def truncate(self, nbytes: int) -> None:
         """Sets the length. Not durable before `fdatasync`."""
@@ -122,6 +122,14 @@ class Disk(Protocol):
         the disk so that a simulated run can be repeated."""
 
 
+def extend(fd: int, nbytes: int) -> None:
+    """Makes a file at least `nbytes` long, and allocates the new range. Only that: XFS and ZFS want free space for the
+    whole range that they are given, even where it is allocated already."""
+    size = os.fstat(fd).st_size
+    if nbytes > size:
+        os.posix_fallocate(fd, size, nbytes - size)
+
+
 class RealFile:
     """A file of the operating system."""
 
@@ -162,7 +170,7 @@ class RealFile:
             offset += want
 
     def fallocate(self, nbytes: int) -> None:
-        os.posix_fallocate(self._fd, 0, nbytes)
+        extend(self._fd, nbytes)
 
     def truncate(self, nbytes: int) -> None:
         os.ftruncate(self._fd, nbytes)

@@ -20,7 +20,7 @@ from typing import Any, Final, NoReturn, Protocol
 import lmdb
 
 from lastgood_server.wal.checks import Corrupt, FailStop
-from lastgood_server.wal.disk import Disk, RealDisk, is_disk_full
+from lastgood_server.wal.disk import Disk, RealDisk, extend, is_disk_full
 
 MAP_BYTES: Final = 64 << 20
 MAP_GROWTH: Final = 2
@@ -194,7 +194,7 @@ class CheckpointStore:
         try:
             before = os.fstat(fd).st_size
             try:
-                os.posix_fallocate(fd, 0, max(before, self.used_bytes + nbytes))
+                extend(fd, self.used_bytes + nbytes)
             except OSError:
                 os.ftruncate(fd, before)
                 raise

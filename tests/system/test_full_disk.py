@@ -5,9 +5,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import subprocess
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
@@ -16,8 +17,10 @@ import pytest
 
 import lastgood
 from lastgood.errors import StorageFull, UnknownOutcome
+from lastgood_server.node.checkpoint.store import CheckpointStore
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import ask
+from lastgood_server.wal.disk import RealDisk
 from tests.system.contract_client import Client
 from tests.system.filling import MIB, take_all
 from tests.waiting import eventually
@@ -28,23 +31,48 @@ SETTINGS = {
     "ballast_bytes": 4 * MIB,
     "undo_bytes_total": 16 * MIB,
 }
+DISK_MIB = 96
 pytestmark = pytest.mark.cluster
 
 
+def run(*command: str) -> None:
+    """Skips the test if this machine can't do it."""
+    if os.geteuid() != 0 or shutil.which(command[0]) is None:
+        pytest.skip(f"full disks are not tested: that needs root and {command[0]}")
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        pytest.skip(f"full disks are not tested: {done.stderr.strip()}")
+
+
+def mount_tmpfs(folder: str) -> None:
+    run("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "tmpfs", folder)
+
+
+def mount_xfs(folder: str) -> None:
+    """XFS has at least 300 MiB, so a file takes the rest."""
+    image = Path(f"{folder}.xfs")
+    with image.open("wb") as file:
+        file.truncate(320 * MIB)
+    run("mkfs.xfs", "-q", str(image))
+    run("mount", "-o", "loop", str(image), folder)
+    image.unlink()  # its space is free once it is unmounted
+    with open(f"{folder}/rest", "wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(folder).free - DISK_MIB * MIB)
+
+
 @pytest.fixture
-def small_disks(tmp_path: Path) -> Iterator[LocalCluster]:
-    if os.geteuid() != 0:
-        pytest.skip("full disks are not tested: mounting a small tmpfs needs root")
+def mount() -> Callable[[str], None]:
+    return mount_tmpfs
+
+
+@pytest.fixture
+def small_disks(tmp_path: Path, mount: Callable[[str], None]) -> Iterator[LocalCluster]:
     cluster = LocalCluster.create(tmp_path, settings=SETTINGS)
     mounted = []
     try:
         for node in cluster.nodes:
             os.makedirs(node.data, exist_ok=True)
-            done = subprocess.run(
-                ["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", node.data], capture_output=True, check=False
-            )
-            if done.returncode != 0:
-                pytest.skip(f"full disks are not tested: {done.stderr.decode().strip()}")
+            mount(node.data)
             mounted.append(node.data)
         cluster.start()
         cluster.wait_ready(timeout_s=60)
@@ -53,6 +81,25 @@ def small_disks(tmp_path: Path) -> Iterator[LocalCluster]:
         cluster.stop()
         for folder in mounted:
             subprocess.run(["umount", folder], check=False)
+
+
+def test_files_grow_beyond_half_of_an_xfs(tmp_path: Path) -> None:
+    """XFS refuses to allocate a range that is longer than its free space, even if most of it is allocated already."""
+    folder = tmp_path / "disk"
+    folder.mkdir()
+    mount_xfs(str(folder))
+    try:
+        with closing(RealDisk().open(f"{folder}/file", create=True)) as file:
+            for mib in range(10, 90, 10):
+                file.fallocate(mib * MIB)
+            assert os.fstat(file.fileno()).st_blocks * 512 >= file.size() == 80 * MIB
+            file.truncate(0)
+        with closing(CheckpointStore(f"{folder}/checkpoint", ["rows"])) as store:
+            for number in range(20):
+                store.write(lambda number=number: [("rows", [(b"%d" % number, bytes(4 * MIB))])])
+            assert store.used_bytes > 80 * MIB
+    finally:
+        subprocess.run(["umount", folder], check=False)
 
 
 async def fill(room: lastgood.Space, blocks: int) -> int:
@@ -66,11 +113,12 @@ async def fill(room: lastgood.Space, blocks: int) -> int:
     return blocks
 
 
+@pytest.mark.parametrize("mount", [mount_tmpfs, pytest.param(mount_xfs, marks=pytest.mark.full)], ids=["tmpfs", "xfs"])
 async def test_writes_are_refused_and_a_delete_makes_room(small_disks: LocalCluster) -> None:
     async with lastgood.connect(small_disks.endpoints) as store:
         room = await store.space("big", create=True)
-        written = await fill(room, 96)
-        assert 8 < written < 96, "the disk of 96 MiB was neither used nor filled"
+        written = await fill(room, DISK_MIB)
+        assert 8 < written < DISK_MIB, "the disk was neither used nor filled"
         assert small_disks.running() == small_disks.ids
         assert len(await room.read(0, written * MIB)) == written * MIB
         info = await room.info()
@@ -101,7 +149,7 @@ async def test_what_is_deleted_during_an_update_makes_room_when_it_is_confirmed(
         await asyncio.gather(*(room.write(at, good[at : at + MIB]) for at in range(0, len(good), MIB)))
         update = await store.updates.open(["room"], label="v2", deadline_s=600)
         await room.delete()
-        await fill(other, 96)
+        await fill(other, DISK_MIB)
         with pytest.raises(StorageFull, match="open updates keep 20971520 bytes of deleted spaces"):
             async with asyncio.timeout(60):
                 while True:  # another node may have to lead first
@@ -122,6 +170,7 @@ async def test_what_is_deleted_during_an_update_makes_room_when_it_is_confirmed(
     assert small_disks.running() == small_disks.ids
 
 
+@pytest.mark.parametrize("mount", [mount_xfs], ids=["xfs"])
 async def test_rooms_go_back_to_a_time_while_all_disks_are_full(small_disks: LocalCluster) -> None:
     async with lastgood.connect(small_disks.endpoints) as store:
         rooms = [await store.space(f"room-{number}", create=True) for number in range(20)]
@@ -144,9 +193,18 @@ async def test_rooms_go_back_to_a_time_while_all_disks_are_full(small_disks: Loc
     assert small_disks.running() == small_disks.ids
 
 
-@pytest.mark.parametrize(
-    "full", ["leader", "follower", "followers", "leader and follower", "all", "one, and one is lost"]
-)
+# Which disks are full, and their file system: each kind of answer is seen on both.
+COMBINATIONS = {
+    "leader": mount_tmpfs,
+    "follower": mount_xfs,
+    "followers": mount_tmpfs,
+    "leader and follower": mount_tmpfs,
+    "all": mount_xfs,
+    "one, and one is lost": mount_tmpfs,
+}
+
+
+@pytest.mark.parametrize(("full", "mount"), COMBINATIONS.items(), ids=COMBINATIONS)
 async def test_each_combination_of_full_disks_under_load(small_disks: LocalCluster, full: str) -> None:
     cluster = small_disks
     acknowledged: list[tuple[int, int]] = []
