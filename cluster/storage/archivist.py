@@ -20,7 +20,7 @@ from lastgood_server.cluster.storage.disk_space import DiskWatch
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.threads import Post, Threads, drained, in_thread
-from lastgood_server.node.archive.deltas import StateRef
+from lastgood_server.node.archive.deltas import StateRef, checksum_of
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.archive.store import FOREVER_MS, LEVELS, Place
 from lastgood_server.node.archive.worker import LEAST_BYTES, Archive, Pair, Past
@@ -315,8 +315,14 @@ class Archivist:
         steps = few_back(registry, newer, lvc)
         if steps and steps[-1].lvc == lvc:  # as with nearly all of very many spaces, which then stay packed
             pages = {page: content for step in steps for page, content in step.pages}
-            before = newer._replace(lvc=recorded.lvc, size=steps[-1].size, at_ms=recorded.made_ms, pages=pages)
-            return Pair(newer, before._replace(author=0), max(steps[-1].newer_ms - 1, before.at_ms))
+            past = Past(newer, recorded.lvc, newer.epoch, steps[-1].size, pages)
+            pinned = await self._drained(lambda: pasts.pin(registry, past))
+            if isinstance(pinned, Refusal):
+                return None
+            before = newer._replace(
+                lvc=past.lvc, size=past.size, at_ms=recorded.made_ms, leaves=pinned.leaves, author=0
+            )
+            return Pair(newer, before, max(steps[-1].newer_ms - 1, before.at_ms))
         changed_ms = pasts.made_ms(registry, window, lvc + 1)
         older = await self._from_window(registry.by_uid[newer.uid], recorded)
         if older is None:
@@ -395,13 +401,26 @@ class Archivist:
             return unknown_space(name)
         known = self._pinned.get((space.uid, lvc))
         if known is None:
-            past = None
             for base in (await self._base(space), *pasts.snapshots_from(space, lvc)):
-                if past is None and base is not None:
-                    past = await self._do(partial(self._archive.go_back, base, lvc))
-            return None if past is None else await self.take(past)
+                if base is not None and (pinned := await self._rebuilt(base, lvc)) is not None:
+                    return pinned
+            return None
         self._keep_pinned(known[0])
         return known[0]
+
+    async def _rebuilt(self, base: StateRef, lvc: int) -> PinnedVersion | Refusal | None:
+        """Rebuilds a state from that one, and checks all of it."""
+        past = await self._do(partial(self._archive.go_back, base, lvc))
+        if past is None:
+            return None
+        pinned: PinnedVersion | Refusal = await self._drained(lambda: pasts.pin(self._registry, past))
+        if isinstance(pinned, Refusal):
+            return pinned
+        if past.checksum not in (0, await self._do(partial(checksum_of, pinned.heap, pinned.leaves, pinned.size))):
+            log.error("archive.wrong_checksum", space=base.name, lvc=lvc)
+            return None
+        self._keep_pinned(pinned)
+        return pinned
 
     async def beside(self, name: str, lvc: int) -> tuple[Place | None, Place | None]:
         """Nearest states before and after that LVC that this node can read."""

@@ -1,12 +1,13 @@
 """Deltas from one state of a space to an older one: for each page that differs, the words that differ, XORed.
 
 Between two versions of a page most words are equal, so a delta is small, and smaller when compressed. Consecutive
-deltas merge into one, the XOR of their XORs. Each rebuilt page is compared with its checksum.
+deltas merge into one, the XOR of their XORs. Each rebuilt page is compared with its checksum, and
+so is the whole state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from struct import Struct as Layout
 from typing import Any, Final, NamedTuple
 
@@ -17,6 +18,7 @@ from isal.isal_zlib import crc32
 from lastgood_server.node.pages.digest import LEAF_PAGES
 from lastgood_server.node.pages.heap import VERIFIED, Heap
 from lastgood_server.node.pages.page_table import Leaves, slot_of
+from lastgood_server.node.state.roots import root_of_leaves
 from lastgood_server.wal.checks import invariant
 
 U64 = npt.NDArray[np.uint64]
@@ -45,8 +47,7 @@ class BrokenDelta(Exception):
 
 
 class StateRef(NamedTuple):
-    """A state of a space by reference, as it was at `at_ms` by the log's wall clock. If `pages` is set, `leaves` are
-    those of a newer state, and the reference serves only to make a delta from that state."""
+    """A state of a space by reference, as it was at `at_ms` by the log's wall clock."""
 
     uid: int
     name: str
@@ -57,7 +58,13 @@ class StateRef(NamedTuple):
     heap: Heap
     leaves: Leaves
     author: int = 0  # its author (node/tables/authors.py), 0 if unknown
-    pages: Mapping[int, bytes] | None = None  # that differ from `leaves`
+
+
+def checksum_of(heap: Heap, leaves: Leaves, size: int) -> int:
+    """Returns the checksum of a whole state. Raises RottenSlot."""
+    if size <= heap.page_size:
+        return size << 32 | crc32(heap.page(slot_of(leaves, 0)))
+    return int.from_bytes(root_of_leaves(heap, leaves, size)[:8]) >> 1
 
 
 class Differences(NamedTuple):
@@ -82,6 +89,7 @@ class Delta(NamedTuple):
     made_ms: int
     until_ms: int
     differences: Differences
+    checksum: int  # of the older state; 0 if an older release recorded it
 
     @property
     def nbytes(self) -> int:
@@ -91,24 +99,17 @@ class Delta(NamedTuple):
 def delta_between(newer: StateRef, older: StateRef, until_ms: int) -> Delta:
     """Makes the delta between two states. Compares only pages in different slots. Raises RottenSlot, TooLarge."""
     heap, found, many = newer.heap, [], 0
-    given = older.pages
-    differ = (
-        moved(newer.leaves, older.leaves) if given is None else ((at, slot_of(newer.leaves, at), 0) for at in given)
-    )
-    places = np.array(list(differ), np.int64).reshape(-1, 3)
+    places = np.array(list(moved(newer.leaves, older.leaves)), np.int64).reshape(-1, 3)
     for start in range(0, max(1, len(places)), COMPARED_AT_ONCE):
         pages, now, then = places[start : start + COMPARED_AT_ONCE].T
-        after = _contents(heap, now)
-        if given is None:
-            before = _contents(heap, then)
-        else:
-            before = np.frombuffer(b"".join([given[page] for page in pages.tolist()]), np.uint64).reshape(after.shape)
+        after, before = _contents(heap, now), _contents(heap, then)
         found.append(_differences(pages, after ^ before, before))
         many += len(found[-1].pages)
         if many > PAGES_MAX:
             raise TooLarge(f"more than {PAGES_MAX} pages differ")
     columns = found[0] if len(found) == 1 else Differences(*map(np.concatenate, zip(*found, strict=True)))
-    return Delta(newer.lvc, newer.at_ms, older.lvc, older.epoch, older.size, older.at_ms, until_ms, columns)
+    checksum = checksum_of(heap, older.leaves, older.size)
+    return Delta(newer.lvc, newer.at_ms, older.lvc, older.epoch, older.size, older.at_ms, until_ms, columns, checksum)
 
 
 def whole(state: StateRef, until_ms: int) -> Delta:
@@ -237,9 +238,9 @@ def encode(deltas: Iterable[Delta]) -> bytes:
     return b"".join(parts)
 
 
-def decode(raw: bytes) -> Iterator[Delta]:
+def decode(raw: bytes, checksums: Iterable[int]) -> Iterator[Delta]:
     """Inverse of `encode`."""
-    at = 0
+    at, checksums = 0, iter(checksums)
     while at < len(raw):
         *facts, pages, words = DELTA.unpack_from(raw, at)
         at += DELTA.size
@@ -248,4 +249,4 @@ def decode(raw: bytes) -> Iterator[Delta]:
             columns.append(np.frombuffer(raw, kind, many, at))
             at += columns[-1].nbytes
         at += -at % WORD_BYTES
-        yield Delta._make((*facts, Differences._make(columns)))
+        yield Delta._make((*facts, Differences._make(columns), next(checksums, 0)))

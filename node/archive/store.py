@@ -11,6 +11,7 @@ Nothing here may stop a node: callers treat any `sqlite3.Error` as the end of th
 from __future__ import annotations
 
 import sqlite3
+from array import array
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -77,8 +78,13 @@ class Store:
         elif found != FORMAT:
             raise sqlite3.DatabaseError(f"{path} is of format {found}, known is {FORMAT}")
         self._sql.execute(AUTHORS)  # which files of older releases lack
+        if not ask("SELECT 1 FROM pragma_table_info('step') WHERE name = 'checksums'").fetchone():
+            ask("ALTER TABLE step ADD COLUMN checksums BLOB")
         # uid -> time before which the space's per-second deltas were deleted to free disk space.
         self.thinned_ms: dict[int, int] = dict(ask("SELECT uid, thinned_ms FROM space WHERE thinned_ms > 0"))
+
+    def _deltas(self, body: bytes, checksums: bytes | None = None) -> Iterator[Delta]:
+        return decode(self._unpack(body), array("Q", checksums or b""))
 
     def commit(self) -> None:
         """Commits all writes, so that they survive a crash. Called seldom, because each commit writes whole pages to
@@ -131,11 +137,11 @@ class Store:
 
     def _insert(self, uid: int, level: int, deltas: list[Delta]) -> int:
         """Inserts deltas as one row and returns its size, which the caller counts."""
-        body = self._pack(encode(deltas))
+        body, checksums = self._pack(encode(deltas)), array("Q", [delta.checksum for delta in deltas]).tobytes()
         newest, oldest = deltas[0], deltas[-1]
         self._sql.execute(
-            "INSERT INTO step(uid, level, newer_lvc, lvc, until_ms, body) VALUES(?, ?, ?, ?, ?, ?)",
-            (uid, level, newest.newer_lvc, oldest.lvc, newest.until_ms, body),
+            "INSERT INTO step(uid, level, newer_lvc, lvc, until_ms, body, checksums) VALUES(?, ?, ?, ?, ?, ?, ?)",
+            (uid, level, newest.newer_lvc, oldest.lvc, newest.until_ms, body, checksums),
         )
         return len(body) + ROW_BYTES
 
@@ -166,10 +172,10 @@ class Store:
         """Merges one level and returns the bytes that this adds."""
         since_lvc, nbytes = self._covered(uid, level), 0
         rows = self._sql.execute(
-            "SELECT body FROM step WHERE uid = ? AND level = ? AND newer_lvc > ? ORDER BY newer_lvc",
+            "SELECT body, checksums FROM step WHERE uid = ? AND level = ? AND newer_lvc > ? ORDER BY newer_lvc",
             (uid, level - 1, since_lvc),
         )
-        deltas = (delta for (body,) in rows.fetchall() for delta in reversed(list(decode(self._unpack(body)))))
+        deltas = (delta for row in rows.fetchall() for delta in reversed(list(self._deltas(*row))))
         fresh = (delta for delta in deltas if delta.newer_lvc > since_lvc)
         for unit, group in groupby(fresh, key=lambda delta: _unit(delta.until_ms, level)):
             if unit >= _unit(now_ms, level):
@@ -278,7 +284,7 @@ class Store:
             follows = self._row(uid, level, "newer_lvc > ? ORDER BY newer_lvc", last[0] if last else 0)
             soonest = self._row(uid, level, "until_ms >= ? ORDER BY until_ms, newer_lvc", at_ms)
             for _, body in filter(None, {last, follows, soonest}):
-                for delta in decode(self._unpack(body)):
+                for delta in self._deltas(body):
                     place = Place(delta.lvc, delta.made_ms, delta.until_ms)
                     (before if place.made_ms <= at_ms else after).append(place)
         newest = self.newest(uid)
@@ -323,7 +329,7 @@ class Store:
                 "SELECT body FROM step WHERE uid = ? AND level = ? AND newer_lvc > ? ORDER BY newer_lvc LIMIT 1",
                 (uid, level, oldest),
             ).fetchone()
-            found.append(None if row is None else list(decode(self._unpack(row[0])))[-1].until_ms)
+            found.append(None if row is None else list(self._deltas(*row))[-1].until_ms)
         return found
 
     def chain(self, base: StateRef, lvc: int) -> Chain:
@@ -347,11 +353,12 @@ class Store:
         return chain
 
     def _whole(self, uid: int, lvc: int) -> Delta | None:
-        """Returns the first whole state that is not older."""
+        """Returns the first whole state that is not older. Ignores those without a checksum: 0.4.0 left pages out of
+        some."""
         rows = [
             self._sql.execute(
                 "SELECT newer_lvc, id FROM step WHERE uid = ? AND level = ? AND newer_lvc >= ? "
-                "ORDER BY newer_lvc LIMIT 1",
+                "AND checksums NOT NULL ORDER BY newer_lvc LIMIT 1",
                 (uid, WHOLE + level, lvc),
             ).fetchone()
             for level in LEVELS
@@ -359,8 +366,8 @@ class Store:
         first = min((row for row in rows if row is not None), default=None)
         if first is None:
             return None
-        (body,) = self._sql.execute("SELECT body FROM step WHERE id = ?", first[1:]).fetchone()
-        return next(decode(self._unpack(body)))
+        row = self._sql.execute("SELECT body, checksums FROM step WHERE id = ?", first[1:]).fetchone()
+        return next(self._deltas(*row))
 
     def _longest(self, uid: int, newer_lvc: int, lvc: int, group: dict[int, Delta]) -> Delta | None:
         for level in reversed(LEVELS[1:]):
@@ -371,19 +378,20 @@ class Store:
     def _long(self, uid: int, level: int, newer_lvc: int, lvc: int) -> Delta | None:
         """Returns the delta of a level above the lowest that begins there and does not lead beyond `lvc`."""
         row = self._sql.execute(
-            "SELECT body FROM step WHERE uid = ? AND level = ? AND newer_lvc = ? AND lvc >= ?",
+            "SELECT body, checksums FROM step WHERE uid = ? AND level = ? AND newer_lvc = ? AND lvc >= ?",
             (uid, level, newer_lvc, lvc),
         ).fetchone()
-        return None if row is None else next(decode(self._unpack(row[0])))
+        return None if row is None else next(self._deltas(*row))
 
     def _short(self, uid: int, newer_lvc: int, group: dict[int, Delta]) -> Delta | None:
         """Returns the delta of the lowest level that begins there. Fills `group` with all deltas of its row."""
         row = self._sql.execute(
-            "SELECT body FROM step WHERE uid = ? AND level = 0 AND newer_lvc >= ? ORDER BY newer_lvc LIMIT 1",
+            "SELECT body, checksums FROM step WHERE uid = ? AND level = 0 AND newer_lvc >= ? "
+            "ORDER BY newer_lvc LIMIT 1",
             (uid, newer_lvc),
         ).fetchone()
         group.clear()  # longer deltas begin where rows do
-        group.update((delta.newer_lvc, delta) for delta in (() if row is None else decode(self._unpack(row[0]))))
+        group.update((delta.newer_lvc, delta) for delta in (() if row is None else self._deltas(*row)))
         return group.get(newer_lvc)
 
     def steps_from(self, uid: int, lvc: int) -> Iterator[Delta]:
@@ -408,7 +416,7 @@ class Store:
                 row = self._sql.execute(
                     f"SELECT body FROM step WHERE uid = ? AND level = ? AND {wanted} LIMIT 1", (uid, level, lvc)
                 ).fetchone()
-                for delta in () if row is None else decode(self._unpack(row[0])):
+                for delta in () if row is None else self._deltas(*row):
                     found.append(Place(delta.newer_lvc, delta.newer_ms, delta.newer_ms))
                     found.append(Place(delta.lvc, delta.made_ms, delta.until_ms))
         newest = self.newest(uid)

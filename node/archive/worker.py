@@ -60,6 +60,7 @@ class Past(NamedTuple):
     epoch: int
     size: int
     pages: dict[int, bytes]
+    checksum: int = 0  # that it must have; 0 if none was recorded
 
 
 class Waiting:
@@ -313,7 +314,7 @@ class Archive:
             if chain.is_from_nothing:
                 absent = ((page, base.heap.zeros) for page, _, _ in moved(base.leaves, {}) if page not in pages)
                 pages = {page: content for page, content in (*pages.items(), *absent) if content != read(page)}
-            return Past(base, lvc, chain.delta.epoch, chain.delta.size, pages)
+            return Past(base, lvc, chain.delta.epoch, chain.delta.size, pages, chain.delta.checksum)
 
         return self._trying(work, None)
 

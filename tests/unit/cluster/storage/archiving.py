@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 from hashlib import blake2b
+from pathlib import Path
 from types import SimpleNamespace
+
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.node.archive.worker import Archive
+from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.wal.disk import RealDisk
+from tests.unit.node.rig import Rig
 
 HOUR_MS = 3_600_000
 
@@ -17,3 +25,87 @@ class Inline:
 
     def pool(self, workers, *, name):
         return SimpleNamespace(submit=lambda work: work(), shutdown=lambda: None)
+
+
+class World:
+    """A node whose clock goes on by hand, its archive, and what each space was when."""
+
+    def __init__(self, folder, *, undo_bytes: int = 0, total_bytes: int = 1 << 40, limits=None) -> None:
+        self.rig = Rig(limits=limits)
+        self.rig.now_ms = 497_000 * HOUR_MS  # the wall clock is an hour ahead
+        self.policy = {"undo_bytes": undo_bytes}
+        self.path = f"{folder}/archive"
+        self.disk = SimpleNamespace(total_bytes=total_bytes, needed_bytes=0, free_bytes=total_bytes)
+        self.was: dict[str, list[tuple[int, bytes]]] = {}  # name -> from when on it had which digest
+        self.open()
+
+    def open(self) -> None:
+        """As after a start of the node."""
+        self.archive = Archive(RealDisk(), self.path)
+        self.archivist = Archivist(
+            member="n1", machine=self.rig.machine, archive=self.archive, bytes_max=None,
+            disks=SimpleNamespace(own=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
+            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms,
+        )  # fmt: skip
+
+    def kill(self) -> None:
+        """Loses what waited in memory, and what SQLite has not committed. `open` starts the node again."""
+        left = {path: path.read_bytes() for path in (Path(self.path), Path(self.path + "-wal")) if path.exists()}
+        self.archive.close()
+        for path, content in left.items():
+            path.write_bytes(content)
+
+    @property
+    def wall_ms(self) -> int:
+        return self.rig.now_ms + self.rig.ahead_ms
+
+    def create(self, *names: str) -> None:
+        self.rig.apply(*(CreateSpaceOp(name, policy=self.policy) for name in names))
+        for name in names:
+            self.was[name] = [(self.wall_ms, digest(b""))]
+
+    def change(self, name: str, *operations) -> None:
+        self.rig.apply(*operations)
+        self.note(name)
+
+    def note(self, *names: str) -> None:
+        for name in names:
+            self.was[name].append((self.wall_ms, digest(self.rig.bytes_of(name))))
+
+    def write(self, name: str, offset: int, data: bytes) -> None:
+        self.change(name, Tx(name, [(offset, data)]))
+
+    async def go_on(self, seconds: int = 1) -> None:
+        self.rig.now_ms += 1_000 * seconds
+        await self.archivist.tick()
+
+    async def at(self, name: str, at_ms: int) -> bytes | Refusal:
+        lvc = await self.archivist.lvc_at(name, at_ms)
+        return lvc if isinstance(lvc, Refusal) else await self.version(name, lvc)
+
+    async def version(self, name: str, lvc: int) -> bytes:
+        if lvc == self.rig.machine.space(name).lvc:
+            return self.rig.bytes_of(name)
+        read = self.rig.machine.read(name, 0, None, at_lvc=lvc)
+        if not isinstance(read, Refusal):
+            return read.data
+        pinned = await self.archivist.pin(name, lvc)
+        assert pinned is not None, f"LVC {lvc} of {name} was promised"
+        return pinned.read(0, pinned.size)
+
+    def could_be(self, name: str, at_ms: int) -> set[bytes]:
+        """Digests of what it was within a second of that time."""
+        rows = self.was[name]
+        ends = [*(at for at, _ in rows[1:]), 1 << 62]
+        return {
+            body for (start, body), end in zip(rows, ends, strict=True) if start <= at_ms + 1e3 and at_ms - 1e3 < end
+        }
+
+    async def check(self, name: str, at_ms: int) -> bool:
+        """Whether it is kept; if it is, it must be right."""
+        found = await self.at(name, at_ms)
+        if isinstance(found, Refusal):
+            assert found.code == "outside_window", found
+            return False
+        assert digest(found) in self.could_be(name, at_ms), f"{name} at {at_ms}"
+        return True

@@ -11,16 +11,13 @@ import pytest
 from lastgood.api.operation import Author
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.storage import archivist
-from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.archive import deltas
 from lastgood_server.node.archive import worker as archives
 from lastgood_server.node.archive.store import Place
-from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     Authored,
     ConfirmUpdateOp,
-    CreateSpaceOp,
     OpenUpdateOp,
     RaiseLevel,
     RollbackOp,
@@ -33,87 +30,9 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads.at_time import nearest
 from lastgood_server.node.reads.long_reads import at_once
-from lastgood_server.wal.disk import RealDisk
 from tests.effort import first
-from tests.unit.cluster.storage.archiving import HOUR_MS, Inline, digest
-from tests.unit.node.rig import Rig
+from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
 from tests.unit.node.undo.trails import followed
-
-
-class World:
-    """A node whose clock goes on by hand, its archive, and what each space was when."""
-
-    def __init__(self, folder, *, undo_bytes: int = 0, total_bytes: int = 1 << 40, limits=None) -> None:
-        self.rig = Rig(limits=limits)
-        self.rig.now_ms = 497_000 * HOUR_MS  # the wall clock is an hour ahead
-        self.policy = {"undo_bytes": undo_bytes}
-        self.path = f"{folder}/archive"
-        self.disk = SimpleNamespace(total_bytes=total_bytes, needed_bytes=0, free_bytes=total_bytes)
-        self.was: dict[str, list[tuple[int, bytes]]] = {}  # name -> from when on it had which digest
-        self.open()
-
-    def open(self) -> None:
-        """As after a start of the node."""
-        self.archive = Archive(RealDisk(), self.path)
-        self.archivist = Archivist(
-            member="n1", machine=self.rig.machine, archive=self.archive, bytes_max=None,
-            disks=SimpleNamespace(own=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
-            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms,
-        )  # fmt: skip
-
-    @property
-    def wall_ms(self) -> int:
-        return self.rig.now_ms + self.rig.ahead_ms
-
-    def create(self, *names: str) -> None:
-        self.rig.apply(*(CreateSpaceOp(name, policy=self.policy) for name in names))
-        for name in names:
-            self.was[name] = [(self.wall_ms, digest(b""))]
-
-    def change(self, name: str, *operations) -> None:
-        self.rig.apply(*operations)
-        self.note(name)
-
-    def note(self, *names: str) -> None:
-        for name in names:
-            self.was[name].append((self.wall_ms, digest(self.rig.bytes_of(name))))
-
-    def write(self, name: str, offset: int, data: bytes) -> None:
-        self.change(name, Tx(name, [(offset, data)]))
-
-    async def go_on(self, seconds: int = 1) -> None:
-        self.rig.now_ms += 1_000 * seconds
-        await self.archivist.tick()
-
-    async def at(self, name: str, at_ms: int) -> bytes | Refusal:
-        lvc = await self.archivist.lvc_at(name, at_ms)
-        if isinstance(lvc, Refusal):
-            return lvc
-        if lvc == self.rig.machine.space(name).lvc:
-            return self.rig.bytes_of(name)
-        read = self.rig.machine.read(name, 0, None, at_lvc=lvc)
-        if not isinstance(read, Refusal):
-            return read.data
-        pinned = await self.archivist.pin(name, lvc)
-        assert pinned is not None, f"LVC {lvc} of {name} was promised"
-        return pinned.read(0, pinned.size)
-
-    def could_be(self, name: str, at_ms: int) -> set[bytes]:
-        """Digests of what it was within a second of that time."""
-        rows = self.was[name]
-        ends = [*(at for at, _ in rows[1:]), 1 << 62]
-        return {
-            body for (start, body), end in zip(rows, ends, strict=True) if start <= at_ms + 1e3 and at_ms - 1e3 < end
-        }
-
-    async def check(self, name: str, at_ms: int) -> bool:
-        """Whether it is kept; if it is, it must be right."""
-        found = await self.at(name, at_ms)
-        if isinstance(found, Refusal):
-            assert found.code == "outside_window", found
-            return False
-        assert digest(found) in self.could_be(name, at_ms), f"{name} at {at_ms}"
-        return True
 
 
 def some_change(world: World, rng: random.Random, name: str) -> None:
