@@ -380,6 +380,8 @@ class NodeRuntime:
             self.stamper.follow(self.machine.now_ms)
         else:
             self.host.pipeline.lost_leadership()
+        self.host.forwarder.follow(replica.leader, replica.hears)
+        self.service.leader_waits.wake()
         if replica.leader != self._reported_leader:
             self._reported_leader = replica.leader
             self.metrics.add("leader_changes")
@@ -413,6 +415,7 @@ class NodeRuntime:
             # leader appends ticks for it.
             await asyncio.sleep(PENDING_S if self.machine.registry.bulk.pending else PERIODIC_S)
             self.service.sweep()
+            self.host.forwarder.follow(self.replica.leader, self.replica.hears)
             self.levels.look(self.replica)
             self.succession.look()
             self.machine.registry.jumps.live = self.host.caught_up

@@ -158,6 +158,10 @@ def check_post_keys(asked: requests.PostKeys | requests.ExtendUpdate | requests.
     return check_identity(asked)
 
 
+def check_get_leader(asked: requests.GetLeader) -> Answer | None:
+    return None if asked.wait is None else _check_wait(asked.wait)
+
+
 def _check_wait(wait: str) -> Answer | None:
     try:
         parse_wait_ms(wait)
@@ -232,5 +236,6 @@ CHECKS: Final[dict[str, Check]] = {
     "postKeysRollback": check_keys_rollback,
     "postRollbacks": check_post_keys,
     "getEvents": check_events,
+    "getLeader": check_get_leader,
     "addMember": check_add_member,
 }

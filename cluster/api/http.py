@@ -18,10 +18,20 @@ from aiohttp import WSCloseCode, web
 from lastgood.answers import Read, TokenInfo
 from lastgood.api import OPERATIONS
 from lastgood.api.consul import ConsulRequest
-from lastgood.api.operation import CLUSTER, FLEET, HOLDER, HOLDER_PATTERN, STREAM_MESSAGE_BYTES_MAX, Operation, Role
+from lastgood.api.operation import (
+    CLUSTER,
+    FLEET,
+    HOLDER,
+    HOLDER_PATTERN,
+    NODE,
+    STREAM_MESSAGE_BYTES_MAX,
+    Operation,
+    Role,
+)
 from lastgood.requests import (
     GetChanges,
     GetEvents,
+    GetLeader,
     ListKeys,
     PostKeys,
     PostRollbacks,
@@ -217,6 +227,7 @@ class Api:
             response.force_close()
         if CLUSTER in request.headers and not response.prepared:
             response.headers[CLUSTER] = self._service.views.identity or "?"
+            response.headers[NODE] = self._service.introduction
         lives_long = ONLY_WAITS in request or isinstance(response, web.WebSocketResponse)
         took_s = perf_counter() - began_s if operation and not lives_long else None
         self._metrics.count_request(operation.id if operation else "unknown", response.status, took_s)
@@ -276,7 +287,9 @@ class Api:
             asked = asked if passage is None else passage.asked
         if isinstance(asked, GetChanges) or (isinstance(asked, PostRollbacks) and asked.dry_run):
             _end_with_client(request)
-        elif isinstance(asked, GetEvents) or (isinstance(asked, ListKeys | WatchSpaces) and asked.index is not None):
+        elif isinstance(asked, GetEvents | GetLeader) or (
+            isinstance(asked, ListKeys | WatchSpaces) and asked.index is not None
+        ):
             _end_with_client(request)
             if isinstance(asked, GetEvents) and asked.sse:
                 return await self._events(request, caller, asked, {} if passage is None else passage.headers)
@@ -355,7 +368,17 @@ class Api:
         return asked, len(body)
 
     async def _ask(self, asked: Request, caller: Caller, parent: str | None = None) -> Answer:
-        """Dispatches a request and waits for its answer. `parent`: the trace that it belongs to."""
+        """Dispatches a request and waits for its answer. `parent`: the trace that it belongs to.
+
+        Clients of plain HTTP often don't retry, so a request that meets a handover or an election waits for its end.
+        """
+        began_s = self._loop.time()
+        while True:
+            answer = await self._ask_once(asked, caller, parent)
+            if answer.status != 503 or not await self._service.is_worth_repeating(answer, self._loop.time() - began_s):
+                return answer
+
+    async def _ask_once(self, asked: Request, caller: Caller, parent: str | None) -> Answer:
         answered: asyncio.Future[Answer] = self._loop.create_future()
 
         def reply(answer: Answer) -> None:
@@ -437,6 +460,7 @@ class Api:
             raise ProblemError("bad_request", "this is a WebSocket: expected Upgrade: websocket, version 13")
         if CLUSTER in request.headers:
             socket.headers[CLUSTER] = self._service.views.identity or "?"
+            socket.headers[NODE] = self._service.introduction
             if (index := self._service.fleet.map_index) is not None or not self._service.views.identity:
                 socket.headers[FLEET] = str(index or "?")
         await socket.prepare(request)

@@ -394,6 +394,11 @@ class Replica:
             for peer in sorted((core.peer(name) for name in contacts), key=lambda peer: peer.id)
         ]
 
+    def hears(self, peer: str) -> bool:
+        """True if anything came from that member within the shortest election timeout."""
+        silent_s = self._network.silent_s(peer)
+        return silent_s is not None and silent_s < self.config.election_min_s
+
     def run_of(self, peer: str) -> str | None:
         """Random id of that member's running process, as it told this node over their connection; None if it never
         connected."""
@@ -409,7 +414,7 @@ class Replica:
             self._guard(self.core.propose, command, done)
             self._sync()
         else:
-            done(NotSubmitted("the leadership moves" if self.moving else "the cluster is not open yet"))
+            done(NotLeader(None) if self.moving else NotSubmitted("the cluster is not open yet"))
 
     def add_member(self, member: MemberRecord, done: Done, ident: RequestId | None = None) -> None:
         """Adds a member; see `Changes.add`."""

@@ -42,6 +42,7 @@ CONNECT_TIMEOUT_S: Final = 1.0
 # Interval of pings. A connection breaks if one is not answered within half of it.
 SILENCE_S: Final = 2.0
 LARGE_SILENCE_S: Final = 60.0  # where a ping may have to wait behind a request of 64 MiB
+LAST_WORDS_S: Final = 0.01  # for answers that have arrived together with the end of the Raft connection
 SEARCH_S: Final = 1_800.0  # for a rollback of many spaces: the leader has to find their states first
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -132,12 +133,7 @@ class Forwarder:
             if url is None or secret is None:
                 reply(problem("no_leader", f"the way to leader {leader} is not known"))
                 return
-            for silence, other in list(self._links.items()):
-                if other.leader != leader:
-                    del self._links[silence]
-                    other.retire()  # it may still answer requests that it was sent, above all after a planned handover
-                    self._retired[other] = None
-            self._retired = {link: None for link in self._retired if not link.closed}
+            self._retire_all_but(leader)
             proof = pass_headers(secret, sender=self._node_id, receiver=leader)
             dial = self._dial or partial(dial_stream, leader=leader, proof=proof, tls=self._tls)
             link = _Link(dial, leader, url, self._node_id, silence_s)
@@ -145,6 +141,26 @@ class Forwarder:
         if self._tracer is not None and self._tracer.passing is not None:
             link.traces[self._next_id], self._tracer.passing = self._tracer.passing, None
         link.send(self._next_id, item, reply, SEARCH_S if op == "postRollbacks" else self._timeout_s)
+
+    def follow(self, leader: str | None, hears: Callable[[str], bool]) -> None:
+        """Stops waiting for former leaders that have fallen silent, once another node leads. Called often.
+
+        One that is still heard may answer what it was sent, above all after a planned handover.
+        """
+        if leader is None:
+            return
+        self._retire_all_but(leader)
+        for link in self._retired:
+            if not hears(link.leader):
+                asyncio.get_running_loop().call_later(LAST_WORDS_S, link.abandon, f"it fell silent, and {leader} leads")
+
+    def _retire_all_but(self, leader: str) -> None:
+        for silence_s, link in list(self._links.items()):
+            if link.leader != leader:
+                del self._links[silence_s]
+                self._retired[link] = None
+                link.retire()
+        self._retired = {link: None for link in self._retired if not link.closed}
 
     async def close(self) -> None:
         links = [*self._links.values(), *self._retired]

@@ -26,6 +26,7 @@ from lastgood_server.cluster.service.gate import Gate
 from lastgood_server.cluster.service.holders import Holding
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import KeyReads
+from lastgood_server.cluster.service.leadership import LeaderWaits
 from lastgood_server.cluster.service.members import MemberChanges
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.changes import ChangeReads
@@ -64,6 +65,7 @@ class NodeService:
         self._reads = Reads(host, barrier, self._spawn)
         self._holding = Holding(host, barrier)
         self._keys, self._watches = KeyReads(host, barrier), Watches(host, barrier)
+        self.leader_waits = LeaderWaits(host)
         self.views, self.fleet = Views(host), FleetView(host, barrier)
         # Called by the API to report its clients.
         self.add_holder, self.wrote, self.left = (
@@ -94,7 +96,7 @@ class NodeService:
         self._samples = Samples(host)
         changes = ChangeReads(host, self._reads, self._selective)
         self._local = _handlers(
-            self._reads, self._keys, self._watches, self._states, self.views, self._samples, changes
+            self._reads, self._keys, self._watches, self._states, self.views, self._samples, changes, self.leader_waits
         )
         self._dry_runs: dict[str, Handler] = {
             "postRollback": self._point_in_time.dry_run,
@@ -284,6 +286,15 @@ class NodeService:
         task.add_done_callback(self._tasks.pop)
         return task
 
+    @property
+    def introduction(self) -> str:
+        """Value of the header NODE."""
+        return f"{self._host.config.id} {self.leader_waits.led_term}"
+
+    async def is_worth_repeating(self, answer: Answer, waited_s: float) -> bool:
+        """See `LeaderWaits.is_worth_repeating`."""
+        return await self.leader_waits.is_worth_repeating(answer, waited_s)
+
     def contact_ms(self) -> int | None:
         """Time since this node last heard from the leader; None if it knows no leader."""
         silent_s = self._host.replica.leader_silent_s
@@ -293,6 +304,7 @@ class NodeService:
         """Answers clients that wait for changes with the present state. For the node's stop."""
         self._keys.waits.end()
         self._watches.waits.end()
+        self.leader_waits.wake()
 
     async def close(self) -> None:
         """Cancels all running requests. Their clients notice when the connection closes."""

@@ -249,6 +249,18 @@ class Leadership(Struct, frozen=True):
     term: int
 
 
+@operation("GET", "/v1/cluster/leader", Role.READ, Leadership, *READ)
+class GetLeader(Request, kw_only=True):
+    """Returns the leader that the asked node knows, without asking any other node.
+
+    after_term: With `wait`, the answer comes as soon as the node knows a leader of a later term.
+    wait: How long to wait for that at most, as `500ms` or `10s`; over HTTP 50 s at most.
+    """
+
+    after_term: Natural = 0
+    wait: str | None = None
+
+
 @operation("POST", "/v1/cluster/leader", Role.ADMIN, Leadership, "not_found", "conflict", *READ)
 class MoveLeader(Request, kw_only=True):
     """Moves the leadership to a member that has caught up.

@@ -50,6 +50,8 @@ HOLDER: Final = (
 )
 CLUSTER: Final = "Lastgood-Cluster"
 """A header: which cluster a client works with, as a node has told it. `?`: that is not known yet."""
+NODE: Final = "Lastgood-Node"
+"""A header of answers to requests with CLUSTER: the node's id, and the last term in which it may have been led."""
 FLEET: Final = "Lastgood-Fleet"
 """A header of the stream, from nodes of a fleet: index of its map, the key FLEET_MAP. `?`: that is not known yet."""
 FLEET_KEYS: Final = "fleet/"

@@ -14,6 +14,7 @@ import re
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -223,6 +224,14 @@ class Calls:
     def is_overdue(self, link: int, silent_s: float) -> bool:
         """Tells whether a call on `link` has lost half of its time, if nothing was answered for `silent_s`."""
         return any(call.link == link and silent_s > call.timeout_s / 2 for call in self._open.values())
+
+    def any_began_before(self, moment: float) -> bool:
+        """Tells whether a call is older than that, other than those that wait for a change."""
+        calls = chain(self._open.values(), self._later, islice(self.queue, 1), self._seatless[:1])
+        return any(
+            call.deadline - call.timeout_s < moment and not (call.slot.done() or _only_waits(call.args))
+            for call in calls
+        )
 
     # ------------------------------------------------------------ out
 
@@ -449,6 +458,12 @@ class Calls:
             else:
                 self._requeue(call)
 
+    def hurry(self) -> None:
+        """Makes all retries due, because there is a new leader."""
+        self.rotate, self._bad_since = False, None
+        for call in self._later:
+            call.retry_at = 0.0
+
     def tick(self, now: float) -> None:
         """Queues retries that are due, and ends calls that are past their deadline."""
         if self._later:
@@ -529,6 +544,10 @@ class Calls:
         self._queued_bytes = 0
         self._seatless, self._later = [], []
         return waiting
+
+
+def _only_waits(args: Request) -> bool:
+    return getattr(args, "wait", None) is not None and getattr(args, "index", None) is not None
 
 
 class _SessionSlot:

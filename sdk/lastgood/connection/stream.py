@@ -2,7 +2,7 @@
 
 `Stream` drives a `Calls`, which has no I/O. It connects, sends queued calls, delivers answers, and changes to the next
 endpoint if a link breaks, stalls, or its node keeps refusing calls. A link that was left stays open until its calls are
-answered.
+answered, unless another node tells of a leader that the link's node has missed (`lookout.py`).
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from lastgood.api.operation import HOLDER
 from lastgood.codes import CODES
 from lastgood.connection.calls import UNREADABLE, Call, Calls, Decode, Frame, Limits
 from lastgood.connection.endpoints import Allegiance, Endpoints, OtherCluster, Trust, key_of, why_not
+from lastgood.connection.lookout import LATE_S, Lookout, Sighting, node_of
 from lastgood.connection.tracing import traced
 from lastgood.connection.websocket import Frames
 from lastgood.errors import BadRequest, TooLarge, Unavailable, from_problem
@@ -73,8 +74,18 @@ class Socket(aiohttp.ClientWebSocketResponse):
     Nodes send nothing before they are asked, so the first bytes received begin a frame.
     """
 
-    def __init__(self, reader: Any, writer: aiohttp.http.WebSocketWriter, *rest: Any, **named: Any) -> None:
-        super().__init__(reader, writer, *rest, **named)
+    def __init__(
+        self,
+        reader: Any,
+        writer: aiohttp.http.WebSocketWriter,
+        protocol: str | None,
+        response: aiohttp.ClientResponse,
+        *rest: Any,
+        **named: Any,
+    ) -> None:
+        super().__init__(reader, writer, protocol, response, *rest, **named)
+        self.node = node_of(response)
+        self.abort = writer.transport.abort
         self.connection = _Connection(writer.protocol)
         self.frames = self.connection.frames
         writer.transport.set_protocol(self.connection)
@@ -112,14 +123,16 @@ class _Connection(asyncio.Protocol):
 
 
 class Link:
-    """One WebSocket to a node. `heard` is the time of the last message."""
+    """One WebSocket to a node. `heard` is the time of the last message. `node`: its id, empty for older releases.
+    `term`: of the last leader that it is known to have heard of."""
 
-    __slots__ = ("closed", "heard", "listener", "number", "opened", "reader", "url", "ws")
+    __slots__ = ("closed", "heard", "listener", "node", "number", "opened", "reader", "term", "url", "ws")
 
     def __init__(self, number: int, url: str, ws: Socket, now: float) -> None:
         self.number = number
         self.url = url
         self.ws = ws
+        self.node, self.term = ws.node or ("", 0)
         self.opened = self.heard = now
         self.closed = False
         self.reader: asyncio.Task[None] | None = None
@@ -173,6 +186,8 @@ class Stream:
         self._asking_leader = False
         self._used = False  # something was sent since the last tick
         self._changer: asyncio.Task[None] | None = None  # task that looks for another link
+        self._lookout = Lookout(http, trust, timing.connect_s, self._heed)
+        self._heeding = asyncio.Lock()
         self._context = contextvars.copy_context()  # not the context of the caller that happens to wake it
         own(self)
 
@@ -227,7 +242,11 @@ class Stream:
         for link in links:
             if link.listener is not None:
                 link.listener.cancel()
-        tasks = [*self._tasks, *(link.reader for link in links if link.reader is not None)]
+        tasks = [
+            *self._tasks,
+            *self._lookout.asking.values(),
+            *(link.reader for link in links if link.reader is not None),
+        ]
         if self._changer is not None:
             tasks.append(self._changer)
         for task in tasks:
@@ -267,7 +286,8 @@ class Stream:
             link = self._link
             if link is None or calls.rotate:
                 self._busy = True
-                self._changer = self._loop.create_task(self._change_link(), name="lastgood-stream")
+                self._changer = self._loop.create_task(self._find_link(), name="lastgood-stream")
+                self._changer.add_done_callback(self._link_changed)
                 return
             if link.ws.connection.full:
                 return
@@ -318,11 +338,10 @@ class Stream:
         finally:
             sending.close()
 
-    async def _change_link(self) -> None:
-        try:
-            await self._find_link()
-        finally:
-            self._busy = False
+    def _link_changed(self, changer: asyncio.Task[None]) -> None:
+        self._busy = False
+        if not changer.cancelled():
+            changer.result()  # an error goes to the loop's handler
         self._wake()
 
     async def _find_link(self) -> None:
@@ -339,7 +358,6 @@ class Stream:
         for _ in range(len(self._endpoints)):
             failure = await self._connect(self._endpoints.current)
             if failure is None:
-                self._down_since = None
                 return
             if isinstance(failure, OtherCluster):
                 turned_away.append("wrong_cluster")
@@ -382,7 +400,6 @@ class Stream:
     async def _connect(self, url: str) -> Exception | None:
         """Opens a link to `url` and makes it the current one. Returns the error if that fails within `connect_s`."""
         attempt = self._loop.create_task(self._dial(url))
-        # Stays in the set if this task is cancelled, even if the attempt has just succeeded: see `close`.
         self._attempts.add(attempt)
         try:
             # asyncio loses the socket of a TLS connection that is cancelled half way, so the attempt continues, and
@@ -392,6 +409,9 @@ class Stream:
             self._attempts.discard(attempt)
             self._last_failure = self._calls.no_link = why_not(url, error)
             return error
+        except asyncio.CancelledError:
+            attempt.add_done_callback(self._drop_attempt)
+            raise
         self._attempts.discard(attempt)
         _bound_silence(ws, self._timing.stall_s)
         self._follow(self._allegiance.told)
@@ -403,7 +423,7 @@ class Stream:
         self._link_number += 1
         link = Link(self._link_number, url, ws, self._now())
         left, self._link = self._link, link
-        self._calls.no_link = ""
+        self._calls.no_link, self._down_since = "", None
         self._links[link.number] = link
         ws.frames.take = partial(self._take, link)
         ws.connection.resumed = self._wake
@@ -413,6 +433,13 @@ class Stream:
             self._close_if_left(left)
         self._ask_leader()
         return None
+
+    def _drop_attempt(self, attempt: asyncio.Task[Socket]) -> None:
+        """Closes a connection that nobody waits for any more. Once the client closes, `close` does that."""
+        if not self._closed:
+            self._attempts.discard(attempt)
+            if not attempt.cancelled() and attempt.exception() is None:
+                self._start(attempt.result().close(), self._closing)
 
     @property
     def cluster(self) -> str:
@@ -516,10 +543,45 @@ class Stream:
         if self._link is not None and self._used:
             self._ask_leader()
         self._used = False
+        if self._calls.any_began_before(now - LATE_S):
+            self._look_out()
         if self._calls.queue:
             self._wake()
         if self._calls.busy and self._ticker is None:  # asking for the leader may have set it
             self._ticker = self._loop.call_later(self._timing.tick_s, self._tick)
+
+    # ------------------------------------------------------------ the leader is another one
+
+    def _look_out(self) -> None:
+        """Asks for a leader that the links' nodes don't know. A sole endpoint may be a balancer before all nodes."""
+        link, urls = self._link, self._endpoints.urls
+        if link is None and self._attempts:
+            self._lookout.ask((url for url in urls if url != self._endpoints.current), 0)
+        elif link is not None and link.node:
+            others = [url for url in urls if url != link.url] or urls
+            self._lookout.ask(others, min(one.term for one in self._links.values() if one.node or one is link))
+
+    async def _heed(self, seen: Sighting) -> None:
+        """Sends late calls again, through the node that knows the new leader if the present one may not."""
+        async with self._heeding:
+            for link in self._links.values():
+                if link.node in (seen.leader, seen.told_by):
+                    link.term = max(link.term, seen.term)
+            if self._closed or not self._calls.any_began_before(self._now() - LATE_S):
+                return
+            behind = [link for link in self._links.values() if link.node and link.term < seen.term]
+            if self._link is None or self._link in behind:
+                if await self._connect(seen.url) is not None:
+                    return
+                self._endpoints.prefer(seen.url)
+            if self._changer is not None:  # it may be dialling the node that is gone
+                self._changer.cancel()
+            for link in behind:
+                link.ws.abort()  # a frozen node would not answer a goodbye
+                self._lost(link)
+            self._calls.hurry()
+            self._calls.tick(self._now())
+            self._wake()
 
     # ------------------------------------------------------------ the leader is nearer
 
@@ -532,13 +594,15 @@ class Stream:
         self._asking_leader = True
         self._prefer_after = now + self._timing.leader_check_s
         answer = self.ask(GetCluster(), timeout_s=2.0)
-        answer.add_done_callback(self._leader_known)
+        answer.add_done_callback(partial(self._leader_known, self._link))
 
-    def _leader_known(self, answer: asyncio.Future[ClusterStatus]) -> None:
+    def _leader_known(self, asked: Link | None, answer: asyncio.Future[ClusterStatus]) -> None:
         self._asking_leader = False
         if answer.cancelled() or answer.exception() is not None or self._closed or self._link is None:
             return
         cluster = answer.result()
+        if asked is self._link and cluster.leader is not None:
+            self._link.term = max(self._link.term, cluster.term)
         if self._cluster == "?" and cluster.identity:  # the node was not open yet when this client connected
             self._cluster = self._allegiance.told = cluster.identity
         leader = next((node.http for node in cluster.nodes if node.id == cluster.leader), None)

@@ -90,6 +90,9 @@ class ScriptedService:
             reply(answer)
         return None
 
+    async def is_worth_repeating(self, answer: Answer, waited_s: float) -> bool:
+        return False
+
     def contact_ms(self) -> int | None:
         return 3
 

@@ -1,0 +1,96 @@
+"""Clients and followers go on as soon as another node leads, and stay with a leader that is only slow.
+
+All other ways out take a minute here, longer than the calls' deadlines, so no test has to measure a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from contextlib import suppress
+
+import aiohttp
+import pytest
+
+import lastgood
+from lastgood_server.chaos.network.proxied import Fabric
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.cluster
+PATIENT = lastgood.Timing(timeout_s=120, heartbeat_s=120, connect_s=120, stall_s=120, unreachable_s=120)
+SETTINGS = {"election_ms_max": 1500, "leader_fallback_ms": 60_000, "request_timeout_ms": 60_000}
+SOON_S = 30
+names = (f"room-{number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory):
+    with Fabric() as fabric, fabric.cluster(tmp_path_factory.mktemp("cluster"), settings=SETTINGS).up() as cluster:
+        yield cluster, fabric
+
+
+@pytest.fixture
+async def net(world):
+    """The cluster, its network, its leader, and the URLs with the leader's first."""
+    cluster, fabric = world
+    async with lastgood.connect(cluster.endpoints) as store, asyncio.timeout(60):
+        status = await store.cluster()
+        while not all(node.safe_to_restart for node in status.nodes):
+            await asyncio.sleep(0.05)
+            status = await store.cluster()
+    leader = cluster.node(status.leader)
+    yield cluster, fabric, leader.id, [leader.http, *(url for url in cluster.endpoints if url != leader.http)]
+    fabric.clear()
+    cluster.resume(leader.id)
+
+
+@pytest.mark.parametrize("frozen", [False, True], ids=["cut off", "frozen"])
+async def test_calls_leave_a_silent_leader_and_are_applied_once(net, frozen):
+    cluster, fabric, leader, urls = net
+    async with lastgood.connect(urls, timing=PATIENT) as store, lastgood.connect(urls[1], timing=PATIENT) as beside:
+        room = await store.space(next(names), create=True)
+        same_room = await beside.space(room.name)
+        await asyncio.gather(room.write(0, b"x"), same_room.write(0, b"x"))
+        (cluster.pause if frozen else fabric.isolate)(leader)
+        async with asyncio.timeout(SOON_S), lastgood.connect(urls, timing=PATIENT) as newcomer:
+            *done, _ = await asyncio.gather(room.write(0, b"y"), same_room.write(0, b"y"), newcomer.space(room.name))
+        assert sorted(one.lvc for one in done) == [3, 4]
+        assert (await room.info()).lvc == 4
+
+
+async def test_a_slow_leader_is_not_left(net):
+    _, fabric, leader, urls = net
+    async with lastgood.connect(urls, timing=PATIENT) as store:
+        room = await store.space(next(names), create=True)
+        term, link = (await store.cluster()).term, store.stream._link
+        for src, dst in fabric.pairs():
+            if dst == leader:
+                fabric.shape(src, dst, delay_ms=600)  # followers hear it as ever, and their answers are late
+        writing = room.write(0, b"x")
+        await eventually(lambda: store.stream._lookout.asking)
+        assert (await writing).lvc == 1
+        assert store.stream._link is link or (await store.cluster()).term > term  # a busy machine may cause an election
+
+
+async def test_plain_http_notices_no_handover(net):
+    cluster, _, _, urls = net
+    async with lastgood.connect(urls) as store, aiohttp.ClientSession() as http:
+        room = await store.space(next(names), create=True)
+        statuses: list[int] = []
+
+        async def write(url: str) -> None:
+            while not moving.done():
+                async with http.put(f"{url}/v1/spaces/{room.name}/data?offset=0", data=b"x") as answer:
+                    statuses.append(answer.status)
+
+        async def move() -> None:
+            for node_id in cluster.ids:
+                count = len(statuses)
+                await eventually(lambda count=count: len(statuses) > count + 6)
+                with suppress(lastgood.Conflict):  # it was too slow to take over
+                    await store.move_leader(node_id)
+
+        moving = asyncio.create_task(move())
+        await asyncio.gather(moving, *map(write, urls))
+        assert set(statuses) == {200}
+        assert (await room.info()).lvc == len(statuses)
