@@ -40,11 +40,11 @@ def missing() -> dict[str, str]:
     found = {}
     with tempfile.TemporaryDirectory(prefix="lastgood-probe-") as name:
         folder = Path(name)
-        probes: dict[str, Callable[[], None]] = {
+        probes: dict[str, Callable[[], object]] = {
             "cuts": _probe_cuts,
             "switch": lambda: os.close(open_tap("t-probe")),
             "disks": lambda: _probe_disks(folder),
-            "shim": lambda: build(folder) and None,
+            "shim": lambda: build(folder),
         }
         for what, probe in probes.items():
             try:

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import click
 
+from lastgood_server.chaos.capabilities import CAPABILITIES
 from lastgood_server.chaos.machines.namespaces import NamespaceError, enter, inside
 from lastgood_server.chaos.report.page import render
 from lastgood_server.chaos.report.reading import NoRun, read_run
-from lastgood_server.chaos.run import Report, run_scenario
+from lastgood_server.chaos.run import NETWORK_NEEDS, Report, run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.chaos.signals import end_on_sigterm
 from lastgood_server.tools.cli.output import voice
@@ -27,7 +28,32 @@ def chaos() -> None:
     """Inject faults into a cluster and check its answers."""
 
 
-@chaos.command("run", epilog=f"Scenarios: {', '.join(sorted(SCENARIOS))}.\n\n{CHAOS_EXAMPLE}", context_settings=HELP)
+@chaos.command("list", epilog="\b\nExample:\n  lastgood chaos list", context_settings=HELP)
+@click.option("--json", "as_json", is_flag=True, help="One JSON document on stdout.")
+def list_scenarios(as_json: bool) -> None:
+    """List the scenarios: what each does, and what it needs."""
+    needs = {
+        name: [] if one.needs is None else sorted({"namespaces", *NETWORK_NEEDS, *one.needs})
+        for name, one in SCENARIOS.items()
+    }
+    if as_json:
+        click.echo(
+            json.dumps(
+                [{"name": one.name, "about": one.about, "needs": needs[name]} for name, one in SCENARIOS.items()]
+            )
+        )
+        return
+    width = max(map(len, SCENARIOS))
+    for group in sorted(set(map(tuple, needs.values())), key=lambda group: (len(group), group)):
+        click.echo(f"Needs {', '.join(group) or 'nothing'}:")
+        for name in (name for name in SCENARIOS if tuple(needs[name]) == group):
+            click.echo(f"  {name:{width}}  {SCENARIOS[name].about}")
+    click.echo("\nMost machines give these only to root:")
+    for name, about in CAPABILITIES.items():
+        click.echo(f"  {name:{width}}  {about}")
+
+
+@chaos.command("run", epilog=CHAOS_EXAMPLE, context_settings=HELP)
 @click.argument("scenario", metavar="SCENARIO", type=click.Choice(sorted(SCENARIOS)))
 @click.option(
     "--seconds", type=click.FloatRange(1, 86_400), help="Duration of the faults.  [default: the scenario's, mostly 20]"
@@ -44,7 +70,7 @@ def chaos() -> None:
 def run(
     scenario: str, seconds: float | None, seed: int, nodes: int, result: Path | None, plant: str | None, as_json: bool
 ) -> None:
-    """Run one fault scenario on a temporary local cluster.
+    """Run one fault scenario on a temporary local cluster; `lastgood chaos list` shows them.
 
     Those with proxies need no root; those on machines of their own (`nemesis`, power cuts, packet loss …) mostly do,
     and say what is missing. Prints what happened and a verdict; exits 0 only when everything holds, 5 when the

@@ -37,7 +37,7 @@ class Sampler:
             if reply.outcome == "ok" and isinstance(reply.body, dict)
         }
         self._note_leader(views)
-        rows = {}
+        rows: dict[str, dict[str, Any]] = {}
         for node in nodes:
             view = views.get(node)
             own = next((row for row in view["nodes"] if row["id"] == node), None) if view else None

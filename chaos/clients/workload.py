@@ -11,16 +11,17 @@ import asyncio
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
-from lastgood_server.chaos.verdict.history import Op, OperationHistory
+from lastgood_server.chaos.verdict.history import Kind, Op, OperationHistory
 from lastgood_server.chaos.verdict.model import PAGE, decode, encode, length_of, offset_of
 
-MIX = (("write", 46), ("read", 34), ("snapshot", 6), ("snapread", 8), ("rollback", 6))
+MIX: dict[Kind, int] = {"write": 46, "read": 34, "snapshot": 6, "snapread": 8, "rollback": 6}
 ATTEMPTS_MAX = 8
 OUTCOMES = {"ok": "ok", "refused": "fail", "unknown": "info"}
 
@@ -89,8 +90,8 @@ class Workload:
     async def prepare(self) -> None:
         """Makes the spaces and reads what they start from. Raises RuntimeError when a healthy cluster refuses that."""
         for space in self.spaces:
-            await self._must(lambda node, name=space.name: self._door.put(node, f"/v1/spaces/{name}", {}))
-            seen = await self._must(lambda node, space=space: self._read_bytes(node, space))
+            await self._must(partial(self._create, space=space))
+            seen = await self._must(partial(self._read_bytes, space=space))
             space.start_values = decode(seen.raw, space.registers)
             space.start_lvc = space.lvc = seen.header_int("X-Lastgood-LVC")
             space.start_epoch = space.epoch = seen.header_int("X-Lastgood-Epoch")
@@ -133,7 +134,7 @@ class Workload:
     async def _client(self, number: int) -> None:
         rng = random.Random(f"{self._seed}/{number}")
         process, home = self._process(), self._nodes[number % len(self._nodes)]
-        kinds, weights = zip(*MIX, strict=True)
+        kinds, weights = list(MIX), list(MIX.values())
         while not self._stopping:
             await asyncio.sleep(rng.random() * 2 * self.shape.think_s)
             await self._gate.wait()
@@ -199,7 +200,7 @@ class Workload:
         self.finished.append((op.kind, op.outcome, (op.returned or op.called) - op.called))
         return self.history.add(op)
 
-    async def _change(self, process: int, home: str, space: SpaceSeen, kind: str, rng: random.Random) -> Op | None:
+    async def _change(self, process: int, home: str, space: SpaceSeen, kind: Kind, rng: random.Random) -> Op | None:
         args, path, body = getattr(self, f"_{kind}_request")(space, rng)
         if not path:
             return None
@@ -303,11 +304,14 @@ class Workload:
         self._processes += 1
         return self._processes
 
+    async def _create(self, node: str, space: SpaceSeen) -> JudgeReply:
+        return await self._door.put(node, f"/v1/spaces/{space.name}", {})
+
     async def _read_bytes(self, node: str, space: SpaceSeen, timeout_s: float | None = None) -> JudgeReply:
         params = {"offset": "0", "length": str(length_of(space.registers))}
         return await self._door.get(node, f"/v1/spaces/{space.name}/data", params=params, timeout_s=timeout_s)
 
-    async def _must(self, attempt: Callable[[str], Any]) -> JudgeReply:
+    async def _must(self, attempt: Callable[[str], Awaitable[JudgeReply]]) -> JudgeReply:
         reply = JudgeReply("unknown")
         for number in range(50):
             reply = await attempt(self._nodes[number % len(self._nodes)])

@@ -12,6 +12,7 @@ import shutil
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -109,6 +110,9 @@ class Bench:
                 at = next(at for at, (left, right) in enumerate(zip(body, expected, strict=False)) if left != right)
                 raise Wrong(f"{node_id} answers {path} with wrong bytes, first at {at}")
 
+    def _is_ready(self, node_id: str) -> bool:
+        return self.get(node_id, "/readyz", timeout_s=2)[0] == 200
+
     def get(self, node_id: str, path: str, timeout_s: float = 15.0) -> tuple[int, bytes]:
         """Status and body; 0 when there is no answer."""
         answer = fetch(self.cluster.node(node_id).http, path, timeout_s=timeout_s)
@@ -197,7 +201,7 @@ class Bench:
             self.cluster.start([whose])
             self.cluster.wait_ready(timeout_s=BACK_S)
             if not wait_until(
-                lambda whose=whose: self.get(whose, "/readyz", timeout_s=2)[0] == 200,
+                partial(self._is_ready, whose),
                 timeout_s=BACK_S,
             ):
                 raise Wrong(f"{whose} does not end the install that a kill interrupted")

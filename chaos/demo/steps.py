@@ -11,7 +11,7 @@ import statistics
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import lastgood
 from lastgood_server.chaos.demo.game import PLAYERS
@@ -107,7 +107,7 @@ async def roll_back(stage: DemoStage, shown: Shown) -> None:
 async def only_bad(stage: DemoStage, shown: Shown) -> None:
     """Takes back only bad values; good changes since then stay."""
     rooms = [await stage.store.space(f"arena-{number:03}", create=True) for number in range(ARENAS)]
-    good = [{"gold": 17 + number, "chat": []} for number in range(ARENAS)]
+    good: list[dict[str, Any]] = [{"gold": 17 + number, "chat": []} for number in range(ARENAS)]
     await asyncio.gather(*(room.save(state) for room, state in zip(rooms, good, strict=True)))
     bad = [state | {"gold": -1} if number % 10 == 0 else state for number, state in enumerate(good)]
     spoiled = [(room, state) for room, state in zip(rooms, bad, strict=True) if state["gold"] < 0]

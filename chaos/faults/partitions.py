@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Coroutine
 from typing import Any, Final
 
 from lastgood_server.chaos.drill import ArenaDrill
@@ -87,7 +88,7 @@ async def resets(arena: ArenaDrill, victims: list[str]) -> Undo:
     return end
 
 
-def _until_undone(arena: ArenaDrill, work: Any) -> Undo:
+def _until_undone(arena: ArenaDrill, work: Coroutine[Any, Any, None]) -> Undo:
     task = asyncio.create_task(work)
 
     async def undo() -> None:

@@ -124,7 +124,7 @@ def raft_link(raw: bytes) -> None:
 
     A piece is: kind u8, flags u8, payload bytes u8, payload. An odd first byte starts with a good hello.
     """
-    link = PeerSession(_Ears(), raft.EntryEncoder(), lambda: 0.0, None)
+    link = PeerSession(_Ears(), raft.EntryEncoder(), lambda: 0.0, None)  # type: ignore[arg-type]
     link.connection_made(_Pipe(link))  # type: ignore[arg-type]
     if raw[:1] and raw[0] & 1:
         link.data_received(raft.encode_hello(raft.Hello(1, "c", "n2", "n1", "i", "r", 1, None)))

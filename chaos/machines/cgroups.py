@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -136,10 +137,11 @@ def probe(name: str) -> dict[str, str]:
     child = subprocess.Popen(["sleep", "60"])
     groups = Groups(name)
     try:
-        for what, act in (
-            ("freeze", lambda: groups.freeze("probe", child.pid)),
-            ("cpu", lambda: groups.limit_cpu("probe", child.pid, 0.1)),
-        ):
+        probes: dict[str, Callable[[], object]] = {
+            "freeze": lambda: groups.freeze("probe", child.pid),
+            "cpu": lambda: groups.limit_cpu("probe", child.pid, 0.1),
+        }
+        for what, act in probes.items():
             try:
                 act()
             except OSError as error:

@@ -14,7 +14,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import IO, Any, Final, Self, cast
 
 from lastgood_server.cluster.config import Peer
 from lastgood_server.tools.localfiles import LocalNode
@@ -38,7 +38,7 @@ class Carrier:
             start_new_session=True,
             pass_fds=pass_fds,
         )
-        self._in, self._out = self._process.stdin, self._process.stdout
+        self._in, self._out = cast("IO[str]", self._process.stdin), cast("IO[str]", self._process.stdout)
         self._lock = threading.Lock()
 
     def ask(self, request: dict[str, Any]) -> dict[str, Any]:

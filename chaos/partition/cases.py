@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from lastgood_server.chaos.partition.lag import Lag, resent_bytes_max
+from lastgood_server.chaos.partition.lag import Lag, arrived, resent_bytes_max
 from lastgood_server.chaos.verdict.judge import Finding
 
 CUT_S: Final = 2.0  # longer than the silence after which a receiver dials again
@@ -82,6 +82,7 @@ async def run_case(case: Case, lag: Lag, count: int, *, rate: int) -> CaseOutcom
         await lag.make(count, rate=rate)
         await case.run(lag)
         row = await lag.done()
+        lag.arena.say(f"the copy is {row['state']}: {arrived(row)}, {row['resent_bytes']:,} of them twice")
         carried = await lag.carried()
         return CaseOutcome(case, row, carried, lag.first_byte_s(), lag.rate(), lag.rate_before(), lag.rate_after())
     finally:
@@ -97,7 +98,8 @@ def cut(share: float, way: str, seconds: float = CUT_S) -> Callable[[Lag], Await
     then all links of the receiver."""
 
     async def run(lag: Lag) -> None:
-        await lag.until(share)
+        row = await lag.until(share)
+        lag.arena.say(f"cut for {seconds:g} s ({WAYS[way]}): {arrived(row)}")
         if way == "both":
             await lag.arena.isolate(lag.victim)
         else:
@@ -105,7 +107,7 @@ def cut(share: float, way: str, seconds: float = CUT_S) -> Callable[[Lag], Await
             await lag.arena.cut_pairs(pairs, listeners=BULK)
         await asyncio.sleep(seconds)
         lag.ended()
-        await lag.arena.heal()
+        await lag.heal(row)
 
     return run
 

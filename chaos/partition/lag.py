@@ -7,13 +7,15 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, cast
 
 import numpy as np
 
 import lastgood
 from lastgood.files import in_parallel
 from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.network.proxied import Fabric
 
 MIB: Final = 1 << 20
 LOOK_S: Final = 0.02
@@ -44,6 +46,10 @@ def resent_bytes_max(row: dict[str, Any], cuts: int) -> int:
     """
     stalls = min(max(0, int(row["resumes"]) - cuts), STALLS_MAX)
     return (cuts + stalls) * MIB
+
+
+def arrived(row: dict[str, Any]) -> str:
+    return f"{row['done_bytes']:,} of {row['total_bytes']:,} bytes have arrived"
 
 
 class Install:
@@ -77,17 +83,21 @@ class Install:
             row = await self.until(share)
             if row["state"] in ENDED:
                 break
-            arena.say(f"cut off at {share:.0%}: {row['done_bytes']:,} of {row['total_bytes']:,} bytes have arrived")
+            arena.say(f"cut off at {share:.0%}: {arrived(row)}")
             await arena.isolate(self.victim)
             arena.faults += 1
             cuts += 1
             await asyncio.sleep(arena.rng.uniform(*CUT_S))
-            before = (await self.row() or row)["done_bytes"]
-            await arena.heal()
-            healed = time.monotonic()
-            await self._wait_for(lambda done, total, before=before: done > before, "more", GOES_ON_S)
-            arena.say(f"connected again, bytes flow after {time.monotonic() - healed:.2f} s")
+            await self.heal(row)
         return await self.done(), cuts
+
+    async def heal(self, row: dict[str, Any]) -> None:
+        """Ends a cut, and waits until the copy goes on. `row`: as it was last seen. Raises TooLate."""
+        before = (await self.row() or row)["done_bytes"]
+        await self.arena.heal()
+        healed = time.monotonic()
+        await self._wait_for(lambda done, total: done > before, "more", GOES_ON_S)
+        self.arena.say(f"connected again; after {time.monotonic() - healed:.2f} s the copy resumes at byte {before:,}")
 
     async def _wait_for(self, enough: Callable[..., bool], what: str, within_s: float = WAIT_S) -> dict[str, Any]:
         async def there() -> dict[str, Any] | None:
@@ -121,6 +131,7 @@ class Lag(Install):
         self._before = await self._sent()
         self._counting = asyncio.create_task(self._count())
         await self.arena.heal()
+        self.arena.say(f"{self.victim} is back and has missed {count:,} bytes, so it copies the state")
 
     async def _write(self, count: int) -> None:
         async for old in self.store.spaces("lag-"):
@@ -132,7 +143,8 @@ class Lag(Install):
         )
 
     async def _sent(self) -> int:
-        counts = (asyncio.to_thread(self.arena.fabric.sent, other, self.victim, "bulk") for other in self.others)
+        proxies = cast("Fabric", self.arena.fabric)  # only these count bytes
+        counts = (asyncio.to_thread(proxies.sent, other, self.victim, "bulk") for other in self.others)
         return sum(await asyncio.gather(*counts))
 
     async def carried(self) -> int:
@@ -154,13 +166,13 @@ class Lag(Install):
         """Waits until this node answers at all. Raises TooLate."""
         await _true(lambda: self.arena.ask(node_id, "/livez"), f"{node_id} does not answer")
 
-    async def roots(self) -> set[str]:
+    async def roots(self) -> set[str | None]:
         """Of a fresh snapshot, on every node: one when all have the same bytes. Raises TooLate."""
         cut = await (await self.store.space(self._space)).snapshot()
         path = f"/v1/spaces/{self._space}/snapshots/{cut.id}"
         found = {cut.root}
         for node_id in self.arena.ids:  # ready says a node that installs, too
-            reply = await _true(lambda node_id=node_id: self.arena.ask(node_id, path), f"{node_id} has no {path}")
+            reply = await _true(partial(self.arena.ask, node_id, path), f"{node_id} has no {path}")
             found.add(reply["root"])
         return found
 
@@ -207,7 +219,8 @@ class Lag(Install):
         start, stop = max(start, moving[0]) + RAMP_S, min(stop, moving[-1]) - RAMP_S
         if stop - start < RAMP_S:
             return None
-        first, last = np.interp([start, stop], *zip(*self._points, strict=True))
+        times, counts = zip(*self._points, strict=True)
+        first, last = np.interp([start, stop], times, counts)
         return float(last - first) / (stop - start)
 
 

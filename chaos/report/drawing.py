@@ -192,7 +192,7 @@ def _log(value: float) -> float:
 
 def _nice(step: float) -> float:
     """The next of 1, 2, 5, 10, 20, 50 … that is not smaller."""
-    power = 10 ** math.floor(math.log10(max(step, 1e-3)))
+    power = 10.0 ** math.floor(math.log10(max(step, 1e-3)))
     return next(power * factor for factor in (1, 2, 5, 10) if power * factor >= step)
 
 

@@ -54,11 +54,14 @@ def again_and_again(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
         while arena.time_left() > 0:
             fault = faults[arena.faults % len(faults)]
             victims = await victims_of(arena, fault, besides=[], leader=await arena.leader())
-            arena.say(f"{fault.name} {' '.join(victims)}")
+            arena.say(f"{fault.name} {' '.join(victims)}: {fault.about}")
             undo = await fault.start(arena, victims)
             arena.faults += 1
-            if fault.who == "leader" and await arena.new_leader(besides=tuple(victims)) is None:
-                arena.fail(f"no new leader after {fault.name} {victims[0]}")
+            if fault.who == "leader":
+                if (leader := await arena.new_leader(besides=tuple(victims))) is None:
+                    arena.fail(f"no new leader after {fault.name} {victims[0]}")
+                else:
+                    arena.say(f"{leader} leads now")
             await asyncio.sleep(arena.rng.uniform(*fault.hold_s))
             for node_id in arena.ended():
                 arena.fail(f"{node_id} has ended by itself:\n{arena.cluster.log_tail(node_id)}")
@@ -85,7 +88,7 @@ def again_and_again(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
 SCENARIOS = tuple(
     Scenario(
         NAMES.get(fault.name, fault.name),
-        f"{fault.about} (in namespaces)",
+        fault.about,
         again_and_again(fault),
         ON_DISKS,
         PADDED,

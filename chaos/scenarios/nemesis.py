@@ -43,7 +43,8 @@ def draw(arena: ArenaDrill, possible: Sequence[Fault]) -> list[Fault]:
 async def start(arena: ArenaDrill, faults: list[Fault], leader: str | None) -> tuple[list[Undo], str]:
     """Starts them a little apart. Returns what ends them and a text for people."""
     undo: list[Undo] = []
-    told, hurt = [], []
+    told: list[str] = []
+    hurt: list[str] = []
     for fault in faults:
         if undo:
             await asyncio.sleep(arena.rng.uniform(0.0, 1.5))

@@ -7,6 +7,7 @@ from typing import Final
 
 from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults import FAULTS, Fault
+from lastgood_server.chaos.faults.base import Who
 from lastgood_server.chaos.scenarios.base import PADDED, SMALL, Scenario
 from lastgood_server.chaos.scenarios.machines import again_and_again
 from lastgood_server.chaos.scenarios.nemesis import draw, start
@@ -21,7 +22,7 @@ def _scenario(name: str, about: str, *faults: Fault, gap_s_max: float | None = 1
     return Scenario(name, about, again_and_again(*faults), SMALL, PADDED, gap_s_max=gap_s_max)
 
 
-def _fault(name: str, who: str | None = None, hold_s: tuple[float, float] = CUT_S) -> Fault:
+def _fault(name: str, who: Who | None = None, hold_s: tuple[float, float] = CUT_S) -> Fault:
     fault = FAULTS[name]
     return replace(fault, who=who or fault.who, hold_s=hold_s)
 

@@ -105,7 +105,7 @@ SCENARIOS = (
     ),
     Scenario(
         "transfer-power-cut",
-        "cuts the power of a follower in the middle of its install (in namespaces)",
+        "cuts the power of a follower in the middle of its install",
         transfer_power_cut,
         {**ON_DISKS, "heap_step_bytes": 16 << 20, "transfer_bytes_per_s_max": POWER_RATE},
         Shape(clients=6, think_s=0.05),

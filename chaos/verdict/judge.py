@@ -11,6 +11,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
@@ -51,7 +52,7 @@ async def read_log(door: JudgeClient, space: str, from_seq: int) -> tuple[list[d
     path = f"/v1/spaces/{space}/wal"
     while True:
         params = {"from_seq": str(start), "limit": "1000"}
-        reply = await patiently(lambda params=params: door.get(node, path, params=params, timeout_s=5))
+        reply = await patiently(partial(door.get, node, path, params=params, timeout_s=5))
         if reply.outcome != "ok" or not isinstance(reply.body, list):
             return rows, False
         if not reply.body:

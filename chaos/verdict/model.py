@@ -86,11 +86,12 @@ class SpaceModel:
 
     def past(self, state: ModelState, *, moments_max: int, snapshots_max: int) -> PastOperations:
         """Returns the input for `resume`, with at most these numbers of the newest moments and snapshots."""
-        moments, moment = [], state.moment
+        moments: list[tuple[int, tuple[int, ...]]] = []
+        snapshots: list[tuple[int, int, tuple[int, ...]]] = []
+        moment, catalogue = state.moment, state.catalogue
         while moment >= 0 and len(moments) < moments_max:
             moment, lvc, values = self._moments[moment]
             moments.append((lvc, values))
-        snapshots, catalogue = [], state.catalogue
         while catalogue > 0 and len(snapshots) < snapshots_max:
             catalogue, number, lvc, values = self._catalogues[catalogue]
             snapshots.append((number, lvc, values))

@@ -1,0 +1,18 @@
+"""`lastgood chaos list`: every scenario, with what it does and needs."""
+
+import json
+
+from click.testing import CliRunner
+
+from lastgood_server.chaos.cli import chaos
+from lastgood_server.chaos.scenarios import SCENARIOS
+
+
+def test_each_scenario_is_listed_once_under_its_needs():
+    rows = {row["name"]: row for row in json.loads(CliRunner().invoke(chaos, ["list", "--json"]).output)}
+    assert rows.keys() == SCENARIOS.keys()
+    assert rows["partition-leader"]["needs"] == []
+    assert rows["transfer-power-cut"]["needs"] == ["cuts", "disks", "namespaces"]
+    groups = CliRunner().invoke(chaos, ["list"]).output.partition("\n\n")[0].split("Needs ")[1:]
+    listed = [(line.split()[0], group.partition(":")[0]) for group in groups for line in group.splitlines()[1:]]
+    assert sorted(listed) == sorted((name, ", ".join(row["needs"]) or "nothing") for name, row in rows.items())
