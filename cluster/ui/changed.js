@@ -18,7 +18,7 @@ const Author = ({ one, onBack }) => html`<tr>
   <th scope="row">${one.program ?? "not known"} ${one.by && html`<span class="dim">${one.by}</span>`}</th>
   <td class="number">${many(one.count, "change")}</td>
   <td><${Name} one=${one.example} /> <${Fields} ...${one.example} /></td>
-  <td>${(one.program ?? one.by) && html`<${Action} onClick=${() => onBack(one.program ?? one.by)}>Take back …<//>`}</td>
+  <td>${(one.program ?? one.by) && html`<${Action} onClick=${() => onBack(one.program ?? one.by)}>Roll back …<//>`}</td>
 </tr>`;
 
 const Space = ({ one }) => html`<tr>
@@ -36,7 +36,7 @@ function Found({ since, until, prefix }) {
   const { authors, spaces, changed, seen, deleted } = value;
   return html`
     <p><b>${many(value.count, "change")}</b> in ${count(changed)} of ${many(seen, "space")}${deleted > 0 && `, ${count(deleted)} of them deleted`}${" "}
-      ${changed > 0 && html`<${Action} kind="main" onClick=${() => setBy("")}>Take back …<//>`}</p>
+      ${changed > 0 && html`<${Action} kind="main" onClick=${() => setBy("")}>Roll back …<//>`}</p>
     ${changed > 0 && html`
       <div class="wide"><table class="changed">
         <thead><tr><th>By</th><th class="number">How often</th><th>For example</th><th></th></tr></thead>

@@ -59,7 +59,7 @@ export function GoBack({ info, moment, onClose, onDone }) {
     });
     if (answer) onDone(answer);
   };
-  return html`<${Dialog} title=${`Go back to ${moment.name}?`} onClose=${onClose}>
+  return html`<${Dialog} title=${`Roll back to ${moment.name}?`} onClose=${onClose}>
     <form onSubmit=${go}>
       ${moment.at && html`<p><b>${info.name}</b> becomes what it was at <${Moment} at=${moment.at} />.</p>`}
       <${Trouble} problem=${dry.problem} />
@@ -74,7 +74,7 @@ export function GoBack({ info, moment, onClose, onDone }) {
       <footer>
         <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
         <button class="danger" id="go" disabled=${!dry.value || busy}>
-          ${busy ? "Going back …" : problem?.open ? "Ask again" : "Go back"}</button>
+          ${busy ? "Rolling back …" : problem?.open ? "Ask again" : "Roll back"}</button>
       </footer>
     </form>
   <//>`;

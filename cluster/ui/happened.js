@@ -10,8 +10,8 @@ import { Undone } from "./selective.js";
 import { takeBack, wouldTakeBack } from "./takeback.js";
 
 const SHOWN = 50, MOST = 1000;
-const KINDS = [["all", "Everything"], ["back", "Went back"], ["trouble", "Trouble"]];
-const MARKS = { open: "under way", done: "done", back: "went back", trouble: "trouble" };
+const KINDS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Trouble"]];
+const MARKS = { open: "under way", done: "done", back: "rolled back", trouble: "trouble" };
 const TELLING = /^(route|update|rollback|space|kv|member|node|leader)\./;
 
 const time = (at) => new Date(at).toLocaleTimeString("en-GB");
@@ -63,7 +63,7 @@ function Row({ one, now, onBack }) {
         <ol>${one.steps.map((step) => html`<li><time>${time(step.at)}</time> ${step.what}
           ${step.by && html`<span class="dim"> by ${step.by}</span>`}</li>`)}</ol></details>`}
     </div>
-    ${onBack && html`<${Action} onClick=${() => onBack(one)}>Take it back …<//>`}
+    ${onBack && html`<${Action} onClick=${() => onBack(one)}>${one.undo ? "Undo …" : "Roll back …"}<//>`}
     ${one.kind === "deletion" && html`<${BringBack} one=${one} />`}
   </li>`;
 }
@@ -71,13 +71,14 @@ function Row({ one, now, onBack }) {
 /** Asks before all spaces of an update or a rollback, and its route, become what they were before it. */
 function TakeBack({ one, onClose }) {
   const [busy, problem, run] = useChange();
+  const verb = one.undo ? "Undo" : "Roll back";
   const dry = useLoad((signal) => wouldTakeBack(one, signal), [one.update, one.undo]);
   const go = async (event) => {
     event.preventDefault();
-    const reason = new FormData(event.currentTarget).get("reason").trim() || "taken back";
+    const reason = new FormData(event.currentTarget).get("reason").trim() || "rolled back";
     if (await run((headers) => takeBack(dry.value.asked, reason, headers))) onClose();
   };
-  return html`<${Dialog} title=${`Take back “${one.what}”?`} onClose=${onClose}>
+  return html`<${Dialog} title=${`${verb} “${one.what}”?`} onClose=${onClose}>
     <form onSubmit=${go}>
       <ul class="facts">
         <li>It is over <b>${many(one.spaces, "space")}</b>. Each that changed becomes what it was before, at ${timeAndDay(one.began, clock.now())}.</li>
@@ -92,7 +93,7 @@ function TakeBack({ one, onClose }) {
       <footer>
         <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
         <button class="danger" disabled=${busy || !dry.value}>
-          ${busy ? "Going back …" : problem?.open ? "Ask again" : "Take it back"}</button>
+          ${busy ? "Rolling back …" : problem?.open ? "Ask again" : verb}</button>
       </footer>
     </form>
   <//>`;

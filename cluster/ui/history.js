@@ -59,6 +59,9 @@ export function useHistory(space) {
     const whole = held.current.known.size === 0 || held.current.known.size > KNOWN_MAX;
     const top = whole ? oldest : Math.max(oldest, ...held.current.known.keys());
     take(await between(space, top, info.lvc, whole ? SAMPLES : FRESH, signal), { whole, oldest });
+    // Where the writer changes between two samples, each load looks closer, until the version is known.
+    const gaps = handovers(held.current.known, oldest, info.lvc).filter(([a, b]) => b.lvc - a.lvc > 1).slice(0, FEW);
+    take((await Promise.all(gaps.map(([a, b]) => between(space, a.lvc, b.lvc - 1, NEAR, signal)))).flat(), { oldest });
     if (held.current.marked !== heard.current) {
       const marked = heard.current, marks = await marksOf(space, signal);
       held.current = { ...held.current, marks, marked };
@@ -99,8 +102,8 @@ function turns(known, rollbacks, uid) {
   return [...found.values()].sort((a, b) => b.lvc - a.lvc);
 }
 
-/** Whether what is there now came by that version: not when a rollback went back over it. */
-export function lineage(turned, lvc) {
+/** The ranges of versions that led to `lvc`, without those that a rollback undid. Each begins with a rollback, or 0. */
+function living(turned, lvc) {
   const spans = [];
   let top = lvc;
   for (const turn of turned) {
@@ -108,9 +111,18 @@ export function lineage(turned, lvc) {
     spans.push([turn.lvc, top]);
     top = turn.to_lvc;
   }
-  spans.push([0, top]);
+  return [...spans, [0, top]];
+}
+
+/** Whether what is there now came by that version: not when a rollback went back over it. */
+export function lineage(turned, lvc) {
+  const spans = living(turned, lvc);
   return (one) => spans.some(([from, to]) => from <= one && one <= to);
 }
+
+/** How many writes led from the version `since` to `lvc`. */
+export const writesSince = (turned, lvc, since) =>
+  living(turned, lvc).reduce((sum, [from, to]) => sum + Math.max(0, to - Math.max(from, since)), 0);
 
 /** The newest version that was there at a time (ms), as far as samples know. */
 export function versionAt(known, atMs) {
@@ -143,7 +155,7 @@ const mark = (kind, lvc, at, ref, one) => ({ kind, lvc, at, ref, one, key: `${ki
 
 /**
  * All that happened as rows `{kind, lvc, at, ref, one}`, newest first. `ref` names the state for `?at=` of the API, null
- * where it is not kept any more. Of many writes in a row there is one `{kind: "writes", count}` that stands for the last.
+ * where it is not kept any more. Of many writes of one program there is one `{kind: "writes", count}` that stands for the last.
  */
 export function rows({ info, known, snapshots, updates, turned, earliest }) {
   const end = info.undo_from_lvc;
@@ -177,8 +189,24 @@ function withWrites(marked, known, info) {
   return found;
 }
 
-/** The versions after `from` up to `to`: each of them where they are few. */
+/** Who wrote a version. Not its address: one program runs on many machines. */
+const writer = ({ by, program }) => JSON.stringify([by, program]);
+
+/** Pairs of neighbours among the known writes after `from` up to `to` whose writers differ, newest first. */
+function handovers(known, from, to) {
+  const sorted = [...known.values()].filter(({ lvc, kind }) => from < lvc && lvc <= to && kind !== "rollback")
+    .sort((a, b) => b.lvc - a.lvc);
+  return sorted.slice(1).map((older, at) => [older, sorted[at]]).filter(([a, b]) => writer(a) !== writer(b));
+}
+
+/** The versions after `from` up to `to`. A new row begins where another program wrote, so that a deploy shows. */
 function writes(known, from, to) {
+  const ends = [to, ...handovers(known, from, to).map(([older]) => older.lvc), from];
+  return ends.slice(1).flatMap((start, at) => folded(known, start, ends[at]));
+}
+
+/** The versions after `from` up to `to` as one row, or each of them where they are few. */
+function folded(known, from, to) {
   const few = to - from <= FEW;
   const found = [];
   for (let lvc = to; lvc > (few ? from : to - 1); lvc--) {

@@ -35,7 +35,7 @@ function Key({ entry, again }) {
       <td>${one.value !== null && (sure === one
         ? html`<div class="buttons"><${Sure} text="Write that again?" go="Write it" kind="main" busy=${busy}
             onNo=${() => setSure(null)} onGo=${go} /></div>`
-        : html`<${Action} disabled=${busy} onClick=${() => setSure(one)}>Go back to this …<//>`)}</td>
+        : html`<${Action} disabled=${busy} onClick=${() => setSure(one)}>Roll back to this …<//>`)}</td>
     </tr>`)}</tbody></table></div>`}
   </section>`;
 }

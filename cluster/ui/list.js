@@ -11,6 +11,8 @@ const WORDS = {
   snapshot: ({ one }) => [
     one.label ? `@${one.label}` : `snapshot ${one.id}`,
     REASONS[one.reason] ?? one.reason.replace("_", " "),
+    one.base ? `${one.kind}: ${many(one.dirty_pages, "page")} changed since snapshot ${one.base}`
+      : `${one.kind}: ${many(one.pages, "page")}`,
   ],
   rollback: ({ one }) => [
     one.to_lvc === one.lvc - 1 ? "replaced" : `back to version ${one.to_lvc}`,
@@ -20,8 +22,11 @@ const WORDS = {
   update: ({ one }) => [`update ${one.label}`, one.state],
   oldest: ({ lvc }) => [`version ${lvc}`, lvc ? "each change since" : "the empty space"],
   earliest: () => ["earlier states", "not each of them"],
-  writes: ({ one, count, lvc }) =>
-    count > 1 ? [many(count, "write"), `up to version ${lvc}`] : [`version ${lvc}`, one.at ? size(one.bytes) : "", author(one) && `by ${author(one)}`],
+  writes: ({ one, count, lvc }) => [
+    count > 1 ? many(count, "write") : `version ${lvc}`,
+    count > 1 ? `up to version ${lvc}` : one.at ? size(one.bytes) : "",
+    author(one) && `by ${author(one)}`,
+  ],
 };
 
 /** Whether the row stands for that moment, alone or with others. */

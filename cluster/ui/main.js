@@ -62,7 +62,7 @@ function SignIn({ why }) {
     ${why && html`<p class="trouble" role="alert">${why}</p>`}
     <button class="main">Open</button>
     <p class="dim">It stays in this tab and is forgotten with it. With role <code>read</code> you can look, with${" "}
-      <code>write</code> go back.</p>
+      <code>write</code> roll back.</p>
   </form></main>`;
 }
 

@@ -57,7 +57,7 @@ function Route({ route, updates, again }) {
     steps: weighted(route, weight, percent),
   });
   const goBack = () => setSure({
-    text: `Go back to the rules of ${back}?`, go: "Go back now", kind: "danger", reason: "rolled back",
+    text: `Roll back to the rules of ${back}?`, go: "Roll back now", kind: "danger", reason: "rolled back",
     steps: wentBack(route),
   });
   return html`<section class="route" aria-label=${service}>
@@ -67,7 +67,7 @@ function Route({ route, updates, again }) {
       ${free && html`<div class="buttons">${sure
         ? html`<${Sure} ...${sure} busy=${busy} onNo=${() => setSure(null)} onGo=${go} />`
         : html`
-          ${back && html`<${Action} kind="danger" disabled=${busy} onClick=${goBack}>Go back to ${back} …<//>`}
+          ${back && html`<${Action} kind="danger" disabled=${busy} onClick=${goBack}>Roll back to ${back} …<//>`}
           ${weights.length === 1 && html`
             <${Action} kind="main" disabled=${busy} onClick=${promote}>Promote ${weights[0].target} …<//>`}`}
       </div>`}
@@ -92,7 +92,7 @@ function Route({ route, updates, again }) {
           <td>${rules.default}</td></tr>
       </tbody>
     </table></div>
-    ${spaces && !release && html`<p class="dim">Spaces move with this route. To go back with their state, see${" "}
+    ${spaces && !release && html`<p class="dim">Spaces move with this route. To roll back with their state, see${" "}
       <a href="#/happened">what happened</a>; without it use <code>lastgood route rollback ${service}</code>.</p>`}
   </section>`;
 }

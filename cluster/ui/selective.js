@@ -55,12 +55,12 @@ function DryRun({ found, asked }) {
 }
 
 const told = ({ changed, made, restored, spaces, without = [] }, { only, where }) =>
-  made || restored ? `${many(changed, "space")} went back. Deleted, as made since: ${count(made)}. Restored: ${count(restored)}.`
-  : !changed ? `Nothing was taken back: ${without.length ? "no space that matches has a good state"
+  made || restored ? `${many(changed, "space")} rolled back. Deleted, as made since: ${count(made)}. Restored: ${count(restored)}.`
+  : !changed ? `Nothing was rolled back: ${without.length ? "no space that matches has a good state"
     : where ? "no space matches" : "it is as it was then"}.`
-  : !spaces ? `${many(changed, "space")} went back.`
-  : only ? `${only} taken back in ${many(changed, "space")}, nothing else changed.`
-  : `${many(changed, "space")} went back, no other was touched.`;
+  : !spaces ? `${many(changed, "space")} rolled back.`
+  : only ? `${only} rolled back in ${many(changed, "space")}, nothing else changed.`
+  : `${many(changed, "space")} rolled back, no other was touched.`;
 
 /**
  * Of the spaces below `prefix`, or of these `names`. `since`: the moment that is offered to go back to. `by`: whose changes are
@@ -93,13 +93,13 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
     if (found) setDry({ asked: { ...asked, ...(timeOf(found) && { to: found.to }) }, found });
   };
   if (done) {
-    return html`<${Dialog} title="Take back" onClose=${onClose}>
+    return html`<${Dialog} title="Roll back" onClose=${onClose}>
       <p class="good" role="status" id="taken-back">${told(done, dry.asked)}</p>
       ${done.undo && html`<p><a href="#/happened" onClick=${onClose}>What happened</a> has the way back.</p>`}
       <footer><button type="button" onClick=${onClose}>Close</button></footer>
     <//>`;
   }
-  return html`<${Dialog} title="Take back" onClose=${onClose}>
+  return html`<${Dialog} title="Roll back" onClose=${onClose}>
     <form onSubmit=${go}>
       <fieldset disabled=${busy || (dry && problem?.open)} onInput=${() => setDry(null)}>
         ${names ? html`<p>Of the <b>${many(names.length, "space")}</b> that you searched for:</p>`
@@ -109,7 +109,7 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
         <label>Only this part of them <input name="only" autocomplete="off" spellcheck=${false} placeholder="gold: all else keeps what was changed since" /></label>
         <label>Only spaces that this program or token has changed since <input name="by" defaultValue=${by} list=${list} autocomplete="off" />
           <datalist id=${list}>${authors.map((one) => html`<option value=${one.program ?? one.by} />`)}</datalist></label>
-        <div class="back" role="group" aria-label="Go back to">
+        <div class="back" role="group" aria-label="Roll back to">
           <label><input type="radio" name="back" checked=${!!toGood} disabled=${!where.trim()} onChange=${() => setPicked("good")} />${" "}
             each to its own last good state</label>
           <label><input type="radio" name="back" checked=${!toGood} onChange=${() => setPicked("time")} /> all to${" "}
@@ -124,7 +124,7 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
         <${Cancel} sent=${dry && (busy || problem?.open)} onClose=${onClose} />
         ${dry ? html`<button class="danger" id="go" key="go" disabled=${busy || !(dry.found.changed || dry.found.made || dry.found.restored)}>
             ${busy ? "Taking back …" : problem?.open ? "Ask again"
-              : dry.found.made || dry.found.restored ? "Take back" : `Take back in ${many(dry.found.changed, "space")}`}</button>`
+              : dry.found.made || dry.found.restored ? "Roll back" : `Roll back in ${many(dry.found.changed, "space")}`}</button>`
           : html`<button class="main" key="look" disabled=${busy}>${busy ? "Looking …" : "Show what would change"}</button>`}
       </footer>
     </form>

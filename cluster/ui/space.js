@@ -2,10 +2,10 @@
 import { html, useEffect, useState } from "./html.js";
 import { get, may, spacePath } from "./session.js";
 import { clock, useLoad } from "./store.js";
-import { duration, many, momentText, size } from "./format.js";
+import { count, duration, many, momentText, size } from "./format.js";
 import { Content } from "./content.js";
 import { GoBack } from "./goback.js";
-import { lineage, momentOf, rows, useHistory, versionAt } from "./history.js";
+import { lineage, momentOf, rows, useHistory, versionAt, writesSince } from "./history.js";
 import { List } from "./list.js";
 import { Action, Moment, Trouble, Waiting } from "./parts.js";
 import { TakeSnapshot } from "./snapshot.js";
@@ -53,6 +53,7 @@ export function Space({ name, at, go }) {
       <span class="space"></span>
       <${TakeSnapshot} space=${name} />
     </header>
+    <${Dirty} ...${value} />
     <${Trouble} problem=${problem} />
     ${openUpdates(value.updates).map((one) => html`<${UpdateRow} key=${one.id} update=${one} />`)}
     ${done && html`<${Done} info=${info} ...${done} onClose=${() => setDone(null)} />`}
@@ -72,13 +73,26 @@ export function Space({ name, at, go }) {
           ${picked
             ? html`<${Picked} moment=${picked} onNow=${() => pick(null)} onBack=${() => setAsking(picked)} />`
             : html`<h2>Now</h2><span class="dim">${gone?.other ? gone.message : gone ? "The moment that you picked is not kept any more."
-              : "Pick a moment above or in the list to compare it, and to go back."}</span>`}
+              : "Pick a moment above or in the list to compare it, and to roll back."}</span>`}
         </header>
         <${Content} key=${picked?.ref ?? "live"} space=${name} at=${picked?.ref ?? "live"} lvc=${info.lvc}
           length=${picked ? picked.bytes : info.size} />
       </div>
     </div>
     ${asking && html`<${GoBack} info=${info} moment=${asking} onClose=${() => setAsking(null)} onDone=${back} />`}`;
+}
+
+/** The counters that make the next baseline due, beside their thresholds. */
+function Dirty({ info, snapshots, turned }) {
+  const { baseline, policy } = info;
+  if (!baseline) return html`<p class="dim" id="dirty">No baseline yet: automatic snapshots begin after the first snapshot.</p>`;
+  const percent = (share) => `${Math.round(100 * share)} %`;
+  const kept = snapshots.find((one) => one.id === baseline);
+  return html`<p class="dim" id="dirty">Since the baseline, snapshot ${baseline}:${" "}
+    ${count(info.baseline_dirty_pages)} of ${many(info.pages, "page")} changed (${percent(info.dirty_ratio)})${
+    kept && ` in ${many(writesSince(turned, info.lvc, kept.lvc), "version")}`}.${" "}
+    The next is due at ${percent(policy.dirty_ratio)} and at least ${many(policy.dirty_pages_min, "page")},${" "}
+    or at ${many(policy.lvc_delta, "version")}.</p>`;
 }
 
 /** As `momentOf` has them, with what was `asked`. */
@@ -124,7 +138,7 @@ function Picked({ moment, onNow, onBack }) {
     <span class="space"></span>
     ${!may("write") && html`<span class="dim">This token only reads.</span>`}
     <button type="button" onClick=${onNow}>Now</button>
-    <${Action} kind="main" id="go-back" onClick=${onBack}>Go back here …<//>`;
+    <${Action} kind="main" id="go-back" onClick=${onBack}>Roll back to here …<//>`;
 }
 
 function Done({ info, answer, moment, onClose }) {

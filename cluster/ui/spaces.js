@@ -69,7 +69,7 @@ export function Spaces({ prefix = "", text = prefix, sort = "name", from = 0, go
       </form>
       ${value?.count > 0 && html`<span class="dim">${many(value.count, "space")}${
         value.count > value.spaces.length && last > first && `, these are ${count(first + 1)} to ${count(last)}`}</span>
-        <${Action} disabled=${busy} onClick=${async () => setAsking(await run(() => chosen(text)))}>Take back …<//>`}
+        <${Action} disabled=${busy} onClick=${async () => setAsking(await run(() => chosen(text)))}>Roll back …<//>`}
     </header>
     <${Waiting} value=${value} problem=${problem} />
     <${Trouble} problem=${refused} />

@@ -46,9 +46,9 @@ export function UpdateRow({ update }) {
     </div>
     <div class="buttons">${ofFleet
       ? html`<span>Over all clusters: <code>lastgood update confirm ${update.id}</code>, or <code>abort</code></span>`
-      : sure ? html`<${Sure} text=${`Take all of it back to before ${update.label}?`} go="Go back now" kind="danger" busy=${busy}
+      : sure ? html`<${Sure} text=${`Roll all of it back to before ${update.label}?`} go="Roll back now" kind="danger" busy=${busy}
           onNo=${() => setSure(false)} onGo=${() => end("abort")} />`
-      : html`<${Action} kind="danger" disabled=${busy} onClick=${() => setSure(true)}>${release ? "Take it back …" : "Abort …"}<//>
+      : html`<${Action} kind="danger" disabled=${busy} onClick=${() => setSure(true)}>${release ? "Roll back …" : "Abort …"}<//>
           ${!release && html`<${Action} kind="main" disabled=${busy} onClick=${() => end("confirm")}>Confirm<//>`}`}
     </div>
     <${Trouble} problem=${problem} />

@@ -134,12 +134,32 @@ async def test_a_space_goes_back_to_before_its_undo_window_by_clicks(page, endpo
             await asyncio.sleep(1.1)  # one state of a second is kept
         await sign_in(page, endpoint, "write", "/#/spaces/cellar")
         await page.click(".history li:last-child a")
-        await page.until(shown("Go back here"))
+        await page.until(shown("Roll back to here"))
         await page.click("#go-back")
         await page.until("document.querySelector('#dry-run')?.innerText.includes('1 field would change: /bottles')")
         await page.click("#go")
         await page.until("!!document.querySelector('#done')")
         assert await room.load() == {"bottles": 0}
+
+
+async def test_a_space_shows_its_snapshots_counters_and_who_wrote(page, endpoint):
+    for program, saves in (("game 1.0", 20), ("game 2.0", 9)):
+        async with lastgood.connect(endpoint, token=TOKENS["write"], program=program) as store:
+            room = await store.space("porch", create=True)
+            if program == "game 1.0":
+                await room.write(0, bytes(range(256)) * 160)
+                await room.snapshot()
+                await room.write(0, b"x")
+                await room.snapshot()
+            for _ in range(saves):
+                await room.write(5_000, b"y")
+    await sign_in(page, endpoint, "read", "/#/spaces/porch")
+    await page.until(shown("snapshot 1: 2 of 10 pages changed (20 %) in 30 versions. The next is due at 15 %"))
+    rows = await page.value("[...document.querySelectorAll('.history li')].map((row) => row.innerText)")
+    wanted = [("9 writes", "game 2.0"), ("20 writes", "game 1.0"), ("incremental: 1 page changed since snapshot 1",)]
+    for row, texts in zip(rows[1:4], wanted, strict=True):
+        assert all(text in row for text in texts), rows
+    assert any("full: 10 pages" in row for row in rows)
 
 
 async def test_open_updates_are_ended_by_clicks(page, endpoint):
@@ -149,7 +169,7 @@ async def test_open_updates_are_ended_by_clicks(page, endpoint):
         await sign_in(page, endpoint, "write", "/#/cluster")
         for label, state, clicks, outcome in (
             (f"v1 {MARKUP}", "second", ["Confirm"], "confirmed"),
-            ("v2", "third", ["Abort …", "Go back now"], "aborted"),
+            ("v2", "third", ["Abort …", "Roll back now"], "aborted"),
         ):
             update = await store.updates.open([room.name], label=label, deadline_s=600)
             await room.save(state)
@@ -193,7 +213,7 @@ async def test_users_move_promoted_and_back_by_clicks(page, endpoint):
         for text in ("Promote v2 …", "Promote now"):
             await press_button(page, text)
         await moved(store.routes, "shop", replace(begun, default="v2", weights=()))
-        for text in ("Go back to v1 …", "Go back now"):
+        for text in ("Roll back to v1 …", "Roll back now"):
             await press_button(page, text)
         await moved(store.routes, "shop", first)
 
@@ -217,7 +237,7 @@ async def test_a_release_moves_its_route_alone_and_is_taken_back_by_clicks(page,
         await page.until("document.querySelector('section[aria-label=hall] a')?.innerText === 'hall-1'")
         await page.until("document.querySelector('section[aria-label=hall] td progress').value === 100")
         assert not await page.value("document.querySelector('section[aria-label=hall] [aria-label^=Share] button')")
-        for text in ("Pause", "Go on", "Pause", "Take it back …", "Go back now"):
+        for text in ("Pause", "Go on", "Pause", "Roll back …", "Roll back now"):
             await press_button(page, text)
         with pytest.raises(lastgood.UpdateRolledBack):
             await release
@@ -312,7 +332,7 @@ async def test_only_what_is_bad_is_taken_back_by_clicks(page, endpoint):
         await page.until(shown("15 changes in 12 of 12 spaces"))
         names = "[...document.querySelectorAll('.changed tbody th a')].map(one => one.innerText)"
         assert await page.value(names) == [pit.name for pit in pits]
-        await press_button(page, "Take back …")
+        await press_button(page, "Roll back …")
         await page.type("dialog[open] input[name=where]", "gold < 0")
         await page.type("input[name=only]", "gold")
         await press_button(page, "Show what would change")
@@ -326,7 +346,7 @@ async def test_only_what_is_bad_is_taken_back_by_clicks(page, endpoint):
         await page.type("input[name=reason]", f"no debts {MARKUP}")
         await page.click("#go")
         await page.until(
-            "document.querySelector('#taken-back')?.innerText === 'gold taken back in 3 spaces, nothing else changed.'"
+            "document.querySelector('#taken-back')?.innerText === 'gold rolled back in 3 spaces, nothing else changed.'"
         )
         wanted = [{"gold": 17, "chat": [MARKUP]}] * 3 + [{"gold": 17, "chat": []}] * 9
         assert [await (await old.space(pit.name)).load() for pit in pits] == wanted
@@ -338,12 +358,12 @@ async def test_only_what_is_bad_is_taken_back_by_clicks(page, endpoint):
             await (await new.space(pit.name)).save({"gold": -2, "chat": []})
         await page.value("location.hash = '#/spaces?text=it-'")  # in their names, and not how they begin
         await page.until(shown("12 spaces"))
-        await press_button(page, "Take back …")
+        await press_button(page, "Roll back …")
         await page.type("dialog[open] input[name=where]", "gold < 0")
         await press_button(page, "Show what would change")
         await page.click("#go")
         await page.until(
-            "document.querySelector('#taken-back')?.innerText === '2 spaces went back, no other was touched.'"
+            "document.querySelector('#taken-back')?.innerText === '2 spaces rolled back, no other was touched.'"
         )
         assert [await (await old.space(pit.name)).load() for pit in pits] == wanted
     assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
@@ -362,7 +382,7 @@ async def test_the_button_goes_back_to_the_moment_that_was_shown(page, endpoint)
         await page.type("input[name=prefix]", "all")
         await press_button(page, "Show changes")
         await page.until(shown("1 change in 1 of 3 spaces"))
-        for text in ("Take back …", "Show what would change"):
+        for text in ("Roll back …", "Show what would change"):
             await press_button(page, text)
         assert await page.until("document.querySelector('#dry-run time').dateTime") == since
 
@@ -379,7 +399,7 @@ async def test_the_button_goes_back_to_the_moment_that_was_shown(page, endpoint)
         await store.space("ally-4", create=True)
         await page.click("#go")
         told = await page.until("document.querySelector('#taken-back').innerText")
-        assert told == "0 spaces went back. Deleted, as made since: 1. Restored: 0."
+        assert told == "0 spaces rolled back. Deleted, as made since: 1. Restored: 0."
 
 
 async def test_the_space_that_a_line_tells_of_is_brought_back(page, endpoint):
@@ -414,12 +434,12 @@ async def test_no_step_of_a_fleet_is_ended_or_undone_in_one_cluster(page, tmp_pa
                 await page.until(shown(f"lastgood update confirm {update.id}"))
                 assert not await page.value(shown("Confirm"))
             await store.updates.confirm(update)
-            await press_button(page, "Take it back …")
+            await press_button(page, "Roll back …")
             await page.until(shown(f"lastgood rollback --update {update.id} --keep-new"))
             await press_button(page, "Cancel")
             done = await store.rollback(update=update.id, keep_new=True)
             await page.until(shown("taken back later"))
-            await press_button(page, "Take it back …")
+            await press_button(page, "Undo …")
             await page.until(shown(f"lastgood rollback {done.undo}"))
             assert await page.value("document.querySelector('dialog button.danger').disabled")
 
@@ -468,7 +488,7 @@ async def test_a_key_goes_back_to_what_it_was(page, endpoint):
         await sign_in(page, endpoint, "write", "/#/keys")
         await page.click("a[href$='at=colour']")
         await page.until(shown(MARKUP))
-        for text in ("Go back to this …", "Write it"):
+        for text in ("Roll back to this …", "Write it"):
             await press_button(page, text)
         async with asyncio.timeout(browser.WAIT_S):
             while (await store.kv.get("colour")).value != MARKUP.encode():
