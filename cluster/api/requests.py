@@ -11,6 +11,7 @@ import re
 import reprlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from difflib import get_close_matches
 from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
 from urllib.parse import unquote, unquote_plus
@@ -213,7 +214,8 @@ class _Node:
         self.methods: dict[str, tuple[Operation, tuple[str, ...]]] = {}
 
 
-_NO_RESOURCE: Final = "there is no resource {}: /openapi.json lists them, and /ui/ is for browsers"
+# Last segments of paths that other stores have, and ours for the same.
+_GUESSES: Final = {"status": "cluster", "nodes": "cluster", "members": "cluster", "health": "readyz", "rooms": "spaces"}
 
 
 class Router:
@@ -221,7 +223,9 @@ class Router:
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         self._root = _Node()
+        self._by_last_segment: dict[str, list[Operation]] = {}
         for operation in operations:
+            self._by_last_segment.setdefault(operation.path.rpartition("/")[2], []).append(operation)
             self._add(operation)
 
     def _add(self, operation: Operation) -> None:
@@ -238,6 +242,18 @@ class Router:
                 node = node.named.setdefault(segment, _Node())
         node.methods[operation.method] = (operation, tuple(names))
 
+    def _guess(self, method: str, path: str) -> str:
+        """Names the routes of that method that end in a similar word, for an error; empty if there is none."""
+        word = path.rstrip("/").rpartition("/")[2].lower()
+        close = get_close_matches(word, [*_GUESSES, *self._by_last_segment], n=1, cutoff=0.8)
+        meant = self._by_last_segment.get(_GUESSES.get(close[0], close[0]), []) if close else []
+        named = " or ".join(f"{method} {one.path}" for one in meant if one.method == method)
+        return f". Did you mean {named}?" if named else ""
+
+    def _no_resource(self, method: str, path: str) -> ProblemError:
+        detail = f"there is no resource {path}: /openapi.json lists them, and /ui/ is for browsers"
+        return ProblemError("not_found", detail + self._guess(method, path))
+
     def route(self, method: str, raw_path: str) -> Route:
         """Finds the operation of a path. Raises ProblemError: not_found; method_not_allowed with `Allow`; bad_request
         for a path that is not UTF-8."""
@@ -251,22 +267,20 @@ class Router:
             if following is None:
                 following = node.child
                 if following is None or not segment:
-                    raise ProblemError("not_found", _NO_RESOURCE.format(raw_path[:200]))
+                    raise self._no_resource(method, raw_path[:200])
                 values.append(segment)
             node = following
         else:
             if node.rest:  # `/v1/kv` means `/v1/kv/`
                 values.append("")
         if not node.methods:
-            raise ProblemError("not_found", _NO_RESOURCE.format(raw_path[:200]))
+            raise self._no_resource(method, raw_path[:200])
         found = node.methods.get("GET" if method == "HEAD" else method)
         if found is None:
             allowed = sorted({*node.methods, *(("HEAD",) if "GET" in node.methods else ())})
-            raise ProblemError(
-                "method_not_allowed",
-                f"{method[:40]} {raw_path[:200]}: allowed are {', '.join(allowed)}",
-                headers={"Allow": ", ".join(allowed)},
-            )
+            detail = f"{method[:40]} {raw_path[:200]}: allowed are {', '.join(allowed)}"
+            detail += self._guess(method, raw_path[:200])
+            raise ProblemError("method_not_allowed", detail, headers={"Allow": ", ".join(allowed)})
         operation, names = found
         try:
             return Route(

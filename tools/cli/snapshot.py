@@ -10,7 +10,7 @@ from msgspec import UNSET
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, first
 from lastgood_server.tools.cli.output import Output, size_text
-from lastgood_server.tools.cli.refs import LABEL, SNAPSHOT, SPACE, Duration
+from lastgood_server.tools.cli.refs import LABEL, SNAPSHOT, SPACE, SPACE_AT, Duration
 from lastgood_server.tools.cli.update import tell_on_trial
 
 
@@ -78,11 +78,15 @@ def list_(client: Client, space: str, limit: int | None) -> None:
 
 
 @snapshot.command("show", epilog="\b\nExample:\n  lastgood snapshot show room-17 @v2.3.0")
-@click.argument("space", type=SPACE)
-@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT)
+@click.argument("place", metavar="SPACE", type=SPACE_AT)
+@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
 @client_options
-def show(client: Client, space: str, ref: str) -> None:
-    """Show one snapshot."""
+def show(client: Client, place: tuple[str, str | None], ref: str | None) -> None:
+    """Show one snapshot. `room-17@2` and `room-17 2` mean the same."""
+    space, at = place
+    if (at is None) == (ref is None):
+        raise click.UsageError(f"name one snapshot, as in `{space} 2` or `{space}@2`")
+    ref = str(SNAPSHOT.convert(at or ref, None, None))
     found = client.on(space, lambda handle: handle.get_snapshot(ref))
     client.out.document(found, lambda: _show(client.out, found))
 

@@ -152,3 +152,21 @@ def test_remembering_hosts_is_bounded():
     for number in range(3000):
         assert not rule.allows_host(f"h{number}.example", None)
     assert rule.allows_host.cache_info().currsize <= 1024
+
+
+@pytest.mark.parametrize(
+    ("path", "meant"),
+    [
+        ("/v1/status", "GET /v1/cluster"),
+        ("/v1/cluster/members", "GET /v1/cluster"),
+        ("/v1/snapshots", "GET /v1/spaces/{space}/snapshots"),
+        ("/v1/spaces/a/snapshot", "GET /v1/spaces/{space}/snapshots"),
+        ("/healthz", "GET /readyz"),
+        ("/transfers/", "GET /v1/transfers"),
+        ("/v1/xyzzy", ""),
+    ],
+)
+def test_a_wrong_guess_names_the_route_that_was_meant(path: str, meant: str) -> None:
+    with pytest.raises(ProblemError) as refused:
+        Router(OPERATIONS).route("GET", path)
+    assert refused.value.answer.body["detail"].partition("Did you mean ")[2].removesuffix("?") == meant

@@ -173,6 +173,15 @@ def test_a_failed_import_names_the_lvc_to_go_back_to(run: Run, cluster: FakeClus
     assert "roll back to LVC 1" in failed.err
 
 
+def test_a_snapshot_is_named_as_a_state_is(run: Run) -> None:
+    run("space", "create", "world")
+    run("snapshot", "create", "world", "--label", "good")
+    for words in (["world", 1], ["world@1"], ["world@good"], ["world", "@good"]):
+        assert run("snapshot", "show", *words, "--json").json["id"] == 1
+    for words in (["world"], ["world@1", 2], ["world@lvc:1"]):
+        assert run("snapshot", "show", *words).code == 2
+
+
 def test_snapshots(run: Run) -> None:
     run("space", "create", "room")
     made = run("snapshot", "create", "room", "--label", "v1", "--json").json
