@@ -37,6 +37,7 @@ class About(msgspec.Struct, frozen=True):
     lvc: int
     epoch: int
     index: int  # index of the last applied log entry
+    uid: int | None = None  # after a write; HTTP then sends the `ETag` for the next one
 
 
 class Answer(msgspec.Struct):

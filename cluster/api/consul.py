@@ -64,18 +64,23 @@ def translate(asked: Request) -> ListKeys | PostKeys:
     if isinstance(asked, GetKv):
         return _list(asked)
     if isinstance(asked, PutTxn):
-        return PostKeys(steps=_steps(asked.data))
+        steps = _steps(asked.data)
+        changes = any(step.verb in _WRITING for step in steps)  # only then is there something to do once
+        return PostKeys(steps=steps, idempotency_key=asked.idempotency_key if changes else None)
     if isinstance(asked, PutKv):
         if asked.acquire is not None or asked.release is not None:
             raise _refused(501, _NO_LOCKS)
         verb: Verb = "set" if asked.cas is None else "cas"
-        return PostKeys(steps=[KeyStep(verb, asked.key, asked.data, asked.flags, asked.cas or 0)])
+        return PostKeys(
+            steps=[KeyStep(verb, asked.key, asked.data, asked.flags, asked.cas or 0)],
+            idempotency_key=asked.idempotency_key,
+        )
     if not isinstance(asked, DeleteKv):
         raise TypeError(type(asked).__name__)
     if asked.recurse is not None and asked.cas is not None:
         raise ProblemError("bad_request", "recurse and cas: at most one of them")
     verb = "delete-tree" if asked.recurse is not None else "delete" if asked.cas is None else "delete-cas"
-    return PostKeys(steps=[KeyStep(verb, asked.key, index=asked.cas or 0)])
+    return PostKeys(steps=[KeyStep(verb, asked.key, index=asked.cas or 0)], idempotency_key=asked.idempotency_key)
 
 
 def writes(asked: PostKeys) -> bool:
@@ -199,7 +204,12 @@ def _told(answer: Answer, asked: ConsulRequest, said: tuple[int, Any]) -> Answer
     """Answers a change with `said`. A refusal is passed on, unless it only means that a condition failed."""
     if answer.status != 200 and not (is_problem(answer.body) and "failed" in answer.body):
         return plain(answer)
-    return Answer(said[0], _json(said[1], asked), dict(JSON))
+    return Answer(
+        said[0],
+        _json(said[1], asked),
+        dict(JSON),
+        replayed=answer.replayed or "Idempotency-Replayed" in (answer.headers or {}),
+    )
 
 
 def _json(body: object, asked: ConsulRequest) -> bytes:

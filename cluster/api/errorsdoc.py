@@ -24,12 +24,14 @@ ADVICE: Final[dict[str, str]] = {
     "gone": "Start again from the present: what was asked for is no longer kept, or the session has ended.",
     "outside_window": "Choose an LVC from `oldest_lvc` to `newest_lvc`, or a snapshot; of keys an index from "
     "`oldest_index` on.",
-    "precondition_failed": "Read again for the present `ETag`.",
+    "precondition_failed": "Load the state again, and never send the old one with a newer `ETag`. With the member "
+    "`epoch` the space was rolled back: drop your state. Without it another client has saved: make your change again.",
     "too_large": "Send or ask for less at once; `detail` names the limit.",
     "unsupported_media_type": "Send `application/json`, uncompressed; a transaction may be `application/msgpack`.",
     "range_not_satisfiable": "Ask within the size, which `Content-Range` tells.",
     "wrong_cluster": "Correct the endpoints, or make a new client: this one has worked with another cluster. Clients "
     "follow by themselves only to a cluster that `lastgood recover` made of theirs.",
+    "precondition_required": "Send the `ETag` of your last load or save as `If-Match`.",
     "rate_limited": "Wait as `Retry-After` says, then send again with fewer requests open.",
     "internal": "Look into the node's log; read the state before you repeat a change.",
     "no_leader": "Wait as `Retry-After` says, or ask another node.",

@@ -84,6 +84,9 @@ if TYPE_CHECKING:
 POLL_MS_MAX: Final = 50_000  # a longer poll is answered after this time, because proxies give up after a minute
 # Limit for a message of the forwarder, with some reserve.
 FORWARDED_MESSAGE_BYTES_MAX: Final = 2 * STREAM_MESSAGE_BYTES_MAX
+CONDITIONS: Final = ("If-Match", "If-None-Match")
+# They store nothing, so they accept the idempotency key that a client sends with every POST, and ignore it.
+HARMLESS_TWICE: Final = frozenset({"holdUpdate", "holdSpaceUpdate", "postSql"})
 
 _log = get_log("cluster.api.http")
 
@@ -334,7 +337,7 @@ class Api:
         binder = BINDERS[operation.id]
         also: dict[str, Any] = {}
         if operation.method != "GET":
-            for name in ("If-Match", "If-None-Match", "Idempotency-Key"):
+            for name in CONDITIONS if operation.id in HARMLESS_TWICE else (*CONDITIONS, "Idempotency-Key"):
                 # A client that sends a condition or a key relies on it, so it must not be ignored.
                 if name in request.headers and name not in operation.headers.values():
                     instead = "; send the ETag of a GET as If-Match" if "If-Match" in operation.headers.values() else ""

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from lastgood.answers import Written
 from lastgood.api import OPERATIONS, cluster, consul, events, keys, routes, snapshots, spaces, states, updates
 from lastgood.api.meanings import about, meanings
 from lastgood.api.operation import (
@@ -25,6 +26,12 @@ from lastgood_server.cluster.api.requests import BINDERS, JSON, MSGPACK
 API_VERSION: Final = "1.0.0"
 # Codes that any operation may answer.
 ALWAYS: Final = ("bad_request", "forbidden", "too_large", "rate_limited", "internal")
+VERSION_HEADERS: Final = {
+    "X-Lastgood-LVC": "Version of the space that the answer is about.",
+    "X-Lastgood-Epoch": "Epoch of that version. Each rollback begins a new one.",
+    "X-Lastgood-Index": "Index of the last log entry that the answering node had applied.",
+}
+WITHOUT_VERSION: Final = frozenset({"deleteSpace", "deleteCopy", "takeTurn"})
 _TEMPLATE: Final = "#/components/schemas/{name}"
 _BINARY: Final[dict[str, Any]] = {"type": "string", "format": "binary"}
 _STRUCTS: Final[dict[str, type[msgspec.Struct]]] = {
@@ -51,7 +58,7 @@ Limits: JSON bodies {JSON_BYTES_MAX} bytes, data of one PUT {DATA_BYTES_MAX}, on
 `args` its parameters and body members together, binary as bin) and answers arrays of `[id, status, body]`, in any
 order; at most {STREAM_OPEN_MAX} open requests and {STREAM_MESSAGE_BYTES_MAX} bytes a message. There a changing
 operation may carry `session`, `seq` and `ack` instead of `idempotency_key`. Reads of bytes answer
-`{{data, offset, size, lvc, epoch, index, uid, etag}}` on it."""
+`{{data, offset, size, lvc, epoch, index, uid, etag}}` on it; those of the present also `settled`."""
 
 
 @cache
@@ -246,8 +253,14 @@ def _success(row: Operation, status: int, schema_of: dict[str, Any]) -> dict[str
     if row.content == "events" and status == 200:
         described["content"]["text/event-stream"] = {"schema": {"type": "string"}}
     headers: dict[str, Any] = {}
-    if row.content == "bytes":
+    if row.content == "bytes" or row.id in ("getState", "diffState"):
         headers["ETag"] = _header("Version of the bytes, for `If-Match` and `If-None-Match`.")
+    elif row.answer is Written:
+        headers["ETag"] = _header("Version that this write made, for `If-Match` of the next one.")
+    if "{space}" in row.path and row.id not in WITHOUT_VERSION:
+        headers |= {name: _header(text, "integer") for name, text in VERSION_HEADERS.items()}
+    if "idempotency_key" in row.members:
+        headers["Idempotency-Replayed"] = _header("`true` if this is the answer to an earlier request with the key.")
     if row.paged:
         headers["Link"] = _header('URL of the next page, with rel="next".')
     if headers:

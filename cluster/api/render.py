@@ -22,6 +22,7 @@ from lastgood_server.cluster.answer import (
     FallenBehind,
     is_problem,
 )
+from lastgood_server.cluster.service.ranges import live_etag
 from lastgood_server.cluster.telemetry.logs import get_log
 
 JSON_TYPE: Final = "application/json"
@@ -52,6 +53,8 @@ def _tell_about(headers: dict[str, str], about: About) -> None:
     headers["X-Lastgood-LVC"] = str(about.lvc)
     headers["X-Lastgood-Epoch"] = str(about.epoch)
     headers["X-Lastgood-Index"] = str(about.index)
+    if about.uid is not None:
+        headers["ETag"] = live_etag(about.uid, about.epoch, about.lvc)
 
 
 def respond(answer: Answer, path: str = "", raw_query: str = "") -> web.Response:

@@ -44,6 +44,12 @@ class Answered(msgspec.Struct, array_like=True):
     code: Outcome
     body: bytes
 
+    def result(self) -> bytes:
+        """Returns the body. Raises StateRefusal if the task was refused."""
+        if self.code != "ok":
+            raise StateRefusal(self.code, self.body.decode())
+        return self.body
+
 
 class Sandbox:
     """Gives tasks to one sandboxed process, one at a time. Loop thread only; another thread waits for the answers."""
@@ -102,9 +108,7 @@ class Sandbox:
                 if late is not None:
                     late.cancel()
             self._end = loop.call_later(IDLE_S, self.close)
-        if answered.code != "ok":
-            raise StateRefusal(answered.code, answered.body.decode())
-        return answered.body
+        return answered.result()
 
     async def _started(self) -> subprocess.Popen[bytes]:
         """Starts a process and waits until it is ready. On a busy node its imports take seconds, which must not count
@@ -137,7 +141,8 @@ def _ask(process: subprocess.Popen[bytes], task: bytes, fetch: Callable[[bytes],
 
 
 def _send(into: IO[bytes], message: bytes) -> None:
-    into.write(LENGTH.pack(len(message)) + message)
+    into.write(LENGTH.pack(len(message)))
+    into.write(message)
     into.flush()
 
 
@@ -160,6 +165,18 @@ def ask_parent(offset: int, length: int) -> bytes:
     return _receive(sys.stdin.buffer)
 
 
+def attempt(work: Callable[[Any], bytes], task: Any) -> Answered:
+    """Executes a task, and answers its errors too. Raises EOFError and MemoryError, after which the process ends."""
+    try:
+        return Answered("ok", work(task))
+    except StateRefusal as refusal:
+        return Answered(refusal.code, str(refusal).encode())
+    except (EOFError, MemoryError):
+        raise
+    except Exception as error:  # our bug: must not be reported as a fault of the client's state
+        return Answered("internal", f"{type(error).__name__}: {error}".encode())
+
+
 def main(memory_bytes_max: int, tasks: Any, work: Callable[[Any], bytes]) -> None:
     """Answers tasks until the node closes stdin. `tasks`: their type. `work` executes one."""
     for limit, most in (
@@ -173,12 +190,7 @@ def main(memory_bytes_max: int, tasks: Any, work: Callable[[Any], bytes]) -> Non
     _send(sys.stdout.buffer, b"")
     while True:
         try:
-            task = decoder.decode(_receive(sys.stdin.buffer))
-            answered = Answered("ok", work(task))
-        except StateRefusal as refusal:
-            answered = Answered(refusal.code, str(refusal).encode())
+            answered = attempt(work, decoder.decode(_receive(sys.stdin.buffer)))
         except (EOFError, MemoryError):
             return
-        except Exception as error:  # our bug: must not be reported as a fault of the client's state
-            answered = Answered("internal", f"{type(error).__name__}: {error}".encode())
         _send(sys.stdout.buffer, msgspec.msgpack.encode(answered))

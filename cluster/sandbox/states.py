@@ -1,5 +1,9 @@
 """Tasks on saved states, for a sandboxed process. They get the content of a space, and answer JSON or the writes of a
-transaction."""
+transaction.
+
+The node itself decodes small states of plain values (lastgood/memento/small.py): one page of msgpack takes at most a
+millisecond, and little memory, whatever its bytes are.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +16,28 @@ from typing import Any, Final
 import msgspec
 
 from lastgood.answers import StateDiff
+from lastgood.memento import small
 from lastgood.memento.anything import ARRAY, READABLE, VALUE
 from lastgood.memento.frame import Kind, Memento, MementoError, Unsavable, looks_like_memento
+from lastgood.memento.offenders import DEPTH_MAX
 from lastgood.memento.placing import Placed, looks_placed, place, read_placed
 from lastgood.memento.plain import NO_SCHEMA, pack_plain
 from lastgood.memento.structs import encoded
 from lastgood_server.cluster.sandbox.fields import ABSENT, NoSuchField, changes, field, fitted, in_texts, json_of
-from lastgood_server.cluster.sandbox.process import StateRefusal, main
+from lastgood_server.cluster.sandbox.process import StateRefusal, attempt, main
 from lastgood_server.cluster.sandbox.sql import DATABASE, Records
 from lastgood_server.cluster.units import check_names
 from lastgood_server.node.archive.step import Back
 
 # A number that is not finite in msgpack, or bytes that look like one.
 NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+NOTHING_SAVED: Final = "nothing has been saved in this space yet"
 TRACE_S: Final = 0.5  # for one `Trace`, because other tasks wait
 TRACE_BYTES_MAX: Final = 8 << 20  # for all values together
+
+_of_json: Final = msgspec.json.Decoder().decode
+_to_json: Final = msgspec.json.Encoder().encode
+_of_msgpack: Final = msgspec.msgpack.Decoder().decode
 
 
 class Show(msgspec.Struct, tag=True):
@@ -80,11 +91,19 @@ class Traced(msgspec.Struct, array_like=True):
 Task = Show | CompareStates | Replace | Trace
 
 
-def do(task: Task) -> bytes:
+class Many(msgspec.Struct, tag=True):
+    """Task: all of these. Answers msgpack of a list with an `Answered` for each."""
+
+    tasks: list[Task]
+
+
+def do(task: Task | Many) -> bytes:
     """Executes a task. Raises StateRefusal."""
     try:
         if isinstance(task, Show):
             return json_of(field(shown_state(task.content), task.path))
+        if isinstance(task, Many):
+            return msgspec.msgpack.encode([attempt(do, one) for one in task.tasks])
         if isinstance(task, CompareStates):
             before, after = (shown_state(each) for each in (task.before, task.after))
             return msgspec.json.encode(StateDiff(*changes(before, after, task.limit)))
@@ -180,7 +199,7 @@ def parse_state(content: bytes, *, any_bytes: bool = False) -> tuple[Memento | N
 def plain_state(memento: Memento | None) -> Any:
     """Decodes a state to plain data. Raises StateRefusal if there is none, or only its own program can read it."""
     if memento is None:
-        raise StateRefusal("not_found", "nothing has been saved in this space yet")
+        raise StateRefusal("not_found", NOTHING_SAVED)
     if memento.kind not in READABLE:
         words = f"the state is of codec {memento.kind.name.lower()} ({memento.schema})"
         raise StateRefusal("unsupported_media_type", f"{words}, which only the program can read")
@@ -194,19 +213,51 @@ def shown_state(content: bytes) -> Any:
     return in_texts(state) if memento is not None and NOT_FINITE.search(memento.payload) else state
 
 
-def _replaced(task: Replace) -> bytes:
-    memento, placed = parse_state(task.content, any_bytes=True)
+def show_small(content: bytes, path: str) -> bytes | None:
+    """Does what `Show` does, for a small state of plain values. Returns None for other contents and for all errors."""
+    payload = small.payload_of(content)
+    if payload is None or NOT_FINITE.search(payload):
+        return None
     try:
-        value = msgspec.json.decode(task.json)
+        state = _of_msgpack(payload)
+        return _to_json(field(state, path) if path else state)
+    except (msgspec.MsgspecError, TypeError, ValueError, RecursionError, NoSuchField):
+        return None
+
+
+def replace_small(content: bytes, json: bytes, *, came_as_json: bool) -> bytes | None:
+    """Returns the content that `Replace` would make, if both states are small and have only the types of JSON. Returns
+    None for others and for all errors. `came_as_json`: this function has made `content`."""
+    try:
+        if content and not came_as_json:
+            payload = small.payload_of(content)
+            if payload is None or _of_json(_to_json(old := _of_msgpack(payload))) != old:
+                return None
+        return small.content_of(_parse(json), is_plain=json.count(b"[") + json.count(b"{") < DEPTH_MAX)
+    except (msgspec.MsgspecError, TypeError, ValueError, RecursionError):
+        return None
+
+
+def _parse(json: bytes) -> Any:
+    """Decodes the JSON of a new state. Raises ValueError."""
+    try:
+        value = _of_json(json)
         # A name that is there twice makes the text longer than its value. The search for it takes long, so it runs only
         # if that is likely.
-        if task.json.count(b'":') != msgspec.json.encode(value).count(b'":') or rb"\u0022" in task.json:
-            check_names(task.json.decode())
+        again = _to_json(value)
+        if again != json and (json.count(b'":') != again.count(b'":') or rb"\u0022" in json):
+            check_names(json.decode())
     except msgspec.DecodeError as error:
         if "truncated" not in str(error):
             raise
         # JavaScript writes "\ud83d" for a text that was cut within an emoji.
         raise ValueError("the JSON ends too early, or has half a character near its end") from None
+    return value
+
+
+def _replaced(task: Replace) -> bytes:
+    memento, placed = parse_state(task.content, any_bytes=True)
+    value = _parse(task.json)
     if memento is None:
         new = pack_plain(value, VALUE)
     else:
@@ -227,4 +278,4 @@ def with_state(memento: Memento, state: Any) -> Memento:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), Task, do)
+    main(int(sys.argv[1]), Task | Many, do)

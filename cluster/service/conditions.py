@@ -137,6 +137,11 @@ def tx_of_post(args: requests.PostTx, registry: Registry) -> ops.Tx:
     return _owned(tx, args.owner)
 
 
+def policy_members(policy: requests.Policy) -> dict[str, float | int | None]:
+    """Returns the settings that a request names, as the log has them: all are numbers."""
+    return {name: int(one) if isinstance(one, bool) else one for name, one in msgspec.to_builtins(policy).items()}
+
+
 def create_space(args: requests.PutSpace, source: dict[str, str] | None = None) -> ops.CreateSpaceOp:
     """Makes the operation that creates a space. `source`: replaces the snapshot that the request names."""
     if args.from_ is not None and source is None:
@@ -144,7 +149,7 @@ def create_space(args: requests.PutSpace, source: dict[str, str] | None = None) 
     return operation_of(
         ops.CreateSpaceOp,
         args,
-        policy=None if args.policy is None else msgspec.to_builtins(args.policy),
+        policy=None if args.policy is None else policy_members(args.policy),
         **(source or {}),
     )
 
@@ -362,7 +367,7 @@ def space_answer(record: SpaceRecord, notice: str | UnsetType = UNSET) -> answer
     return answer_of(
         answers.SpaceInfo,
         record,
-        policy=answer_of(answers.PolicyState, policy),
+        policy=answer_of(answers.PolicyState, policy, conditional=bool(policy.conditional)),
         notice=notice,
         owner=record.owner or None,
     )

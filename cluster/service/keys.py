@@ -5,11 +5,11 @@ A route is a group of keys that says which users get which version of a service 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from functools import lru_cache
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import lru_cache, partial
 from itertools import accumulate
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from msgspec import UNSET
 
@@ -48,8 +48,11 @@ SHOWN_BYTES_MAX: Final = STREAM_MESSAGE_BYTES_MAX - 4096  # so that the answer f
 class KeyReads:
     """Operations that read keys and routes. `waits`: clients that wait for changes of keys."""
 
-    def __init__(self, host: NodeParts, barrier: Barrier) -> None:
-        self._host = host
+    def __init__(
+        self, host: NodeParts, barrier: Barrier, sliced: Callable[[Callable[[], Iterator[Any]]], Awaitable[Any]]
+    ) -> None:
+        """`sliced`: runs a long read."""
+        self._host, self._sliced = host, sliced
         self._barrier = barrier
         self.waits = Waits(barrier, "keys", lambda question, index: self._index(question) > index, self._answer)
         host.machine.on_keys(self.waits.changed)
@@ -70,21 +73,23 @@ class KeyReads:
         self._barrier.run(args.consistency, lambda: reply(self._answer(question)), reply)
         return None
 
-    @behind_barrier
-    def list_key_changes(self, args: requests.ListKeyChanges) -> Answer:
+    async def list_key_changes(self, args: requests.ListKeyChanges, reply: Reply) -> None:
+        if (refused := await self._barrier.passed(args.consistency)) is not None:
+            raise ProblemError.of(refused)
         registry = self._host.machine.registry
+        made = await self._sliced(partial(changes, registry.kv, args.prefix, args.limit))
         found = [
             KeyChange(
                 change.key, change.index, rfc3339(change.at_ms) or "", row.value, row.flags,
                 *registry.authors.facts(registry.kv.authors.rows.get(change.index, 0)),
             )
-            for change, row in changes(registry.kv, args.prefix, args.limit)
+            for change, row in made
         ]  # fmt: skip
         sizes = [ROW_BYTES + len(change.key) + len(change.value or b"") for change in found]
         if sum(sizes) > FOUND_BYTES_MAX:
             detail = f"the newest {len(found)} changes below {args.prefix!r} have {sum(sizes)} bytes"
             raise ProblemError("too_large", f"{detail}, at most {FOUND_BYTES_MAX}: set a lower limit")
-        return Answer(200, found)
+        reply(Answer(200, found))
 
     def _answer(self, question: Question, index: int = 0) -> Answer:
         book = self._host.machine.registry.kv

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from io import BytesIO
 from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import Any, Final, TypeAlias, TypeVar
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from lastgood import answers, requests
 from lastgood.api.operation import READ_PAGES_BYTES_MAX, Consistency
@@ -18,6 +19,7 @@ from lastgood_server.cluster.answer import About, Answer, DataStream, ProblemErr
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.barrier import JOB_POLL_S, Barrier, behind_barrier
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, unwrap
+from lastgood_server.cluster.service.decoding import MemoryBudget
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.members import member_of
 from lastgood_server.cluster.service.ranges import Span, live_etag, parse_page_ranges, plan_read, snapshot_etag
@@ -32,6 +34,7 @@ from lastgood_server.node.reads.at_time import had
 from lastgood_server.node.reads.long_reads import STEPS_MAX
 from lastgood_server.node.reads.pinned import PinnedVersion, pin_live, pin_snapshot
 from lastgood_server.node.reads.queries import Glance, Order
+from lastgood_server.node.reads.small_spaces import read_small
 from lastgood_server.node.rollback.catch_up import find, pending_authors
 from lastgood_server.node.rollback.many_spaces import NAMED_MAX, Plan
 
@@ -61,6 +64,7 @@ class Reads:
     def __init__(self, host: NodeParts, barrier: Barrier, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
         self._host = host
         self._barrier = barrier
+        self.memory = MemoryBudget()  # for everything that is loaded with `content`
         self._slicer = Slicer(host, self._barrier, spawn)
         self._live_cache: dict[str, tuple[PinnedVersion, str, About]] = {}  # for reads in this tick of the loop
         # Order of spaces that was listed last, and until when it may be used.
@@ -75,6 +79,19 @@ class Reads:
         return None
 
     def _get_data(self, args: requests.GetData, reply: Reply) -> None:
+        machine = self._host.machine
+        is_plain = not args.offset and args.range is args.if_match is args.if_none_match is None
+        small = read_small(machine.registry, args.space) if is_plain else None
+        if small is not None:
+            content, uid, epoch, lvc = small.content, small.uid, small.epoch, small.lvc
+            etag, settled = live_etag(uid, epoch, lvc), not machine.registry.updates.is_over(uid, args.space)
+            index = machine.applied_index
+            reply(
+                Answer(
+                    200, answers.Read(content[: args.length], 0, len(content), lvc, epoch, index, uid, etag, settled)
+                )
+            )
+            return
         pinned, etag, about = self._live(args.space)
         span = plan_read(args, size=pinned.size, etag=etag, about=about)
         if isinstance(span, Answer):
@@ -83,7 +100,8 @@ class Reads:
         if span.stop - span.start > READ_WHOLE_BYTES_MAX:
             frozen = pin_live(self._host.machine.registry, args.space, for_long=True)
             pinned = pinned if isinstance(frozen, Refusal) else frozen
-        reply(self._data_answer(pinned, span, etag))
+        settled = not machine.registry.updates.is_over(pinned.uid, args.space)
+        reply(self._data_answer(pinned, span, etag, settled=settled))
 
     def _live(self, space: str) -> tuple[PinnedVersion, str, About]:
         """Returns the space's present state with its ETag. Reads often come in dozens, so only the first one after an
@@ -107,7 +125,7 @@ class Reads:
         def send(pinned: PinnedVersion, root: bytes) -> None:
             reply(self._range_answer(args, pinned, snapshot_etag(root)))
 
-        self._with_snapshot(args, send, reply)
+        self.with_snapshot(args, send, reply)
 
     def _range_answer(
         self, args: requests.GetData | requests.GetSnapshotData, pinned: PinnedVersion, etag: str
@@ -274,7 +292,7 @@ class Reads:
 
     async def _find_version(self, consistency: Consistency, look: Callable[[], PinnedVersion]) -> PinnedVersion:
         """Returns the version that `look` finds when the read barrier allows it. Raises ProblemError."""
-        pinned: PinnedVersion = await _result_of(lambda end: self._find(consistency, lambda: end(look()), end))
+        pinned: PinnedVersion = await result_of(lambda end: self._find(consistency, lambda: end(look()), end))
         return pinned
 
     async def _pin_lvc(self, space: str, lvc: int) -> PinnedVersion:
@@ -294,7 +312,7 @@ class Reads:
     async def sliced(self, slices: Callable[[], Iterator[Any]]) -> Any:
         """Runs a long read in slices and returns its result, which may be a Refusal. Raises ProblemError if this node
         can't read now."""
-        return await _result_of(lambda end: self._slicer.run(slices, lambda found, reply: reply(found), end))
+        return await result_of(lambda end: self._slicer.run(slices, lambda found, reply: reply(found), end))
 
     async def back_from(self, pinned: PinnedVersion, *, steps_max: int = STEPS_MAX) -> list[Back]:
         """Returns some states before a pinned one, newest first; none if this node has no older one. Raises
@@ -317,7 +335,7 @@ class Reads:
         def send(pinned: PinnedVersion, root: bytes) -> None:
             reply(self._read_answer(pinned, pinned.digest_rows(args.from_, args.limit), 0, snapshot_etag(root)))
 
-        self._with_snapshot(args, send, reply)
+        self.with_snapshot(args, send, reply)
 
     def read_pages(self, args: requests.ReadPages, reply: Reply) -> None:
         def send(pinned: PinnedVersion, root: bytes) -> None:
@@ -332,9 +350,9 @@ class Reads:
                 raise ProblemError("range_not_satisfiable", f"a range ends at page {beyond}, there are {bound}")
             reply(self._read_answer(pinned, pinned.pages(ranges), ranges[0][0] * size, snapshot_etag(root)))
 
-        self._with_snapshot(args, send, reply)
+        self.with_snapshot(args, send, reply)
 
-    def _with_snapshot(
+    def with_snapshot(
         self,
         args: requests.GetSnapshotData | requests.GetDigests | requests.ReadPages,
         send: Callable[[PinnedVersion, bytes], None],
@@ -355,9 +373,11 @@ class Reads:
 
         self._find(args.consistency, look, reply)
 
-    def _data_answer(self, pinned: PinnedVersion, span: Span, etag: str) -> Answer:
+    def _data_answer(
+        self, pinned: PinnedVersion, span: Span, etag: str, *, settled: bool | UnsetType = UNSET
+    ) -> Answer:
         if span.stop - span.start <= READ_WHOLE_BYTES_MAX:
-            return self._read_answer(pinned, pinned.read(span.start, span.stop), span.start, etag, span.status)
+            return self._read_answer(pinned, pinned.read(span.start, span.stop), span.start, etag, span.status, settled)
         stream = DataStream(
             chunks=self.pieces(pinned, span.start, span.stop),
             length=span.stop - span.start,
@@ -369,11 +389,29 @@ class Reads:
         )
         return Answer(span.status, stream)
 
-    def _read_answer(self, pinned: PinnedVersion, piece: bytes, offset: int, etag: str, status: int = 200) -> Answer:
+    def _read_answer(
+        self,
+        pinned: PinnedVersion,
+        piece: bytes,
+        offset: int,
+        etag: str,
+        status: int = 200,
+        settled: bool | UnsetType = UNSET,
+    ) -> Answer:
         index = self._host.machine.applied_index
         return Answer(
-            status, answers.Read(piece, offset, pinned.size, pinned.lvc, pinned.epoch, index, pinned.uid, etag)
+            status, answers.Read(piece, offset, pinned.size, pinned.lvc, pinned.epoch, index, pinned.uid, etag, settled)
         )
+
+    async def content(self, pinned: PinnedVersion) -> bytes:
+        """Loads all bytes of a pinned version. The caller holds as many of `memory`."""
+        if pinned.size <= PIECE_BYTES:  # the usual case, and there may be a hundred thousand
+            return await self.piece(pinned, 0, pinned.size)
+        whole = BytesIO()  # which hands its bytes over without a copy
+        async for piece in self.pieces(pinned, 0, pinned.size):
+            whole.write(piece)
+            await asyncio.sleep(0)
+        return whole.getvalue()
 
     async def pieces(self, pinned: PinnedVersion, start: int, stop: int) -> AsyncIterator[bytes]:
         """Yields the bytes of a pinned version in pieces. Waits for the repair of rotten pages. If one is not repaired
@@ -620,7 +658,7 @@ class Reads:
         return about_of(self._host, one)
 
 
-async def _result_of(ask: Callable[[Callable[[Any], None]], object]) -> Any:
+async def result_of(ask: Callable[[Callable[[Any], None]], object]) -> Any:
     """Returns the value that `ask` passes to its callback. An Answer there can only be a refusal; it is raised as
     ProblemError."""
     found: Any = await called_back(ask)

@@ -64,8 +64,8 @@ class NodeService:
         self._gate = Gate(host, barrier)
         self._reads = Reads(host, barrier, self._spawn)
         self._holding = Holding(host, barrier)
-        self._keys, self._watches = KeyReads(host, barrier), Watches(host, barrier)
         self.leader_waits = LeaderWaits(host)
+        self._keys, self._watches = KeyReads(host, barrier, self._reads.sliced), Watches(host, barrier)
         self.views, self.fleet = Views(host), FleetView(host, barrier)
         # Called by the API to report its clients.
         self.add_holder, self.wrote, self.left = (
@@ -92,7 +92,7 @@ class NodeService:
             "reportWriters": self._writes.report_writers,
             **_handlers(self._writes, self._point_in_time, self._selective, self._holding, MemberChanges(host)),
         }
-        self._states = States(self.dispatch, self._reads)
+        self._states = States(host, barrier, self._gate, self._reads, self.dispatch, self._start)
         self._samples = Samples(host)
         changes = ChangeReads(host, self._reads, self._selective)
         self._local = _handlers(

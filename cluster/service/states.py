@@ -1,12 +1,13 @@
 """Saved Python objects and SQLite databases (states) as JSON: reads, compares and replaces them, and runs SQL queries.
 
-A sandboxed process decodes them, because a damaged or malicious state must not harm the node.
+A sandboxed process decodes them, because a damaged or malicious state must not harm the node. Small states of plain
+values are the exception: they are read and replaced on the loop, without a task.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
@@ -14,60 +15,234 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from lastgood import requests
-from lastgood.answers import FieldLog, FieldValue, Read
+from lastgood.answers import FieldLog, FieldValue
+from lastgood.api.operation import Consistency
+from lastgood.memento import small
 from lastgood.memento.offenders import shown as abridged
-from lastgood_server.cluster.answer import Answer, DataStream, ProblemError, Reply, is_problem, problem, rfc3339
+from lastgood_server.cluster.answer import About, Answer, Dispatch, ProblemError, Reply, is_problem, problem, rfc3339
 from lastgood_server.cluster.sandbox import sql
 from lastgood_server.cluster.sandbox import states as sandbox
-from lastgood_server.cluster.sandbox.process import Piece, Sandbox, StateRefusal
-from lastgood_server.cluster.service.conditions import is_snapshot
+from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
+from lastgood_server.cluster.service.barrier import Barrier
+from lastgood_server.cluster.service.conditions import is_snapshot, unwrap
+from lastgood_server.cluster.service.decoding import Decoders
+from lastgood_server.cluster.service.gate import Gate
+from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.pace import Places
-from lastgood_server.cluster.service.ranges import if_none_match_holds
-from lastgood_server.cluster.service.reads import Reads
-from lastgood_server.cluster.threads import called_back
+from lastgood_server.cluster.service.ranges import ANY, if_none_match_holds, live_etag, snapshot_etag
+from lastgood_server.cluster.service.reads import Reads, result_of
 from lastgood_server.node.archive.step import Back
-from lastgood_server.node.reads.pinned import PinnedVersion
+from lastgood_server.node.reads.pinned import PinnedVersion, pin_live
+from lastgood_server.node.reads.small_spaces import SmallSpace, read_small
 
 JSON_HEADERS: Final = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages are half empty
+SMALL_JSON_BYTES_MAX: Final = 2 * small.BYTES_MAX  # a longer text hardly ever makes a small state
+REMEMBERED_MAX: Final = 100_000  # small states that came as JSON
 ATTEMPTS_MAX: Final = 5
 LOG_S: Final = 1.0  # time for one answer about the past; the next request continues from there
+STEPS_BYTES: Final = 8 << 20  # memory for the older versions of one `Trace`
 MEMORY_BYTES_MAX: Final = 512 << 20  # for each process that runs queries
 PROCESSES: Final = 2  # so that a slow query does not hold up all others
 OPEN_MAX: Final = 16  # running and waiting queries; each pins a version of its space
 
+Work = Coroutine[Any, Any, None]
+Writes = list[tuple[int, bytes]]
+
 
 class States:
-    """One method for each operation, named like it. `dispatch`: the service's, because states are read and written by
-    ordinary operations."""
+    """One method for each operation, named like it. `dispatch`: the service's, because states are written by ordinary
+    transactions. `start`: runs the work of an operation in a task, and replies with its error."""
 
-    def __init__(self, dispatch: Callable[[str, Any, Reply], object], reads: Reads) -> None:
-        self._dispatch, self._reads = dispatch, reads
-        self._reader = Sandbox()
+    def __init__(
+        self,
+        host: NodeParts,
+        barrier: Barrier,
+        gate: Gate,
+        reads: Reads,
+        dispatch: Dispatch,
+        start: Callable[[str, Work, Reply], object],
+    ) -> None:
+        self._host, self._barrier, self._gate, self._reads = host, barrier, gate, reads
+        self._dispatch, self._start = dispatch, start
+        self._decoders = Decoders()
         self._sql = [Sandbox(memory_bytes_max=MEMORY_BYTES_MAX, module=sql.__name__) for _ in range(PROCESSES)]
         self._queries = Places(OPEN_MAX, "queries are open on this node, that is the limit")
+        # uid -> hash of the content that was last made from JSON. It has no types that the next save must keep, so
+        # that one need not decode it.
+        self._came_as_json: dict[int, int] = {}
 
     def close(self) -> None:
-        for reader in (self._reader, *self._sql):
-            reader.close()
+        self._decoders.close()
+        for process in self._sql:
+            process.close()
 
-    async def get_state(self, args: requests.GetState, reply: Reply) -> None:
-        found, headers = await self._content(args.space, args.at or "live", args.consistency)
-        if args.if_none_match is not None and not if_none_match_holds(args.if_none_match, headers["ETag"]):
-            reply(Answer(304, None, headers))
-            return
+    # ------------------------------------------------------------ loading
+
+    def get_state(self, args: requests.GetState, reply: Reply) -> Work | None:
+        at = args.at
+        if at is None:
+            self._barrier.run(args.consistency, partial(self._show_present, args, reply), reply)
+        elif is_snapshot(at):
+            wanted = requests.GetSnapshotData(space=args.space, snapshot=at, consistency=args.consistency)
+            self._reads.with_snapshot(
+                wanted, lambda pinned, root: self._show(args, reply, pinned, snapshot_etag(root)), reply
+            )
+        else:
+            return self._show_past(args, at, reply)
+        return None
+
+    def _show_present(self, args: requests.GetState, reply: Reply) -> None:
+        registry = self._host.machine.registry
+        found = read_small(registry, args.space)
+        if found is None or not self._show_at_once(args, reply, found, _etag(found), found.content):
+            pinned = unwrap(pin_live(registry, args.space, for_long=True))
+            self._show(args, reply, pinned, _etag(pinned))
+
+    async def _show_past(self, args: requests.GetState, at: str, reply: Reply) -> None:
+        pinned = await self._reads.pin(args.space, at, args.consistency)
+        self._barrier.guard(partial(self._show, args, reply, pinned, _etag(pinned)), reply)
+
+    def _show(self, args: requests.GetState, reply: Reply, pinned: PinnedVersion, etag: str) -> None:
+        content = pinned.read(0, pinned.size) if pinned.size <= small.BYTES_MAX else None
+        if not self._show_at_once(args, reply, pinned, etag, content):
+            self._start("getState", self._show_decoded(args, reply, pinned, etag), reply)
+
+    def _show_at_once(
+        self,
+        args: requests.GetState,
+        reply: Reply,
+        version: SmallSpace | PinnedVersion,
+        etag: str,
+        content: bytes | None,
+    ) -> bool:
+        """Replies if that needs no sandboxed process, and returns whether it did. `content`: None if it is long."""
+        about = About(version.lvc, version.epoch, self._host.machine.applied_index)
+        if args.if_none_match is not None and not if_none_match_holds(args.if_none_match, etag):
+            reply(Answer(304, None, {"ETag": etag}, about))
+        elif content and (shown := sandbox.show_small(content, args.path)) is not None:
+            reply(Answer(200, shown, {"ETag": etag, **JSON_HEADERS}, about))
+        elif content == b"":
+            reply(_with_version(problem("not_found", sandbox.NOTHING_SAVED), etag, about))
+        else:
+            return False
+        return True
+
+    async def _show_decoded(self, args: requests.GetState, reply: Reply, pinned: PinnedVersion, etag: str) -> None:
+        about = self._reads.about(pinned)
         try:
-            shown = await self._run_sandboxed(sandbox.Show(found, args.path))
-        except ProblemError as refused:  # if nothing is saved yet, the tag lets only one client save the first state
-            refused.answer.headers = {**(refused.answer.headers or {}), **headers}
-            raise
-        reply(Answer(200, shown, {**headers, **JSON_HEADERS}))
+            shown = await self._decode([pinned], lambda content: sandbox.Show(content, args.path))
+        except ProblemError as refused:
+            reply(_with_version(refused.answer, etag, about))
+        else:
+            reply(Answer(200, shown, {"ETag": etag, **JSON_HEADERS}, about))
+
+    # ------------------------------------------------------------ saving
+
+    def put_state(self, args: requests.PutState, reply: Reply) -> None:
+        """Writes the bytes that differ from the present state, on condition that this has not changed meanwhile."""
+        self._barrier.run("stale", partial(self._put, args, reply), reply)
+
+    def _put(self, args: requests.PutState, reply: Reply) -> None:
+        """A leader saves a small state without a ReadIndex round: if the write commits, it was still the leader."""
+        if self._gate.holds("putState", args):
+            self._gate.wait(partial(self.put_state, args, reply), reply)
+        elif not (self._host.replica.accepting_writes and self._put_small(args, reply, 1)):
+            self._put_confirmed(args, reply, 1)
+
+    def _put_confirmed(self, args: requests.PutState, reply: Reply, attempt: int) -> None:
+        def put() -> None:
+            if not self._put_small(args, reply, attempt):
+                pinned = unwrap(pin_live(self._host.machine.registry, args.space, for_long=True))
+                whole = self._writes_whole(args, attempt, pinned.uid)
+                self._start("putState", self._put_decoded(args, reply, attempt, pinned, whole=whole), reply)
+
+        self._barrier.run("linearizable", put, reply)
+
+    def _put_small(self, args: requests.PutState, reply: Reply, attempt: int) -> bool:
+        """Saves the state if that needs no sandboxed process, and returns whether it did."""
+        old = read_small(self._host.machine.registry, args.space) if len(args.data) <= SMALL_JSON_BYTES_MAX else None
+        if old is None:
+            return False
+        known = self._came_as_json
+        new = sandbox.replace_small(old.content, args.data, came_as_json=known.get(old.uid) == hash(old.content))
+        if new is None:
+            return False
+        if len(known) >= REMEMBERED_MAX:
+            known.clear()
+        known[old.uid] = hash(new)
+        base = None if self._writes_whole(args, attempt, old.uid) else old
+        self._write(args, reply, attempt, base, len(new), small.writes(new, None if base is None else base.content))
+        return True
+
+    async def _put_decoded(
+        self, args: requests.PutState, reply: Reply, attempt: int, old: PinnedVersion, *, whole: bool
+    ) -> None:
+        task = partial(sandbox.Replace, json=args.data, page_size=old.heap.page_size, whole=whole)
+        size, writes = msgspec.msgpack.decode(await self._decode([old], task, len(args.data)))
+        self._write(args, reply, attempt, None if whole else old, size, writes)
+
+    def _writes_whole(self, args: requests.PutState, attempt: int, uid: int) -> bool:
+        """Tells whether a save writes all of its state, and so needs no condition besides those of the client."""
+        # With an idempotency key, a retry must send the same request, even if the space has changed since.
+        if args.idempotency_key is not None or attempt == ATTEMPTS_MAX:
+            return True
+        if args.epoch is not None or args.if_match not in (None, ANY):
+            return False
+        return bool(self._host.machine.registry.spaces.policy(uid).conditional)  # apply must see that it has none
+
+    def _write(
+        self,
+        args: requests.PutState,
+        reply: Reply,
+        attempt: int,
+        base: SmallSpace | PinnedVersion | None,
+        size: int,
+        writes: Writes,
+    ) -> None:
+        """Commits a new state. `base`: the version that the writes change; None if they replace everything."""
+        tx = requests.PostTx(
+            space=args.space,
+            writes=[requests.Write(offset, data) for offset, data in writes],
+            size=size,
+            epoch=args.epoch,
+            if_match=args.if_match,
+            owner=args.owner,
+            idempotency_key=args.idempotency_key,
+            author=args.author,
+        )
+        if base is not None:
+            # With the epoch, because another space of this name may reach the same LVC.
+            tx.if_ = requests.If(lvc=base.lvc, epoch=base.epoch if args.epoch is None else None)
+            reply = partial(self._again_if_overtaken, args, reply, attempt)
+        self._dispatch("postTx", tx, reply)
+
+    def _again_if_overtaken(self, args: requests.PutState, reply: Reply, attempt: int, answer: Answer) -> None:
+        """Replies, unless the space has changed since it was read. The client's own conditions decide then."""
+        code = answer.body["code"] if answer.status == 409 and is_problem(answer.body) else None
+        if code == "conflict" or (code == "stale_epoch" and args.epoch is None):
+            self._put_confirmed(args, reply, attempt + 1)
+        else:
+            reply(answer)
+
+    # ------------------------------------------------------------ the past
 
     async def diff_state(self, args: requests.DiffState, reply: Reply) -> None:
-        before, _ = await self._content(args.space, args.from_, args.consistency)
-        after, headers = await self._content(args.space, args.to, args.consistency)
-        found = await self._run_sandboxed(sandbox.CompareStates(before, after, args.limit))
-        reply(Answer(200, found, {**headers, **JSON_HEADERS}))
+        before = await self._reads.pin(args.space, args.from_, args.consistency)
+        after, etag = await self._pin_with_etag(args.space, args.to, args.consistency)
+        about = self._reads.about(after)
+        found = await self._decode([before, after], partial(sandbox.CompareStates, limit=args.limit))
+        reply(Answer(200, found, {"ETag": etag, **JSON_HEADERS}, about))
+
+    async def _pin_with_etag(self, space: str, at: str, consistency: Consistency) -> tuple[PinnedVersion, str]:
+        if not is_snapshot(at):
+            pinned = await self._reads.pin(space, at, consistency)
+            return pinned, _etag(pinned)
+        wanted = requests.GetSnapshotData(space=space, snapshot=at, consistency=consistency)
+        found: tuple[PinnedVersion, str] = await result_of(
+            lambda end: self._reads.with_snapshot(wanted, lambda pinned, root: end((pinned, snapshot_etag(root))), end)
+        )
+        return found
 
     async def log_state(self, args: requests.LogState, reply: Reply) -> None:
         """Lists the values that a field has had, newest first, as many as there is time for. Asks other nodes for
@@ -78,8 +253,7 @@ class States:
         by, values, following = reads.rolled_back_by(args.space), list[FieldValue](), None
         pending = reads.pending_authors(args.space)
         while True:
-            backs = await reads.back_from(pinned)
-            traced = await self._traced(pinned, backs, args.path, args.limit - len(values), strict=following is None)
+            backs, traced = await self._trace(pinned, args.path, args.limit - len(values), strict=following is None)
             for number, json in traced.values:
                 newer = backs[number]
                 made = newer.newer_lvc, rfc3339(newer.newer_ms)
@@ -101,47 +275,19 @@ class States:
             pinned = await reads.pin_or_before(args.space, f"lvc:{following}", "stale")
         reply(Answer(200, msgspec.json.encode(FieldLog(values, following)), JSON_HEADERS, about=about))
 
-    async def _traced(
-        self, pinned: PinnedVersion, backs: list[Back], path: str, limit: int, *, strict: bool
-    ) -> sandbox.Traced:
-        """Finds the values of a field in a pinned version and in the older ones `backs`. `strict`: refuse a path that
-        the pinned version does not have."""
-        if pinned.size > CONTENT_BYTES_MAX:
-            raise _too_long(pinned.size)
-        content = b"".join([piece async for piece in self._reads.pieces(pinned, 0, pinned.size)])
-        found = await self._run_sandboxed(sandbox.Trace(content, pinned.heap.page_size, path, backs, limit, strict))
-        return msgspec.msgpack.decode(found, type=sandbox.Traced)
+    async def _trace(
+        self, pinned: PinnedVersion, path: str, limit: int, *, strict: bool
+    ) -> tuple[list[Back], sandbox.Traced]:
+        """Finds some versions before a pinned one, and the values of a field in all of them. `strict`: refuse a path
+        that the pinned version does not have."""
+        _check_size(pinned)
+        nbytes = pinned.size + STEPS_BYTES
+        async with self._reads.memory.hold(nbytes):
+            backs, content = await self._reads.back_from(pinned), await self._reads.content(pinned)
+            task = sandbox.Trace(content, pinned.heap.page_size, path, backs, limit, strict)
+            return backs, msgspec.msgpack.decode(await _answered(self._decoders.do(task, nbytes)), type=sandbox.Traced)
 
-    async def put_state(self, args: requests.PutState, reply: Reply) -> None:
-        """Writes the pages that differ from the present state, on condition that this has not changed meanwhile."""
-        attempt = 1
-        while True:
-            found, headers = await self._content(args.space, "live", "linearizable")
-            about: Any = (await self._call("getSpace", requests.GetSpace(space=args.space, consistency="stale"))).body
-            if is_problem(about):
-                raise ProblemError("not_found", about["detail"])
-            # With an idempotency key, a retry must send the same request, even if the space has changed since.
-            whole = args.idempotency_key is not None or attempt == ATTEMPTS_MAX
-            size, writes = msgspec.msgpack.decode(
-                await self._run_sandboxed(sandbox.Replace(found, args.data, about.page_size, whole))
-            )
-            tx = requests.PostTx(
-                space=args.space,
-                writes=[requests.Write(offset, data) for offset, data in writes],
-                size=size,
-                if_=None if whole else requests.If(lvc=int(headers["X-Lastgood-LVC"])),
-                epoch=args.epoch,
-                if_match=args.if_match,
-                owner=args.owner,
-                idempotency_key=args.idempotency_key,
-                author=args.author,
-            )
-            answer = await self._call("postTx", tx)
-            conflict = answer.status == 409 and is_problem(answer.body) and answer.body["code"] == "conflict"
-            if whole or not conflict:
-                reply(answer)
-                return
-            attempt += 1  # another client wrote in between, and this request names no version that it replaces
+    # ------------------------------------------------------------ SQL, and what all share
 
     async def post_sql(self, args: requests.PostSql, reply: Reply) -> None:
         """Runs a SQL query in a sandboxed process, which asks this node for pages of one version."""
@@ -155,48 +301,43 @@ class States:
             pinned = await self._reads.pin(args.space, args.at, args.consistency)
             task = sql.Query(pinned.size, pinned.lvc, args.query, args.params, args.limit)
             reader = min(self._sql, key=lambda reader: reader.waiting)
-            found = await self._run_sandboxed(
-                task, reader, lambda at, length: self._reads.piece(pinned, at, at + length)
-            )
+            found = await _answered(reader.do(task, lambda at, length: self._reads.piece(pinned, at, at + length)))
             reply(Answer(200, found, JSON_HEADERS, self._reads.about(pinned)))
 
-    async def _content(self, space: str, at: str, consistency: Any) -> tuple[bytes, dict[str, str]]:
-        """Returns all bytes of a space at a moment, and headers with its version. Raises ProblemError."""
-        if is_snapshot(at):
-            wanted = requests.GetSnapshotData(space=space, snapshot=at, consistency=consistency)
-            answer = await self._call("getSnapshotData", wanted)
-        else:
-            moment = None if at == "live" else at
-            answer = await self._call("getData", requests.GetData(space=space, at=moment, consistency=consistency))
-        body = answer.body
-        if isinstance(body, Read):
-            return bytes(body.data), _headers(body.etag, body.lvc, body.epoch, body.index)
-        if not isinstance(body, DataStream):
-            raise ProblemError.of(answer)
-        try:
-            if body.length > CONTENT_BYTES_MAX:
-                raise _too_long(body.length)
-            pieces = [piece async for piece in body.chunks]
-        finally:
-            await body.aclose()
-        return b"".join(pieces), _headers(body.etag, body.about.lvc, body.about.epoch, body.about.index)
-
-    async def _run_sandboxed(
-        self, work: sandbox.Task | sql.Query, reader: Sandbox | None = None, piece: Piece | None = None
+    async def _decode(
+        self, versions: list[PinnedVersion], task: Callable[..., sandbox.Task], more_bytes: int = 0
     ) -> bytes:
-        """Runs `work` in a sandboxed process. `piece`: reads bytes of the database for a query. Raises ProblemError if
-        the bytes are no state, or have no such path."""
-        try:
-            return await (reader or self._reader).do(work, piece)
-        except StateRefusal as refusal:
-            raise ProblemError(refusal.code, str(refusal)) from None
+        """Loads versions when there is memory for them, and runs the task on their contents. `more_bytes`: what else
+        the task decodes. Raises ProblemError."""
+        for pinned in versions:
+            _check_size(pinned)
+        nbytes = sum(pinned.size for pinned in versions) + more_bytes
+        async with self._reads.memory.hold(nbytes):
+            contents = [await self._reads.content(pinned) for pinned in versions]
+            return await _answered(self._decoders.do(task(*contents), nbytes))
 
-    async def _call(self, op: str, args: Any) -> Answer:
-        return await called_back(partial(self._dispatch, op, args))
+
+async def _answered(task: Awaitable[bytes]) -> bytes:
+    """Waits for a sandboxed process. Raises ProblemError if the bytes are no state, or have no such path."""
+    try:
+        return await task
+    except StateRefusal as refusal:
+        raise ProblemError(refusal.code, str(refusal)) from None
 
 
-def _too_long(size: int) -> ProblemError:
-    return ProblemError("unsupported_media_type", f"the space has {size} bytes, a state at most {CONTENT_BYTES_MAX}")
+def _check_size(pinned: PinnedVersion) -> None:
+    if pinned.size > CONTENT_BYTES_MAX:
+        detail = f"the space has {pinned.size} bytes, a state at most {CONTENT_BYTES_MAX}"
+        raise ProblemError("unsupported_media_type", detail)
+
+
+def _etag(version: SmallSpace | PinnedVersion) -> str:
+    return live_etag(version.uid, version.epoch, version.lvc)
+
+
+def _with_version(refusal: Answer, etag: str, about: About) -> Answer:
+    """Adds the version to a refusal. If nothing is saved yet, its tag lets only one client save the first state."""
+    return Answer(refusal.status, refusal.body, {**(refusal.headers or {}), "ETag": etag}, about)
 
 
 def _raw(json: bytes | None) -> msgspec.Raw | UnsetType:
@@ -208,8 +349,3 @@ def _joined(values: list[FieldValue], older: list[FieldValue]) -> list[FieldValu
     its time."""
     same = not older or msgspec.json.encode(values[-1].value) == msgspec.json.encode(older[0].value)
     return [*(values[:-1] if same else values), *older]
-
-
-def _headers(etag: str | None, lvc: int | None, epoch: int | None, index: int | None) -> dict[str, str]:
-    about = {"LVC": lvc, "Epoch": epoch, "Index": index}
-    return {"ETag": etag or "", **{f"X-Lastgood-{name}": str(value) for name, value in about.items()}}

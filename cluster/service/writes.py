@@ -13,7 +13,7 @@ from msgspec import UNSET
 from lastgood import answers, requests
 from lastgood.codes import CODES
 from lastgood.routes.rules import PARTS
-from lastgood_server.cluster.answer import Answer, ProblemError, Reply, ReportWriters
+from lastgood_server.cluster.answer import About, Answer, ProblemError, Reply, ReportWriters
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, operation_of
 from lastgood_server.cluster.service.host import NodeParts
@@ -25,7 +25,7 @@ from lastgood_server.cluster.service.keys import (
 )
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log import results
-from lastgood_server.node.log.levels import FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
+from lastgood_server.node.log.levels import CONDITIONS, FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
 from lastgood_server.node.log.results import Outcome, Refusal, Replayed
 
 
@@ -51,19 +51,23 @@ class Writes:
         if self._host.write_leases.wanted(space):
             self._host.write_leases.changed(space, self._host.replica.now())
         if type(outcome) is results.TxDone:
-            reply(self._tx_answer(outcome))
+            reply(self._tx_answer(space, outcome))
         else:
-            self._answer(outcome, self._tx_answer, reply)
+            self._answer(outcome, partial(self._tx_answer, space), reply)
 
-    def _tx_answer(self, done: results.TxDone) -> Answer:
-        body = answers.Written(done.lvc, done.epoch, done.log_seq, done.tx_id)
-        return Answer(200, body, None, about_of(self._host, done))
+    def _tx_answer(self, space: str, done: results.TxDone) -> Answer:
+        machine = self._host.machine
+        # If the name has another space by now, or none, the tag matches no state: epochs are never used again.
+        about = About(done.lvc, done.epoch, machine.applied_index, machine.registry.spaces.uids.get(space, 0))
+        return Answer(200, answers.Written(done.lvc, done.epoch, done.log_seq, done.tx_id), None, about)
 
     # ------------------------------------------------------------ spaces
 
     def create_space(self, args: requests.PutSpace, reply: Reply, source: dict[str, str] | None = None) -> None:
         if args.policy is not None and args.policy.labelled is not None:
             self.need(HOLDERS, "policy.labelled")
+        if args.policy is not None and args.policy.conditional is not None:
+            self.need(CONDITIONS, "policy.conditional")
 
         self._submit(conditions.create_space(args, source), self._space_answer, reply)
 
@@ -73,7 +77,9 @@ class Writes:
 
     def patch_space(self, args: requests.PatchSpace, reply: Reply) -> None:
         self.need(HOLDERS, "a change of a policy")
-        operation = operation_of(ops.SetPolicyOp, args, policy=msgspec.to_builtins(args.policy))
+        if args.policy.conditional is not None:
+            self.need(CONDITIONS, "policy.conditional")
+        operation = operation_of(ops.SetPolicyOp, args, policy=conditions.policy_members(args.policy))
         self._submit(operation, self._space_answer, reply)
 
     def delete_space(self, args: requests.DeleteSpace, reply: Reply) -> None:

@@ -57,7 +57,17 @@ from lastgood_server.node.log.commands import (
     UndoKvOp,
     WithCaller,
 )
-from lastgood_server.node.log.levels import AUTHORS, FAIR, HOLDERS, LINEAGE, MANY_RANGES, NAMES, PACKED, WIDE
+from lastgood_server.node.log.levels import (
+    AUTHORS,
+    CONDITIONS,
+    FAIR,
+    HOLDERS,
+    LINEAGE,
+    MANY_RANGES,
+    NAMES,
+    PACKED,
+    WIDE,
+)
 from lastgood_server.node.log.limits import SPACES_MAX, SPACES_MAX_FIRST, StateLimits, limits_from
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.log.results import NoResult, Outcome, Refusal, Result, SessionDone, TxDone
@@ -88,7 +98,14 @@ from lastgood_server.node.tables.lineage import JUMP, Ancestor
 from lastgood_server.node.writes.catalogue import Catalogue, check_label, check_reason, in_progress, unknown_space
 from lastgood_server.node.writes.keys import KeyChanges
 from lastgood_server.node.writes.small_writes import commit_small
-from lastgood_server.node.writes.transact import apply_slices, check_owner, check_pages, check_tx, stale_epoch
+from lastgood_server.node.writes.transact import (
+    apply_slices,
+    check_owner,
+    check_pages,
+    check_tx,
+    stale_epoch,
+    with_new_epoch,
+)
 
 STAGED_RANGES_FACTOR = 16  # lower limit of ranges for transactions that are applied in slices
 
@@ -298,7 +315,7 @@ class Applier:
                 yield None
         registry.stages.drop(tx.stage or "")
         if refused is not None:
-            yield refused
+            yield with_new_epoch(refused, space, tx) if registry.level >= CONDITIONS else refused
             return
         registry.changed.add(space.uid)
         moment = self.moment

@@ -47,6 +47,7 @@ DELETED_PARTS: Final = 4  # a rollback to before an update over named spaces res
 OWN_KEYS: Final = 4  # a rollback of keys leaves those of `lastgood apply` and of a fleet
 
 REAL_MAP: Final = 5  # the keys below `fleet/` are a fleet's only if `fleet/map` holds a map
+CONDITIONS: Final = 5  # a policy can refuse writes without a condition; a refused If-Match tells of a new epoch
 
 
 def _release() -> str:

@@ -49,6 +49,7 @@ class PolicyRecord(Struct, frozen=True):
     ttl_s: float | None = None
     undo_bytes: int = 67_108_864
     labelled: int | UnsetType = UNSET
+    conditional: int | UnsetType = UNSET  # 1, from level CONDITIONS on: writes without a condition are refused
 
 
 class SpaceRecord(Struct, tag="space"):

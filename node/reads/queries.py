@@ -105,12 +105,8 @@ class StateReader:
 
     def _as_seen(self, record: SpaceRecord, epoch: int) -> SpaceRecord:
         """Sets the epoch, and the state `updating` if an open update covers the space."""
-        updates = self.registry.updates
         record.epoch = epoch
-        if record.state == "active" and (
-            updates.covering(record.name) is not None
-            or any(number in updates.open for number in updates.ids_of.get(record.uid, ()))
-        ):
+        if record.state == "active" and self.registry.updates.is_over(record.uid, record.name):
             record.state = "updating"
         return record
 

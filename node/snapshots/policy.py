@@ -46,6 +46,8 @@ def lately_max(policy: PolicyRecord) -> int:
 def make_policy(given: dict[str, float | int | None] | None, present: PolicyRecord = POLICY_DEFAULT) -> PolicyRecord:
     """Returns `present` changed by `given`. Raises ValueError, which names the member, its value and its bounds."""
     members = dict(given or {})
+    if "conditional" in members:  # off is left out, so that other spaces keep the bytes of earlier releases
+        present = replace(present, conditional=1 if members.pop("conditional") else UNSET)
     for name, value in members.items():
         if name not in POLICY_FIELDS or getattr(present, name) is UNSET:
             raise ValueError(f"policy has no member {name!r}")

@@ -91,6 +91,7 @@ HEAD: Final = Layout("<BBBBHHHIQQ")
 ROW: Final = Layout(f"{HEAD.format}BBIQIIIIQQQQQQQQQQQQ")
 invariant((HEAD.size, ROW.size) == (30, 156), "docs/format.md, table packed space", head=HEAD.size, row=ROW.size)
 LEAF: Final = Layout("<IB")  # number and entries; their versions and marks follow
+SLOT: Final = Layout("<I")
 LASTING: Final = Layout("<BB")  # bytes of the name, and of the policy
 
 
@@ -233,6 +234,11 @@ class Packed(msgspec.Struct, eq=False, gc=False):
             leaves[number] = Borrowed(self, raw[at:after], said)
             at = after
         return leaves
+
+    def first_slot(self, row: Row) -> int:
+        """Returns the slot of page 0 of the live state, 0 if it is absent. `row`: its own."""
+        number, entries = LEAF.unpack_from(self.raw, ROW.size) if row.leaves else (0, 0)
+        return SLOT.unpack_from(self.raw, slots_at(row))[0] if entries and not number else 0
 
     def window(self) -> UndoWindow:
         """Returns the undo window, for readers. It tells which records retain pages, but does not have these pages."""

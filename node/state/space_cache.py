@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final
 
-from lastgood_server.node.state.packed import RECORDS_MAX, AnyImage, Packed, Summary
+from lastgood_server.node.log.results import PolicyRecord
+from lastgood_server.node.state.packed import RECORDS_MAX, AnyImage, Packed, Summary, lasting_at, policy_at
 from lastgood_server.node.state.partly_unpacked import repack
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.window import Weight
@@ -142,6 +143,11 @@ class Spaces:
         """Returns the page size of a space, which stays packed; 0 if there is no such space."""
         space = self.objects.get(uid) or self.packed(uid)
         return 0 if space is None else space.heap.page_size
+
+    def policy(self, uid: int) -> PolicyRecord:
+        """Returns the policy of an existing space, which stays packed."""
+        packed = self.packed(uid)
+        return self.objects[uid].policy if packed is None else policy_at(packed.raw, lasting_at(packed.row))
 
     def use(self, uid: int) -> SpaceState | None:
         """Makes the object of a packed space and returns it; None if there is no such space. The object may lack parts

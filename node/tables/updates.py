@@ -81,6 +81,12 @@ class UpdateBook:
         wide = [identity for identity in self._wide if (info := self.find(identity)) and info.covers(name)]
         return sorted({*ids, *wide}) if wide else ids
 
+    def is_over(self, uid: int, name: str) -> bool:
+        """Tells whether an open update names that space, or a prefix to which it belongs."""
+        return bool(self.open) and (
+            self.covering(name) is not None or any(number in self.open for number in self.ids_of.get(uid, ()))
+        )
+
     def covering(self, name: str) -> UpdateInfo | None:
         """Returns the open update over a prefix to which that name belongs."""
         for size in {len(prefix) for prefix in self._prefixes}:

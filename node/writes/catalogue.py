@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
+from msgspec import UNSET
+
 from lastgood.api.operation import FLEET_STEP
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
@@ -254,6 +256,7 @@ class Catalogue:
             differing.append(f"max_pages {space.max_pages}")
         for member, value in (create.policy or {}).items():
             present = getattr(space.policy, member)
+            present = 0 if present is UNSET else present
             if present != value:
                 # A restored policy holds 0.0 where the command said 0; the refusal is stored, so its text must be the
                 # same either way.

@@ -214,19 +214,24 @@ def keep(book: KvBook, prefix: str, opened: Iterable[UpdateInfo]) -> KeptKeys | 
 LOOKED_AT_A_SLICE: Final = 10_000
 
 
-def changes(book: KvBook, prefix: str, limit: int) -> list[tuple[KvChange, KvRow]]:
-    """Returns the newest changes below a prefix, newest first, each with the row that it made."""
-    return list(islice(_changes(book, prefix), limit))
-
-
-def _changes(book: KvBook, prefix: str) -> Iterator[tuple[KvChange, KvRow]]:
-    later: dict[str, KvRow | None] = {}  # by key, the row before the change that was seen last
-    for change in reversed(book.log):
-        if change.key.startswith(prefix):
-            became = later[change.key] if change.key in later else book.rows.get(change.key)
-            later[change.key] = change.before
-            if became is not None:  # else the key's deletion, and so its later row, is forgotten
-                yield change, became
+def changes(book: KvBook, prefix: str, limit: int) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
+    """Finds the newest changes below a prefix, newest first, each with the row that it made. Yields None between two
+    slices, in which keys may change, and at last the changes."""
+    log, seq = list(book.log), book.meta.log_seq
+    found: list[KvChange] = []
+    while log and len(found) < limit:
+        found += [change for change in reversed(log[-LOOKED_AT_A_SLICE:]) if change.key.startswith(prefix)]
+        del log[-LOOKED_AT_A_SLICE:]
+        yield None
+    # By key, the row before the change that was seen last.
+    later = {change.key: change.before for change in islice(reversed(book.log), max(0, book.meta.log_seq - seq))}
+    made = []
+    for change in found[:limit]:
+        became = later[change.key] if change.key in later else book.rows.get(change.key)
+        later[change.key] = change.before
+        if became is not None:  # else the key's deletion, and so its later row, is forgotten
+            made.append((change, became))
+    yield made
 
 
 Past = dict[str, KvRow | None]

@@ -30,7 +30,14 @@ from lastgood_server.node.undo.record import (
     SETS_SIZE,
     TX,
 )
-from lastgood_server.node.writes.transact import TX_ID_CHARS_MAX, Writes, check_pages, cuts_tail, tail_of
+from lastgood_server.node.writes.transact import (
+    TX_ID_CHARS_MAX,
+    Writes,
+    check_pages,
+    cuts_tail,
+    lacks_condition,
+    tail_of,
+)
 
 Entry: TypeAlias = list[LogOperation]
 SMALL_WRITES_MAX: Final = 8
@@ -45,7 +52,8 @@ def is_small(space: SpaceState, tx: Tx, limits: StateLimits, level: int) -> bool
     if (
         not 0 < len(writes) <= SMALL_WRITES_MAX
         or len(writes) > limits.tx_ranges_max
-        or tx.etag is not None
+        or (tx.etag is not None and tx.etag != (space.uid, space.epoch, space.lvc))
+        or (tx.epoch is None and lacks_condition(space, tx))
         or tx.pages
         or space.owner
         or (tx.lvc is not None and tx.lvc != space.lvc)

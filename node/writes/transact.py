@@ -57,6 +57,11 @@ def check_owner(space: SpaceState, owner: int) -> Refusal | None:
     )
 
 
+def lacks_condition(space: SpaceState, tx: Tx) -> bool:
+    """Tells whether the policy refuses a transaction, because nothing in it would fail after a rollback."""
+    return bool(space.policy.conditional) and (tx.epoch, tx.lvc, tx.etag) == (None, None, None) and not tx.pages
+
+
 def check_tx(space: SpaceState, tx: Tx, writes: Writes, limits: StateLimits) -> Refusal | None:
     """Checks the conditions in their order: epoch, lvc, etag, pages; then bounds. Returns None if all are met."""
     if tx.epoch is not None and tx.epoch != space.epoch:
@@ -64,6 +69,9 @@ def check_tx(space: SpaceState, tx: Tx, writes: Writes, limits: StateLimits) -> 
     refused = check_owner(space, tx.owner if isinstance(tx, OwnedTx) else 0)
     if refused is not None:
         return refused
+    if lacks_condition(space, tx):
+        detail = f"space {space.name!r} takes only conditional writes: send the ETag of your state as If-Match"
+        return Refusal("precondition_required", detail)
     if tx.lvc is not None and tx.lvc != space.lvc:
         return Refusal("conflict", f"if.lvc is {tx.lvc}, the space stands at {space.lvc}")
     if tx.etag is not None and tx.etag != (space.uid, space.epoch, space.lvc):
@@ -102,6 +110,15 @@ def _check_bounds(space: SpaceState, tx: Tx, writes: Writes, limits: StateLimits
     if tx.size is not None and not 0 <= tx.size <= bound:
         return Refusal("too_large", f"size {tx.size}, at most {bound}")
     return None
+
+
+def with_new_epoch(refused: Refusal, space: SpaceState, tx: Tx) -> Refusal:
+    """Adds to the refusal of an If-Match that the tag is of another epoch, if it is. The client's state may be the bad
+    one then, and must not be saved with a newer tag."""
+    if refused.code != "precondition_failed" or tx.etag is None or tx.etag[:2] == (space.uid, space.epoch):
+        return refused
+    detail = f"{refused.detail}. The space has a new epoch, as after a rollback: drop your state, and load it again"
+    return Refusal(refused.code, detail, {"epoch": space.epoch})
 
 
 def stale_epoch(space: SpaceState, named: int) -> Refusal:

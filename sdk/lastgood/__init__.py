@@ -74,6 +74,7 @@ from lastgood.errors import NotFound as NotFound
 from lastgood.errors import OutsideWindow as OutsideWindow
 from lastgood.errors import Pinned as Pinned
 from lastgood.errors import PreconditionFailed as PreconditionFailed
+from lastgood.errors import PreconditionRequired as PreconditionRequired
 from lastgood.errors import ProtocolError as ProtocolError
 from lastgood.errors import RangeNotSatisfiable as RangeNotSatisfiable
 from lastgood.errors import RateLimited as RateLimited

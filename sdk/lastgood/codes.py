@@ -36,6 +36,7 @@ _ROWS: Final = (
     ErrorCode("unsupported_media_type", 415, "This media type is not understood"),
     ErrorCode("range_not_satisfiable", 416, "The range lies outside the bytes"),
     ErrorCode("wrong_cluster", 421, "This node belongs to another cluster"),
+    ErrorCode("precondition_required", 428, "This space takes only writes with a condition"),
     ErrorCode("rate_limited", 429, "Too much at once", True),
     ErrorCode("internal", 500, "Internal error", False, False),
     ErrorCode("no_leader", 503, "No leader is known", True),

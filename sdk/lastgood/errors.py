@@ -255,6 +255,15 @@ class PreconditionFailed(Refused, code="precondition_failed"):
     """
 
 
+class PreconditionRequired(Refused, code="precondition_required"):
+    """The policy of the space refuses writes without a condition. A `Space` always sends one.
+
+    >>> error = lastgood.PreconditionRequired("why")
+    >>> error.code, error.status, error.retryable
+    ('precondition_required', 428, False)
+    """
+
+
 class TooLarge(Refused, code="too_large"):
     """The request is larger than allowed. Where the client can know that, it raises this before it sends anything.
 

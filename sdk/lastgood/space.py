@@ -41,6 +41,7 @@ from lastgood.bisecting import Search
 from lastgood.connection.calls import PAGE, listed
 from lastgood.errors import Conflict, NotFound, StaleEpoch, TooLarge
 from lastgood.loaded_states import Memory, known_of
+from lastgood.memento import small
 from lastgood.memento.anything import pack_anything, unpack_anything
 from lastgood.memento.frame import Incompatible, Kind, Memento, looks_like_memento
 from lastgood.memento.mirrors import has_fields
@@ -378,6 +379,16 @@ class Space:
         self._is_long, args.length = True, None
         return await self._read_by_http(args, offset)
 
+    async def _read_settled(self) -> tuple[Read, SpaceInfo | None]:
+        """Reads the present state, but not one of an update whose process has died and which is being rolled back.
+        Also returns the space after that, unless the first answer has left no doubt."""
+        found = await (self.read_version() if self._is_long else self._read_to_the_end(GetData(space=self.name), 0))
+        if found.settled and found.uid == self.uid:
+            return found, None
+        while found.epoch != (now := await self.store.settled(self.name)).epoch and now.uid == self.uid:
+            found = await self.read_version()
+        return found, now
+
     async def _read_by_http(self, args: requests.Request, offset: int) -> Read:
         reply = await self.store.door.ask(args)
         numbers = [reply.headers.get(f"X-Lastgood-{name}") for name in ("LVC", "Epoch", "Index")]
@@ -706,7 +717,7 @@ class Saving:
     def __init__(self, space: Space, lvc: int) -> None:
         self._space = space
         self.memory = Memory(space, lvc)
-        self._placed: Placed | None = None
+        self._placed: Placed | bytes | None = None  # a small state of plain values as the bytes of the space
         self._kinds: set[Kind] = set()  # of what was packed
         self._lock = asyncio.Lock()
 
@@ -718,33 +729,49 @@ class Saving:
         """
         self.memory.has_state = True
         later: Later = []
-        # Large states are checked in steps, between which the program runs. That is safe only if no state had sets or
-        # the like, which must be packed as they are now, not a moment later. The fields of objects are declared.
-        in_turns = later if self._kinds == {Kind.STRUCT} or has_fields(type(value)) else None
-        memento = pack_anything(value, in_turns) if codec is None else codec.pack(value)
-        self._kinds.add(memento.kind)
+        is_small = codec is None and type(self._placed) is not Placed
+        packed: Memento | bytes | None = small.content_of(value) if is_small else None
+        if packed is None:
+            packed = self._pack(value, codec, later)
+        else:
+            self._kinds.add(Kind.STRUCT)
         epoch, loads = known
         async with self._lock:
             if later and not await _comes_back(later[0]):
-                memento = pack_anything(value)
-                self._kinds.add(memento.kind)
+                packed = self._pack(value, None, None)
             if epoch == self.memory.epoch and loads != self.memory.loads:
                 raise Conflict(f"space {self._space.name}: what somebody else has saved was loaded after this state")
             try:
                 if self._placed is None and self.memory.lvc:  # at LVC 0 there is nothing to look at
                     await self._look(epoch)
-                return await self._write(memento, epoch)
+                return await self._write(packed, epoch)
             except Conflict:
                 if not self.memory.in_doubt:
                     raise
                 await self._look(epoch)
-                return await self._write(memento, epoch)
+                return await self._write(packed, epoch)
 
-    async def _write(self, memento: Memento, epoch: int) -> Written:
-        placed, writes = place(memento, self._space.page_size, self._placed)
+    def _pack(self, value: Any, codec: Codec[Any] | None, later: Later | None) -> Memento:
+        # Large states are checked in steps, between which the program runs. That is safe only if no state had sets or
+        # the like, which must be packed as they are now, not a moment later. The fields of objects are declared.
+        in_turns = later if self._kinds == {Kind.STRUCT} or has_fields(type(value)) else None
+        memento = pack_anything(value, in_turns) if codec is None else codec.pack(value)
+        self._kinds.add(memento.kind)
+        return memento
+
+    async def _write(self, packed: Memento | bytes, epoch: int) -> Written:
+        before = self._placed
+        placed: Placed | bytes
+        if isinstance(packed, bytes) and not isinstance(before, Placed):
+            placed, size, writes = packed, len(packed), small.writes(packed, before)
+        else:
+            memento = read_placed(packed).memento if isinstance(packed, bytes) else packed
+            before = read_placed(before) if isinstance(before, bytes) else before
+            laid_out, writes = place(memento, self._space.page_size, before)
+            placed, size = small.content_if_small(laid_out) or laid_out, laid_out.size
         # Writes even if nothing differs: only a transaction can tell whether the space still has the version that we
         # know.
-        written = await self.memory.write(writes, placed.size, epoch)
+        written = await self.memory.write(writes, size, epoch)
         self._placed = placed
         return written
 
@@ -760,33 +787,31 @@ class Saving:
                 "somebody else has saved since; load() first"
             )
         self.memory.lvc = found.lvc
-        self._placed = read_placed(found.data) if looks_placed(found.data) else None
+        self._placed = _read(found.data)[1] if looks_placed(found.data) else None
 
     async def load(self, kind: Any, at: MomentLike | None, default: Any) -> Any:
-        space = self._space
+        space, memory = self._space, self.memory
         if at is not None:
-            found = await space.read_version(at=at)
-            memento, _ = _read(found.data)
-        else:
-            async with self._lock:
-                found = await space.read_version()
-                # Only now: the state read first may come from an update whose process has died, and which is being
-                # rolled back.
-                while found.epoch != (now := await space.store.settled(space.name)).epoch and now.uid == space.uid:
-                    found = await space.read_version()
-                memento, placed = _read(found.data)
-                if memento is None and default is NOTHING:
-                    await self.memory.found_nothing(found.epoch or 0, found.lvc or 0)
-                value = self._given(memento, kind, default)  # if this raises, the program still has its old state
-                if found.lvc != self.memory.lvc and await self.memory.wrote(found.lvc) is None:
-                    self.memory.loads += 1
-                self.memory.lvc = found.lvc
-                self._placed = placed
-                if now.uid != space.uid and now.epoch == found.epoch and await space._follows(now.epoch):
-                    space.uid, space.page_size = now.uid, now.page_size  # the name has another space now
-                await self.memory.loaded(found.epoch or 0, found.lvc or 0)
-                return value
-        return self._given(memento, kind, default)
+            return self._given(_read((await space.read_version(at=at)).data)[0], kind, default)
+        async with self._lock:
+            found, now = await space._read_settled()
+            packed, placed = _read(found.data)
+            if packed is None and default is NOTHING:
+                await memory.found_nothing(found.epoch or 0, found.lvc or 0)
+            value = self._given(packed, kind, default)  # if this raises, the program still has its old state
+            if found.lvc != memory.lvc and await memory.wrote(found.lvc) is None:
+                memory.loads += 1
+            memory.lvc = found.lvc
+            self._placed = placed
+            if (
+                now is not None
+                and now.uid != space.uid
+                and now.epoch == found.epoch
+                and await space._follows(now.epoch)
+            ):
+                space.uid, space.page_size = now.uid, now.page_size  # the name has another space now
+            await memory.loaded(found.epoch or 0, found.lvc or 0)
+            return value
 
     def went_back(self, rollback: RolledBack) -> None:
         """Notes that the program itself went back together with the space, without loading anything."""
@@ -795,9 +820,14 @@ class Saving:
             self.memory.lvc = rollback.lvc
             self._placed = None
 
-    def _given(self, memento: Memento | None, kind: Any, default: Any) -> Any:
-        if memento is not None:
-            return unpack_anything(memento, kind)
+    def _given(self, packed: Memento | bytes | None, kind: Any, default: Any) -> Any:
+        if isinstance(packed, bytes):
+            if kind is None:
+                with suppress(ValueError, RecursionError):  # `unpack_anything` tells what is wrong
+                    return small.value_of(packed)
+            packed = read_placed(packed).memento
+        if packed is not None:
+            return unpack_anything(packed, kind)
         if default is NOTHING:
             raise NotFound(f"nothing has been saved in space {self._space.name}; load(default=…) gives that instead")
         return default
@@ -815,10 +845,13 @@ async def _comes_back(looking: Iterator[bool | None]) -> bool:
     return False
 
 
-def _read(content: bytes) -> tuple[Memento | None, Placed | None]:
-    """Decodes a state that `save` or a caretaker wrote; (None, None) if the space is empty. Raises Incompatible."""
+def _read(content: bytes) -> tuple[Memento | bytes | None, Placed | bytes | None]:
+    """Decodes a state that `save` or a caretaker wrote; (None, None) if the space is empty. A small state of plain
+    values stays as it is. Raises Incompatible."""
     if not content:
         return None, None
+    if small.payload_of(content) is not None:
+        return content, content
     if looks_placed(content):
         placed = read_placed(content)
         return placed.memento, placed

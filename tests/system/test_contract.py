@@ -235,7 +235,7 @@ def test_row_on_the_stream(api, room, op):
     found, answer = stream_all(api.endpoints[api.next_node()], [(1, op, args)])[1]
     assert found == status, answer
     if op in ("getData", "getSnapshotData", "getDigests", "readPages"):
-        assert set(answer) == {"data", "offset", "size", "lvc", "epoch", "index", "uid", "etag"}
+        assert set(answer) - {"settled"} == {"data", "offset", "size", "lvc", "epoch", "index", "uid", "etag"}
         assert isinstance(answer["data"], bytes)
     else:
         api.check_body(op, status, as_json(answer))
@@ -324,6 +324,11 @@ def _precondition(api, room):
     return api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"a", If_Match='"1-1-1"')
 
 
+def _no_precondition(api, room):
+    api.good("PATCH", f"/v1/spaces/{room}", {"policy": {"conditional": True}})
+    return api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"a")
+
+
 def _precondition_read(api, room):
     return api.ask("GET", f"/v1/spaces/{room}/data", If_Match='"1-1-1"')
 
@@ -358,6 +363,7 @@ CODES_HERE = [
     ("outside_window", _outside_window_read),
     ("precondition_failed", _precondition),
     ("precondition_failed", _precondition_read),
+    ("precondition_required", _no_precondition),
     ("too_large", lambda api, room: api.ask("PUT", f"/v1/spaces/{room}/data?offset={2**40}", b"x")),
     ("unsupported_media_type", lambda api, room: api.ask("PUT", f"/v1/spaces/{room}", b"{}")),
     ("range_not_satisfiable", lambda api, room: api.ask("GET", f"/v1/spaces/{room}/data", Range="bytes=9000-")),

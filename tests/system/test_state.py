@@ -69,6 +69,63 @@ def test_a_key_decides_once_whatever_the_space_holds_by_then(api: Client, space:
     assert api.ask("PUT", place, 17, **key).status == 409
 
 
+def test_a_chain_of_saves_ends_at_a_rollback(api: Client, space: str) -> None:
+    place = f"/v1/spaces/{space}/state"
+    tags = [api.ask("GET", place).headers["etag"]]
+    for number in range(3):  # with and without a key, and of a state that a process decodes
+        key = {"Idempotency_Key": f"{space}-key"} if number == 1 else {}
+        tags.append(api.ask("PUT", place, [number] * 3000 * number, If_Match=tags[-1], **key).headers["etag"])
+    assert tags[-1] == api.ask("GET", place).headers["etag"]
+    overtaken = api.ask("PUT", place, BAD, If_Match=tags[-2])
+    assert (overtaken.status, "epoch" in overtaken.body) == (412, False)
+    back = api.good("POST", f"/v1/spaces/{space}/rollback", {"to": "lvc:1"})
+    refused = api.ask("PUT", place, BAD, If_Match=tags[-1])
+    assert (refused.status, refused.body["epoch"]) == (412, back["epoch"]) and "rollback" in refused.body["detail"]
+    assert api.good("GET", place) == []
+
+
+def test_a_policy_refuses_writes_without_a_condition(api: Client, space: str) -> None:
+    base = f"/v1/spaces/{space}"
+    epoch = api.good("PUT", f"{base}/state", GOOD)["epoch"]
+    assert api.good("PATCH", base, {"policy": {"conditional": True}})["policy"]["conditional"] is True
+    assert api.ask("PUT", base, {"policy": {"conditional": True}}).status == 200
+    assert api.ask("PUT", base, {"policy": {"conditional": False}}).status == 409
+    refused = [
+        api.ask("PUT", f"{base}/state", BAD),
+        api.ask("PUT", f"{base}/state", [0] * 9000),
+        api.ask("PUT", f"{base}/state", BAD, If_Match="*", Idempotency_Key=f"{space}-key"),
+        api.ask("PUT", f"{base}/data?offset=0", b"bad"),
+        api.ask("POST", f"{base}/tx", {"size": 0}),
+    ]
+    assert [(one.status, one.body["code"]) for one in refused] == [(428, "precondition_required")] * 5
+    shown = api.ask("GET", f"{base}/state")
+    assert shown.body == GOOD
+    api.good("PUT", f"{base}/state", 1, If_Match=shown.headers["etag"])
+    api.good("PUT", f"{base}/state?epoch={epoch}", 2)
+    assert api.good("PATCH", base, {"policy": {"conditional": False}})["policy"]["conditional"] is False
+    assert api.good("PUT", f"{base}/state", 3)["lvc"] == 4
+
+
+def test_keys_and_holders_take_an_idempotency_key(api: Client, space: str) -> None:
+    key, place = {"Idempotency_Key": f"{space}-key"}, f"/v1/kv/{space}"
+    assert api.good("PUT", f"{place}?cas=0", b"first", **key) is True
+    api.good("PUT", place, b"second")
+    again = api.ask("PUT", f"{place}?cas=0", b"first", **key)
+    assert (again.body, again.headers["idempotency-replayed"]) == (True, "true")
+    assert api.raw("DELETE", place, headers={"Idempotency-Key": f"{space}-key"}).status == 409
+    assert api.good("GET", f"{place}?raw") in (b"second", "second")
+    wish = {"label": "v2", "deadline_s": 60, "holder": {"id": "server-a", "lost_s": 60}}
+    update = api.good("POST", f"/v1/spaces/{space}/updates", wish)["id"]
+    assert api.good("POST", f"/v1/updates/{update}/hold", **key)["state"] == "open"
+    api.good("POST", f"/v1/updates/{update}/confirm")
+
+
+def test_a_prefix_has_a_limit(api: Client) -> None:
+    for body in ({"prefix": "x" * 513}, {"prefix": "x", "fence": "x" * 513}):
+        refused = api.ask("POST", "/v1/rollbacks", {"to": "@good", **body})
+        assert refused.status == 400 and "512" in refused.body["detail"]
+
+
 def test_many_writers_leave_a_whole_state(api: Client, space: str) -> None:
     """None of them names the version that it replaces, so none is refused, and the last one counts."""
     place = f"/v1/spaces/{space}/state"

@@ -593,7 +593,10 @@ def backup_id(snapshot: lastgood.Snapshot, base: str | None) -> str:
 
 def facts_of(info: lastgood.SpaceInfo) -> str:
     """Returns a digest that changes whenever a new backup of the space would differ."""
-    facts = (info.uid, info.created, info.lvc, info.page_size, info.policy)
+    policy = msgspec.structs.asdict(info.policy)
+    if not policy["conditional"]:
+        del policy["conditional"]  # so that the backups of releases before 0.5 still count
+    facts = (info.uid, info.created, info.lvc, info.page_size, policy)
     return blake3(msgspec.msgpack.encode(facts), derive_key_context="lastgood 2026 backup facts v1").hexdigest(8)
 
 

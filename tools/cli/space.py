@@ -30,6 +30,9 @@ _policy_options = together(
     click.option("--labelled", type=click.IntRange(1, 65536), help="How many with a label to keep.  [default: 64]"),
     click.option("--ttl-s", "--ttl", type=Duration(1), help="Delete them after that time.  [default: never]"),
     click.option("--undo-bytes", type=BYTES, help="Size of the undo log.  [default: 64 MiB]"),
+    click.option(
+        "--conditional/--no-conditional", default=None, help="Refuse writes without a condition.  [default: no]"
+    ),
 )
 
 

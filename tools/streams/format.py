@@ -76,7 +76,7 @@ class StreamHead(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
     root: bytes
     base: bytes | None
     pages: int
-    policy: dict[str, float | int | None]
+    policy: dict[str, float | int | bool | None]
 
     @property
     def frame_pages(self) -> int:

@@ -122,6 +122,8 @@ async def look_at(
     policy = msgspec.structs.asdict((await space.info()).policy)
     if policy["labelled"] == lastgood.PolicyState().labelled:
         del policy["labelled"]  # so that clusters of the first release accept the stream
+    if not policy["conditional"]:
+        del policy["conditional"]  # the same for those before 0.5
     head = StreamHead(
         space=space.name,
         uid=snapshot.uid,

@@ -18,6 +18,7 @@ from lastgood_server.cluster.service.rollback.point_in_time import each
 from lastgood_server.cluster.service.rollback.selective import Selective, names_below
 from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.node.reads.changed_since import A_SLICE, has_gone
+from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.reads.queries import natural
 from lastgood_server.node.rollback.catch_up import brief
 from lastgood_server.node.state.packed import Brief
@@ -29,7 +30,10 @@ from lastgood_server.node.tables.log_clock import EVER, Then
 CHANGED_MAX: Final = 1_000  # spaces in an answer
 AUTHORED_MAX: Final = 10_000  # spaces whose authors are looked up
 COMPARED_BYTES_MAX: Final = 4 << 20  # of one state; larger ones are not compared
+BATCH_BYTES: Final = 1 << 20  # of the states that are compared in one task, unless one space has more
+DIFFS_BYTES_MAX: Final = 8 << 20  # of all differences in an answer
 NOT_COMPARED: Final = StateDiff([], False)
+LEFT_OUT: Final = StateDiff([], True)
 
 
 class _Changed(NamedTuple):
@@ -108,9 +112,7 @@ class ChangeReads:
         shown = changed[: args.limit]
         authors = await self._authors(changed[:AUTHORED_MAX])
         examples = [one.space._replace(before=one.newest - 1, after=one.newest) for one in authors.values()]
-        pairs = [await self._contents(one) for one in shown + examples]
-        raw = await self._selective.do(mending.Differ(pairs))
-        diffs = msgspec.json.decode(raw, type=list[StateDiff])
+        diffs = await self._diffs(shown + examples)
         by = [
             ChangedBy(*author, one.count, one.spaces, one.space.answer(one.most, diff))
             for (author, one), diff in zip(authors.items(), diffs[len(shown) :], strict=True)
@@ -178,16 +180,36 @@ class ChangeReads:
                 raise
             return lvc
 
-    async def _contents(self, one: _Changed) -> tuple[bytes, bytes]:
-        """Contents of a space at both versions. Both are empty if one is no longer stored or too large to compare,
-        because otherwise every field would seem added or removed."""
+    async def _diffs(self, changed: list[_Changed]) -> list[StateDiff]:
+        """Compares both versions of each space, a few at a time. Fields beyond DIFFS_BYTES_MAX are left out."""
+        diffs: list[StateDiff] = []
+        batch: list[list[PinnedVersion]] = []
+        nbytes, room = 0, DIFFS_BYTES_MAX
+        for number, one in enumerate(changed, 1):
+            batch.append(await self._versions(one))
+            nbytes += sum(pinned.size for pinned in batch[-1])
+            if nbytes >= BATCH_BYTES or number == len(changed):
+                for raw in await self._compare(batch, nbytes):
+                    fits = len(raw) <= room
+                    room -= len(raw) if fits else 0
+                    diffs.append(msgspec.json.decode(raw, type=StateDiff) if fits else LEFT_OUT)
+                batch, nbytes = [], 0
+        return diffs
+
+    async def _compare(self, batch: list[list[PinnedVersion]], nbytes: int) -> list[msgspec.Raw]:
+        content = self._reads.content
+        async with self._reads.memory.hold(nbytes):
+            pairs = [(await content(both[0]), await content(both[1])) if both else (b"", b"") for both in batch]
+            return msgspec.json.decode(await self._selective.do(mending.Differ(pairs)), type=list[msgspec.Raw])
+
+    async def _versions(self, one: _Changed) -> list[PinnedVersion]:
+        """Pins both versions of a space. Pins none if one is no longer stored or too large to compare, because
+        otherwise every field would seem added or removed."""
         try:
-            before, after = [
+            both = [
                 await self._reads.pin_or_before(one.key, f"lvc:{lvc}", "linearizable")
                 for lvc in (one.before, one.after)
             ]
         except ProblemError:
-            return b"", b""
-        if max(before.size, after.size) > COMPARED_BYTES_MAX:
-            return b"", b""
-        return await self._selective.content(before), await self._selective.content(after)
+            return []
+        return both if max(pinned.size for pinned in both) <= COMPARED_BYTES_MAX else []

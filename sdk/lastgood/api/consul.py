@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from lastgood.api.keys import Flags
-from lastgood.api.operation import READ, REST, Natural, Request, Role, operation
+from lastgood.api.operation import READ, REST, IdempotencyKey, Natural, Request, Role, operation
 
 KEY: Final = f"/v1/kv/{REST}"
 
@@ -72,6 +72,12 @@ class ConsulRequest(Request, kw_only=True):
     consistent: str | None = None
 
 
+class ConsulChange(ConsulRequest, kw_only=True):
+    """A request that may change keys. Consul itself has no idempotency keys."""
+
+    idempotency_key: IdempotencyKey | None = None
+
+
 @operation("GET", KEY, Role.READ, list[ConsulKey] | list[str], *READ, status=(200, 404), content="consul")
 class GetKv(ConsulRequest, kw_only=True):
     """Returns a key, or all below it, in Consul's format.
@@ -97,7 +103,7 @@ class GetKv(ConsulRequest, kw_only=True):
 
 
 @operation("PUT", KEY, Role.WRITE, bool, *READ, "update_in_progress", "storage_full", content="consul")
-class PutKv(ConsulRequest, kw_only=True):
+class PutKv(ConsulChange, kw_only=True):
     """Writes a key and answers `true`, or `false` if `cas` does not hold.
 
     key: The key, slashes and all.
@@ -117,7 +123,7 @@ class PutKv(ConsulRequest, kw_only=True):
 
 
 @operation("DELETE", KEY, Role.WRITE, bool, *READ, "update_in_progress", content="consul")
-class DeleteKv(ConsulRequest, kw_only=True):
+class DeleteKv(ConsulChange, kw_only=True):
     """Removes a key and answers `true`, or `false` if `cas` does not hold.
 
     key: The key, slashes and all.
@@ -131,7 +137,7 @@ class DeleteKv(ConsulRequest, kw_only=True):
 
 
 @operation("PUT", "/v1/txn", Role.READ, ConsulResults, *READ, "storage_full", status=(200, 409), content="consul")
-class PutTxn(ConsulRequest, kw_only=True):
+class PutTxn(ConsulChange, kw_only=True):
     """Does up to 128 operations on keys, all or none. One that changes any needs the role write.
 
     data: A JSON array of `{"KV": {"Verb", "Key", "Value", "Flags", "Index"}}`.

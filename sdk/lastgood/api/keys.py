@@ -12,6 +12,7 @@ from lastgood.api.operation import (
     Moment,
     Natural,
     Positive,
+    Prefix,
     Question,
     Reason,
     Role,
@@ -180,7 +181,7 @@ class ListKeys(Question, kw_only=True):
     """
 
     key: str | None = None
-    prefix: str | None = None
+    prefix: Prefix | None = None
     only: Literal["keys"] | None = None
     after: str | None = None
     index: Positive | None = None
@@ -207,7 +208,7 @@ class ListKeyChanges(Question, kw_only=True):
     prefix: All keys that begin with this; without it, all keys.
     """
 
-    prefix: str = ""
+    prefix: Prefix = ""
     limit: Limit = 100
 
 
@@ -222,7 +223,7 @@ class PostKeysRollback(Accountable, kw_only=True):
     undo: Take back only the keys that the change at `index` changed, to what they were before it.
     """
 
-    prefix: str
+    prefix: Prefix
     index: Positive | None = None
     reason: Reason | None = None
     at: Moment | UnsetType = UNSET

@@ -21,6 +21,7 @@ ANY: Final = {
     "created": "When it was created (RFC 3339).",
     "deadline_s": "Seconds from now. If the update is not confirmed by then, the cluster rolls it back.",
     "direction": "`in` if the node or client receives, `out` if it sends.",
+    "conditional": "Refuse writes without `If-Match`, `if` or `epoch`: they could bring a bad state back.",
     "dirty_pages_min": "Take no automatic snapshot for `dirty_ratio` before so many pages have changed.",
     "dirty_ratio": "Take a snapshot when this share of the pages has changed.",
     "done_bytes": "Bytes that have arrived and are verified.",

@@ -72,6 +72,7 @@ Address = Annotated[str, Meta(pattern=f"^{_HOST}:[0-9]{{1,5}}{END}")]
 Url = Annotated[str, Meta(pattern=f"^https?://{_HOST}(?::[0-9]{{1,5}})?{END}")]
 Label = Annotated[str, Meta(min_length=1, max_length=128)]
 Moment = Annotated[str, Meta(min_length=1, max_length=192)]  # docs/rollback.md, "Moments"
+Prefix = Annotated[str, Meta(max_length=512)]  # of names or keys; none of them is longer
 Reason = Annotated[str, Meta(max_length=1024)]
 Notice = str | UnsetType  # labelled snapshots that this request pushed out, and how to keep one; left out if none
 TtlS = Annotated[float, Meta(ge=1, le=1e9)]
@@ -218,8 +219,10 @@ class Operation:
         """Codes that it may answer, beside those that any operation may."""
         follow = {
             "not_found": "{space}" in self.path,
+            "idempotency_conflict": "idempotency_key" in self.members and not self.changing,
             "stale_epoch": "epoch" in self.members,
             "precondition_failed": "if_match" in self.members,
+            "precondition_required": "if_match" in self.members and self.changing,
             "range_not_satisfiable": "range" in self.members,
             "unsupported_media_type": self.body != "none",
         }

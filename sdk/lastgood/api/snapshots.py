@@ -19,6 +19,7 @@ from lastgood.api.operation import (
     Natural,
     Notice,
     Positive,
+    Prefix,
     Reason,
     Request,
     Role,
@@ -121,7 +122,7 @@ class CreateSnapshots(Seated, kw_only=True):
     """Takes snapshots of many spaces at the same moment."""
 
     spaces: Annotated[list[SpaceName], Meta(min_length=1, max_length=10_000)] | None = None
-    prefix: str | None = None
+    prefix: Prefix | None = None
     label: Label | None = None
     ttl_s: TtlS | None = None
     pin: bool = False
@@ -441,13 +442,13 @@ class PostRollbacks(Accountable, kw_only=True):
     names: Take back only these spaces.
     """
 
-    prefix: str | None = None
+    prefix: Prefix | None = None
     to: Moment | None = None
     update: Positive | Label | UnsetType = UNSET
     reason: Reason | None = None
     dry_run: bool = False
     keep_new: bool = False
-    fence: str | None = None
+    fence: Prefix | None = None
     steps: Annotated[list[KeyStep], Meta(max_length=KEY_STEPS_MAX)] = msgspec.field(default_factory=list)
     at: Moment | UnsetType = UNSET
     or_before: bool = False

@@ -17,6 +17,7 @@ from lastgood.api.operation import (
     Natural,
     Notice,
     Positive,
+    Prefix,
     Question,
     Request,
     Role,
@@ -36,8 +37,8 @@ PageSize = Literal[4096, 8192, 16384, 32768, 65536]
 
 
 class Policy(Request, kw_only=True):
-    """When snapshots are due and how long things are kept. A setting that is left out gets the server's default, and is
-    not compared with an existing space.
+    """When snapshots are due, how long things are kept, and whether writes need a condition. A setting that is left
+    out gets the server's default, and is not compared with an existing space.
 
     >>> small = await store.space("small-ring", create=True, policy=lastgood.Policy(ring=4))
     >>> (await small.info()).policy.ring
@@ -53,6 +54,7 @@ class Policy(Request, kw_only=True):
     ttl_s: TtlS | UnsetType | None = UNSET  # null: for ever
     undo_bytes: Natural | None = None
     labelled: Annotated[int, Meta(ge=1, le=65536)] | None = None
+    conditional: bool | None = None
 
 
 class PolicyState(Struct, frozen=True):
@@ -70,6 +72,7 @@ class PolicyState(Struct, frozen=True):
     ttl_s: float | None = None
     undo_bytes: int = 67_108_864
     labelled: int = 64
+    conditional: bool = False
 
 
 class SpaceInfo(Struct, frozen=True):
@@ -158,7 +161,7 @@ class ListSpaces(Question, kw_only=True):
 
     limit: Limit = 100
     after: str | None = None
-    prefix: str | None = None
+    prefix: Prefix | None = None
 
 
 class ListedSpace(Struct, frozen=True):
@@ -259,7 +262,7 @@ class ListDeletedSpaces(Question, kw_only=True):
 
     limit: Limit = 100
     from_: Natural = msgspec.field(name="from", default=0)
-    prefix: str = ""
+    prefix: Prefix = ""
     uid: Natural | None = None
 
 
@@ -389,7 +392,7 @@ class WatchSpaces(Question, kw_only=True):
     """
 
     space: SpaceName | None = None
-    prefix: str | None = None
+    prefix: Prefix | None = None
     index: Natural | None = None
     wait: str = "5m"
 
@@ -472,6 +475,8 @@ class PostTx(Seated, kw_only=True):
 class Read(Struct, frozen=True):
     """Bytes of one version. `size` is the space's (None if the answer lacks it); `data` ends where it does.
 
+    settled: Whether no update is open over the space. Only told for the present state, and on the stream.
+
     >>> written = await room.write(0, b"0123456789")
     >>> got = await room.read_version(2, 3)
     >>> got.data, got.lvc
@@ -486,6 +491,7 @@ class Read(Struct, frozen=True):
     index: int | None = None
     uid: int | None = None
     etag: str | None = None
+    settled: bool | UnsetType = UNSET
 
 
 @operation(

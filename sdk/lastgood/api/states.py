@@ -11,6 +11,7 @@ from lastgood.api.operation import (
     Limit,
     Moment,
     Natural,
+    Prefix,
     Question,
     Role,
     Seated,
@@ -151,7 +152,7 @@ class GetChanges(Question, kw_only=True):
     limit: Number of spaces of which fields are compared.
     """
 
-    prefix: str = ""
+    prefix: Prefix = ""
     since: Moment
     until: Moment | None = None
     limit: Limit = 20

@@ -15,6 +15,7 @@ from lastgood.api.operation import (
     Natural,
     Notice,
     Positive,
+    Prefix,
     Question,
     Reason,
     Request,
@@ -135,7 +136,7 @@ class OpenUpdates(Accountable, kw_only=True):
     """
 
     spaces: Annotated[list[SpaceName], Meta(min_length=1, max_length=1_024)] | None = None
-    prefix: str | None = None
+    prefix: Prefix | None = None
     label: Label
     deadline_s: DeadlineS
     holder: UpdateHolder | UnsetType = UNSET
@@ -205,7 +206,7 @@ class ExtendUpdate(Accountable, kw_only=True):
     fence: bool = False
     steps: Annotated[list[KeyStep], Meta(max_length=KEY_STEPS_MAX)] = field(default_factory=list)
     reason: Reason | None = None
-    prefix: str | UnsetType = UNSET
+    prefix: Prefix | UnsetType = UNSET
     percent: Annotated[float, Meta(ge=0, le=100)] = 100
 
 

@@ -40,6 +40,8 @@ _TURNED_AWAY: Final = {401: "unauthorized", 403: "forbidden"}
 _encode: Final = msgspec.msgpack.Encoder().encode
 _UNSENDABLE: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
 """Exceptions of encoding arguments with wrong types or sizes."""
+EARLY_CALLS: Final = 32
+"""So many calls are sent before the tick ends, so that the node works on them while the program makes the next ones."""
 ELSEWHERE: Final = object()
 _decode: Final = msgspec.msgpack.Decoder(list[tuple[int, int, msgspec.Raw]]).decode
 
@@ -214,6 +216,9 @@ class Stream:
         call.trace = traced(op, future)  # only after the call was accepted
         if self._ticker is None:  # here, so that the call ends in time even if sending hangs
             self._ticker = self._loop.call_later(self._timing.tick_s, self._tick)
+        if len(self._calls.queue) == EARLY_CALLS and self._link is not None and not self._calls.rotate:
+            self._used = True
+            self._send_next(self._link)
         self._wake()
         return future
 
@@ -271,7 +276,7 @@ class Stream:
     # ------------------------------------------------------------ sending
 
     def _wake(self) -> None:
-        """Schedules the sending of queued calls. All calls of one tick of the loop are sent together."""
+        """Schedules the sending of queued calls. The calls of one tick of the loop are sent together."""
         if not self._busy and not self._closed:
             self._busy = True
             self._loop.call_soon(self._send_all, context=self._context)
@@ -289,16 +294,20 @@ class Stream:
                 self._changer = self._loop.create_task(self._find_link(), name="lastgood-stream")
                 self._changer.add_done_callback(self._link_changed)
                 return
-            if link.ws.connection.full:
+            if not self._send_next(link):
                 return
-            now = self._now()
-            if calls.open_on(link.number) == 0:
-                link.heard = now  # no answer was due until now
-            frame = calls.take(link.number, now)
-            if not frame:
-                return
-            for message in self._messages(frame):
-                self._send(link, message)
+
+    def _send_next(self, link: Link) -> bool:
+        """Sends the next message. Returns False if the link or the limits allow none now."""
+        if link.ws.connection.full:
+            return False
+        now = self._now()
+        if self._calls.open_on(link.number) == 0:
+            link.heard = now  # no answer was due until now
+        frame = self._calls.take(link.number, now)
+        for message in self._messages(frame) if frame else ():
+            self._send(link, message)
+        return bool(frame)
 
     def _messages(self, frame: Frame) -> list[bytes]:
         """Encodes a frame as one message. If that fails, or is too long, sends each call by itself.

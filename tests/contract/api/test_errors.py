@@ -47,6 +47,7 @@ def test_the_table_of_codes_is_the_contracts():
         415: {"unsupported_media_type"},
         416: {"range_not_satisfiable"},
         421: {"wrong_cluster"},
+        428: {"precondition_required"},
         429: {"rate_limited"},
         500: {"internal"},
         503: {"no_leader", "installing"},

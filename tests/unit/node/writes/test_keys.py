@@ -296,5 +296,8 @@ def test_a_rollback_is_told_of_and_can_be_undone() -> None:
     assert event.body == {"prefix": "a/", "to_index": first.index, "keys": 2, "reason": "bad"}
     rig.one(RollbackKvOp("a/", second.index))
     assert values(rig, "a/") == {"a/1": b"2", "a/2": b"2"}
-    told = [(change.key, row.value) for change, row in changes(rig.machine.registry.kv, "a/2", 9)]
+    slices = changes(rig.machine.registry.kv, "a/2", 9)
+    assert next(slices) is None
+    rig.one(RollbackKvOp("a/", first.index))  # between two slices
+    told = [(change.key, row.value) for change, row in list(slices)[-1]]
     assert told == [("a/2", b"2"), ("a/2", None), ("a/2", b"2")]

@@ -1,0 +1,109 @@
+"""Fast path for the usual state: plain values that share one page with their header.
+
+The bytes are those that `pack_plain` and `place` make, but no Memento or Placed lies between a value and the content of
+its space. Test: tests/unit/sdk/memento/test_small.py
+"""
+
+from __future__ import annotations
+
+from gc import get_referents
+from struct import Struct
+from typing import Any, Final
+from zlib import crc32
+
+import msgspec
+
+from lastgood.memento import frame, placing
+from lastgood.memento.anything import VALUE
+from lastgood.memento.plain import NO_SCHEMA, SAFE
+
+BYTES_MAX: Final = 4096  # of the content: the smallest page
+PAYLOAD_AT: Final = 128
+LEVELS_MAX: Final = 32  # of nesting; deeper values take the general path
+GAP_BYTES_MAX: Final = 256  # unchanged bytes behind the header that cost less than a second write
+
+_NAME: Final = VALUE.encode()
+_NAME_CRC: Final = crc32(_NAME)
+_PLAIN: Final = frozenset({*SAFE, int, dict, list, tuple})
+_HEAD_BYTES: Final = frame.HEAD_BYTES + len(_NAME)
+_PAGE_BITS: Final = PAYLOAD_AT.bit_length() - 1
+_KIND: Final = int(frame.Kind.STRUCT)
+_PADDING: Final = bytes(PAYLOAD_AT - placing.HEAD.size - _HEAD_BYTES - placing.RUN_BYTES)
+# Both headers end with their own checksum.
+_state_head: Final = Struct(placing.HEAD.format[:-1]).pack
+_memento_head: Final = Struct(frame.HEAD.format[:-1]).pack
+_name_and_run: Final = Struct(f">I{len(_NAME)}sII").pack  # behind the checksum of the memento's header
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder().decode
+_number: Final = int.from_bytes
+
+
+def content_of(value: Any, *, is_plain: bool = False) -> bytes | None:
+    """Returns the content of a space that holds `value`; None if the value is not small and plain. `is_plain`: the
+    caller knows that msgpack returns the value unchanged."""
+    if type(value) not in _PLAIN:
+        return None
+    try:
+        payload = _encode(value)
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return None
+    if len(payload) > BYTES_MAX - PAYLOAD_AT or not (is_plain or _is_plain(value)):
+        return None
+    return _header(payload) + payload
+
+
+def payload_of(content: bytes) -> bytes | None:
+    """Returns the msgpack of the value, if the content is such a state and all its checksums fit."""
+    if not PAYLOAD_AT < len(content) <= BYTES_MAX:
+        return None
+    payload = content[PAYLOAD_AT:]
+    return payload if content.startswith(_header(payload)) else None
+
+
+def value_of(content: bytes) -> Any:
+    """Decodes a content that `payload_of` has accepted. Raises ValueError, RecursionError."""
+    return _decode(content[PAYLOAD_AT:])
+
+
+def content_if_small(placed: placing.Placed) -> bytes | None:
+    """Returns the content of a space that holds `placed`, if that is such a state."""
+    if placed.first_page or placed.size > BYTES_MAX:
+        return None
+    content = placed.header.ljust(PAYLOAD_AT, b"\0") + placed.memento.payload
+    return None if payload_of(content) is None else content
+
+
+def writes(new: bytes, old: bytes | None) -> list[tuple[int, bytes]]:
+    """Returns the writes that turn one such content into another: the header, and the payload from its first to its
+    last change. Without `old`, everything."""
+    if not old:
+        return [(0, new)]
+    if new == old:
+        return []
+    changed = _number(new[PAYLOAD_AT:], "little") ^ _number(old[PAYLOAD_AT:], "little")
+    stop = PAYLOAD_AT + (changed.bit_length() + 7) // 8 if len(new) == len(old) else len(new)
+    start = PAYLOAD_AT + ((changed & -changed).bit_length() - 1) // 8
+    if start <= PAYLOAD_AT + GAP_BYTES_MAX or start >= stop:
+        return [(0, new[:stop])]
+    return [(0, new[:PAYLOAD_AT]), (start, new[start:stop])]
+
+
+def _header(payload: bytes) -> bytes:
+    length = len(payload)
+    checksum = crc32(payload, _NAME_CRC)
+    memento = _memento_head(frame.MAGIC, frame.FORMAT, _KIND, len(_NAME), 1, 1, length, NO_SCHEMA, checksum)
+    rest = memento + _name_and_run(crc32(memento), _NAME, 1, length)
+    state = _state_head(placing.MAGIC, placing.FORMAT, _PAGE_BITS, _HEAD_BYTES, 1, 0, length)
+    return b"".join((state, crc32(rest, crc32(state)).to_bytes(4, "big"), rest, _PADDING))
+
+
+def _is_plain(value: Any) -> bool:
+    """Tells whether msgpack returns the value unchanged. The value must have been encoded, so that it has no cycle and
+    no integer above 64 bits."""
+    level = [value]
+    for _ in range(LEVELS_MAX):
+        if not (level := get_referents(*level)):
+            return True
+        if not _PLAIN.issuperset(map(type, level)):
+            return False
+    return False

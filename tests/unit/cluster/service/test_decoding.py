@@ -1,0 +1,98 @@
+"""The budget of memory for decoding, and the two lines of tasks."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from lastgood.memento import small
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
+from lastgood_server.cluster.sandbox.states import Replace, Show, do, replace_small, show_small
+from lastgood_server.cluster.service.decoding import LONG_SHARE_BYTES, WAITING_MAX, Decoders, MemoryBudget
+
+
+async def turns() -> None:
+    for _ in range(6):
+        await asyncio.sleep(0)
+
+
+class Readers:
+    """Requests that keep their memory until they are cancelled."""
+
+    def __init__(self, budget: MemoryBudget) -> None:
+        self.budget, self.admitted, self.tasks = budget, [], {}
+
+    async def come(self, **sizes: int) -> None:
+        for name, nbytes in sizes.items():
+            self.tasks[name] = asyncio.create_task(self._read(name, nbytes))
+        await turns()
+
+    async def leave(self, *names: str) -> None:
+        for name in names or self.tasks:
+            self.tasks[name].cancel()
+        await turns()
+
+    async def _read(self, name: str, nbytes: int) -> None:
+        async with self.budget.hold(nbytes):
+            self.admitted.append(name)
+            await asyncio.Event().wait()
+
+
+async def test_long_tasks_wait_for_memory_in_their_order_and_short_ones_pass():
+    readers, half = Readers(MemoryBudget()), LONG_SHARE_BYTES // 2
+    await readers.come(first=half, huge=8 * half, gone=half, third=half, fourth=half, short=1000)
+    assert readers.admitted == ["first", "short"]
+    await readers.leave("first", "gone")
+    assert readers.admitted[2:] == ["huge"]
+    await readers.leave("huge")
+    assert readers.admitted[3:] == ["third", "fourth"]
+    await readers.leave()
+
+
+async def test_too_many_or_too_long_is_refused_and_takes_nothing():
+    readers = Readers(MemoryBudget())
+    await readers.come(**{f"reader-{number}": LONG_SHARE_BYTES for number in range(WAITING_MAX + 2)})
+    assert readers.tasks[f"reader-{WAITING_MAX + 1}"].exception().answer.status == 429
+    await readers.leave()
+    readers = Readers(MemoryBudget(wait_s_max=0))
+    await readers.come(first=LONG_SHARE_BYTES, late=LONG_SHARE_BYTES)
+    with pytest.raises(ProblemError, match=r"rate_limited.*the longest wait"):
+        await readers.tasks["late"]
+    await readers.leave()
+    await readers.come(next=LONG_SHARE_BYTES)
+    assert readers.admitted == ["first", "next"]
+    await readers.leave()
+
+
+async def test_short_tasks_share_a_message_and_one_that_ends_the_process_fails_alone(monkeypatch):
+    sizes = []
+
+    async def in_this_process(self, many):
+        sizes.append(len(many.tasks))
+        if any(task.path == "/bomb" for task in many.tasks):
+            raise StateRefusal("unsupported_media_type", "takes too much")
+        return do(many)
+
+    monkeypatch.setattr(Sandbox, "do", in_this_process)
+    decoders, content = Decoders(), small.content_of({"gold": 17})
+
+    async def show(*paths):
+        found = await asyncio.gather(*(decoders.do(Show(content, path), 200) for path in paths), return_exceptions=True)
+        return [getattr(one, "code", one) for one in found]
+
+    assert await show("/gold", "/lead", "") == [b"17", "not_found", b'{"gold":17}']
+    assert await show("/gold", "/bomb") == [b"17", "unsupported_media_type"]
+    assert sizes == [3, 2, 1, 1]
+
+
+def test_small_states_are_shown_and_replaced_as_in_a_process():
+    old = small.content_of({"gold": 17})
+    assert show_small(old, "") == do(Show(old)) and show_small(old, "/gold") == b"17"
+    new = replace_small(old, b'{"gold": [1.5, null]}', came_as_json=False)
+    assert msgspec.msgpack.decode(do(Replace(old, b'{"gold": [1.5, null]}', whole=True))) == [len(new), [[0, new]]]
+    for json in (b'{"a": 1, "a": 2}', b"{", b"1" * 30, b"[" * 600 + b"]" * 600, b'"%b"' % (b"x" * 4000)):
+        assert replace_small(old, json, came_as_json=False) is None
+    for typed in ({1: 2}, {"key": b"bytes"}, [float("nan")]):  # these types must stay
+        assert replace_small(small.content_of(typed), b"{}", came_as_json=False) is None
+    assert show_small(small.content_of([float("inf")]), "") is show_small(old, "/lead") is show_small(b"x", "") is None
