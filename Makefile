@@ -83,6 +83,7 @@ faults: setup
 trust: setup
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --seeds $(TRUST_SEEDS) --nodes 3 --jobs 2
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --seeds $(TRUST_SEEDS) --nodes 5 --jobs 2
+	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --history --seeds $(TRUST_SEEDS) --jobs 2
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --fleet --seeds $(TRUST_SEEDS) --jobs 2
 	@for seed in $(TRUST_NEMESES); do \
 	  $(BIN)/lastgood chaos run nemesis --seconds $(TRUST_SECONDS) --seed $$seed --result results/nemesis-$$seed; status=$$?; \

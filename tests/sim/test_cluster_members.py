@@ -8,38 +8,49 @@ from typing import Any
 import pytest
 
 from lastgood_server.chaos.sim.cluster import members, nemesis, run
-from lastgood_server.chaos.sim.cluster.scenario import Scenario, draw
+from lastgood_server.chaos.sim.cluster.scenario import Scenario, draw, draw_history
 
-PLANS = {"one": "changes", "grow": "changes", "hurry": "changes refused", "replace": "replaced", "lead": "moved"}
 FULL = {"full_disk": 3.0, "power": 0.5, "kill": 0.7, "lag": 0.5, "mend": 0.5, "isolate_leader": 0.3}
+SHOWN_BY = {"hurry": "changes refused", "replace": "replaced", "renew": "replaced", "lead": "moved"}
 
 
-def verdict_of(seed: int, monkeypatch: pytest.MonkeyPatch, plan: str | None, **sizes: Any) -> run.Verdict:
+def history(seed: int, monkeypatch: pytest.MonkeyPatch, plan: str, **sizes: Any) -> run.Verdict:
     def drawn(*arguments: Any) -> Scenario:
-        few = {"client_count": 2, "think_s": 0.1, "load_s": 3.0, **sizes}
-        return replace(draw(*arguments), operator=1.0 if plan else 0.0, **few)
+        return replace(draw_history(*arguments), plans={plan: 1.0}, load_s=1.0, trials=(), **sizes)
 
-    monkeypatch.setattr(run, "draw", drawn)
-    if plan is not None:
-        monkeypatch.setattr(members, "PLANS", {plan: 1.0})
-    return run.run_seed(seed, 3)
+    monkeypatch.setattr(run, "draw_history", drawn)
+    return run.run_seed(seed, 3, history=True)
 
 
-@pytest.mark.parametrize("plan", sorted(PLANS))
+@pytest.mark.parametrize("plan", sorted(members.PLANS))
 def test_an_operator_changes_members_under_load_and_faults(plan: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    verdict = verdict_of(2, monkeypatch, plan)
-    assert not verdict.violations
-    assert verdict.counts.get(PLANS[plan], 0)
+    for seed in range(20):  # in some, faults leave it no time
+        verdict = history(seed, monkeypatch, plan)
+        assert not verdict.violations
+        if verdict.counts.get(SHOWN_BY.get(plan, "changes")):
+            return
+    pytest.fail(f"the plan {plan} never had an effect")
 
 
 def test_a_change_that_never_ends_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(members.Operator, "_votes", lambda self, name: False)
-    verdict = verdict_of(2, monkeypatch, "one", settle_s=3.0)
-    assert "the operator is not done: one" in verdict.violations[0][2]
+    verdicts = (history(seed, monkeypatch, "add", settle_s=3.0) for seed in range(20))
+    assert "the operator is not done: add" in next(found.violations for found in verdicts if found.violations)[0][2]
 
 
-@pytest.mark.parametrize("seed", [3, 16, 29])
-def test_disks_without_a_byte_left_end_no_node(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("founders", range(1, 6))
+def test_a_history_of_any_plans_holds(founders: int) -> None:
+    assert not run.run_seed(founders, founders, history=True).violations
+
+
+@pytest.mark.parametrize("start", [3, 16, 29])
+def test_disks_without_a_byte_left_end_no_node(start: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    few = {"client_count": 2, "think_s": 0.1, "load_s": 3.0, "operator": 0.0}
     monkeypatch.setattr(nemesis, "FAULTS", FULL)
-    verdict = verdict_of(seed, monkeypatch, None)
-    assert not verdict.violations and verdict.counts.get("said storage_full", 0)
+    monkeypatch.setattr(run, "draw", lambda *arguments: replace(draw(*arguments), **few))
+    for seed in range(start, start + 13):
+        verdict = run.run_seed(seed, 3)
+        assert not verdict.violations
+        if verdict.counts.get("said storage_full"):
+            return
+    pytest.fail("no client was refused for a full disk")

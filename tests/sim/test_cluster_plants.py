@@ -6,11 +6,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from lastgood_server.chaos.sim.cluster.command import ClusterJob, run_one
+from lastgood_server.chaos.sim.cluster.command import SIMULATOR, ClusterJob, run_one
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from tests.effort import some
 
-SEEDS = range(40)
+SEEDS = range(100)
 # Seeds that show it, tried first: these runs are long.
 LATE = {
     "cut-early": 1,
@@ -78,6 +78,18 @@ QUICK = {
     "no-vote": "13 all or none",
     "untold": ("13 all or none", "14 order"),
 }
+HISTORIES = {
+    "stands-by-name": "1 one cluster",
+    "founds-again": "1 one cluster",
+    "empty-nodes-elect": "1 one cluster",
+    "deposed-appends": "1 one leader",
+    "greater-name-dials": "10 majority",
+    "no-vote-for-new-disk": "10 majority",
+    "hasty-move": "10 leadership",
+    "fixed-dead-time": "10 leadership",
+    "overtaken-votes": "10 majority",
+}
+RULES = QUICK | HISTORIES
 
 
 @pytest.mark.parametrize("name", sorted(PLANTS))
@@ -86,11 +98,14 @@ def test_every_plant_still_finds_its_place_in_the_product(name: str) -> None:
         PLANTS[name].plant(stack)
 
 
-@pytest.mark.parametrize("name", some(sorted(QUICK)))
+@pytest.mark.parametrize("name", some([*sorted(QUICK), *HISTORIES]))
 def test_a_planted_bug_is_found(name: str) -> None:
+    """Any change of the product shifts the seeds. Another one then shows the bug, or this one shows it otherwise."""
+    others = []
     for seed in sorted(SEEDS, key=lambda seed: seed != LATE.get(name)):
         violations = run_one(ClusterJob(seed, PLANTS[name].nodes, name)).violations
-        if violations:
-            assert violations[0][1].startswith(QUICK[name]), violations[0]
+        if violations and violations[0][1].startswith(RULES[name]):
             return
-    pytest.fail(f"{len(SEEDS)} seeds did not show {name}: {PLANTS[name].text}")
+        others += violations[:1]
+        assert all(rule != SIMULATOR for _, rule, _ in others), others[-1]
+    pytest.fail(f"{len(SEEDS)} seeds did not show {name} ({PLANTS[name].text}), but {others}")

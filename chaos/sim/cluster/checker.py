@@ -13,6 +13,7 @@ from zlib import crc32
 
 from lastgood_server.chaos.sim.cluster.digest import Facts, Look, common_facts, encoded_crc, space_mark, space_sum
 from lastgood_server.chaos.sim.cluster.promises import Promises
+from lastgood_server.chaos.sim.cluster.roster import Roster
 from lastgood_server.chaos.sim.cluster.slots import SlotGuard
 from lastgood_server.chaos.sim.cluster.transfer_limits import TransferLimits
 from lastgood_server.chaos.sim.cluster.truth import BYTES, REGISTERS, SpaceTruth, Truth
@@ -51,6 +52,7 @@ class Checker(Watch):
         self.world: World | None = None
         self.counts: Counter[str] = Counter()
         self.truth = Truth(self.bad, lambda: 0.0 if self.world is None else self.world.time_s)
+        self.roster = Roster(self)
         self.promises = Promises(self)
         self.transfers = TransferLimits(self)
         self.applied_at: dict[int, Applied] = {}
@@ -58,8 +60,7 @@ class Checker(Watch):
         self.floor = 0  # the highest index that a client was told of
         self.rotten: set[str] = set()
         self.excused: set[str] = set()  # their fdatasync was made to fail: they may halt
-        self.lost: set[str] = set()  # their disk is empty, or they refuse it with a name for the damage: out for good
-        self.returning: set[str] = set()  # of those, machines that an operator makes members again
+        self.lost: set[str] = set()  # members whose disk is empty, or who refuse it with a name for the damage
         self._event_seq: dict[str, int] = {}
         self._marks: dict[str, dict[int, Facts]] = {}
         self._guards: dict[str, SlotGuard] = {}
@@ -135,6 +136,12 @@ class Checker(Watch):
         self.counts["halts"] += 1
         if node.name in self.rotten and node.runtime is None:
             self.lost.add(node.name)
+
+    def forget(self, name: str) -> None:
+        """The machine of that name has a new disk, or is gone."""
+        for names in (self.rotten, self.excused, self.lost):
+            names.discard(name)
+        self.transfers.forget(name)
 
     def durable(self, node: SimNode, base: Base) -> None:
         self.counts["checkpoints"] += 1
@@ -213,6 +220,8 @@ class Checker(Watch):
         first = self.applied_at.get(index)
         facts = common_facts(machine)
         self.counts["applied"] += 1
+        if self.promises.founds_another(node, index, raw):
+            return
         if first is None:
             if not self.promises.applied_first(node, index, term, raw, self._newest):
                 return
@@ -379,11 +388,6 @@ class Checker(Watch):
                     return
 
     # ---------------------------------------------------------------- acknowledgements
-
-    @property
-    def stays_down(self) -> set[str]:
-        """Returns the nodes that will not be restarted."""
-        return self.lost - self.returning
 
     def told(self, index: int) -> None:
         """A client was told of a state of that index."""

@@ -56,10 +56,17 @@ class SimClient:
     """One client's requests. `identity`: none, a key, or a seat in its session."""
 
     def __init__(self, workload: Workload, rng: random.Random, home: str) -> None:
-        self.work, self.rng, self.home = workload, rng, home
+        self.work, self.rng, self._home = workload, rng, home
         self.process = workload.process()
         self._session: int | None = None
         self._seq = 0
+
+    @property
+    def home(self) -> str:
+        """The node that it asks first: another one once that has left."""
+        if self._home not in self.work.world.nodes:
+            self._home = self.rng.choice(self.work.world.names)
+        return self._home
 
     # ---------------------------------------------------------------- changes
 
@@ -86,7 +93,7 @@ class SimClient:
         stop_s = world.time_s + RETRY_S
         answer: Answer | None = None
         for _ in range(ATTEMPTS_MAX):
-            reached = world.nodes[node].up
+            reached = node in world.nodes and world.nodes[node].up
             answer = yield SimRequest(node, op, args, self.rng.choice(world.scenario.patience_s))
             code = code_of(answer)
             self.work.checker.counts[f"said {code or 'ok'}"] += 1
@@ -138,6 +145,7 @@ class SimClient:
 
     def write(self, seen: Seen, pad_bytes: int = 0) -> Wait:
         rng, work = self.rng, self.work
+        pad_bytes = pad_bytes or work.world.scenario.padding_bytes
         values = {r: work.value() for r in rng.sample(range(REGISTERS), rng.choice((1, 1, 1, 2, 3)))}
         tx_id = f"t{work.number()}"
         said: dict[str, Any] = {"values": values, "tx_id": tx_id}

@@ -3,6 +3,7 @@
 python -m lastgood_server.chaos.sim.cluster --seeds 0:500 --nodes 3 [--jobs 2] [--plant NAME]
 python -m lastgood_server.chaos.sim.cluster --trace 17 --nodes 3
 python -m lastgood_server.chaos.sim.cluster --fleet --seeds 0:500
+python -m lastgood_server.chaos.sim.cluster --history --seeds 0:500
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Final, NamedTuple
 from lastgood_server.chaos.sim.cluster.fleet import run_fleet
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.run import Verdict, run_seed
+from lastgood_server.chaos.sim.cluster.scenario import FOUNDERS
 from lastgood_server.chaos.sim.cluster.seeds import seed_range
 
 SHOWN: Final = ("acks", "reads", "checkpoints", "installs", "opened", "down crash", "down power", "changes", "moved")
@@ -28,26 +30,28 @@ SEEDS_A_PROCESS: Final = 100
 
 
 class ClusterJob(NamedTuple):
-    """One seed to run. `fleet`: on two clusters of so many nodes each."""
+    """One seed to run. `fleet`: on two clusters of so many nodes each. `history`: about changes of members."""
 
     seed: int
     nodes: int
     plant: str | None = None
     fleet: bool = False
+    history: bool = False
 
     @property
     def command(self) -> str:
         """Returns the command that reproduces this run."""
-        more = (" --fleet" if self.fleet else "") + (f" --plant {self.plant}" if self.plant else "")
+        more = " --fleet" * self.fleet + " --history" * self.history + (f" --plant {self.plant}" if self.plant else "")
         return f"python -m lastgood_server.chaos.sim.cluster --trace {self.seed} --nodes {self.nodes}{more}"
 
 
 def run_one(job: ClusterJob, *, loud: bool = False) -> Verdict:
     """One seed. A fault of the simulator counts as a violation: it must never look like a pass."""
+    layer = None if job.plant is None else PLANTS[job.plant].layer
     try:
-        if job.fleet or (job.plant is not None and PLANTS[job.plant].layer == "fleet"):
+        if job.fleet or layer == "fleet":
             return run_fleet(job.seed, job.nodes, plant=job.plant, loud=loud)
-        return run_seed(job.seed, job.nodes, plant=job.plant, loud=loud)
+        return run_seed(job.seed, job.nodes, plant=job.plant, history=job.history or layer == "history", loud=loud)
     except Exception as error:
         if loud:
             raise
@@ -68,14 +72,14 @@ def run_all(jobs: list[ClusterJob], processes: int) -> Iterator[tuple[ClusterJob
         yield from zip(jobs, pool.imap(run_one, jobs), strict=True)
 
 
-def run_seeds(nodes: int, seeds: range, *, processes: int = 1, plant: str | None = None, fleet: bool = False) -> bool:
-    """Runs a range and prints its line; True when none broke a rule. A planted bug ends at its first find."""
+def run_seeds(jobs: list[ClusterJob], *, processes: int = 1) -> bool:
+    """Runs a range of seeds and prints its line; True when none broke a rule. A planted bug ends at its first find."""
     began_s, began_cpu_s = time.monotonic(), time.process_time()
     counts: Counter[str] = Counter()
     kinds: Counter[str] = Counter()
     bad: list[int] = []
     done = 0
-    for job, verdict in run_all([ClusterJob(seed, nodes, plant, fleet) for seed in seeds], processes):
+    for job, verdict in run_all(jobs, processes):
         done += 1
         counts.update(verdict.counts)
         if verdict.violations:
@@ -85,12 +89,13 @@ def run_seeds(nodes: int, seeds: range, *, processes: int = 1, plant: str | None
                 for at_s, invariant, text in verdict.violations[:3]:
                     print(f"  seed {job.seed}: {invariant} at {at_s} s: {text[:600]}")
                 print(f"  again: {job.command}", flush=True)
-            if plant is not None:
+            if job.plant is not None:
                 break
     took_s, cpu_s = time.monotonic() - began_s, time.process_time() - began_cpu_s
     shown = " ".join(f"{name.replace(' ', '_')}={counts[name]}" for name in SHOWN)
     found = "".join(f" [{kind}]={count}" for kind, count in kinds.items())
     cpu = f" cpu_seconds={cpu_s:.1f}" if processes <= 1 else ""
+    nodes = ",".join(map(str, sorted({job.nodes for job in jobs})))
     print(
         f"whole cluster nodes={nodes} seeds={done} violations={len(bad)}{found} {shown} seconds={took_s:.1f}{cpu}",
         flush=True,
@@ -121,15 +126,27 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--seeds", type=seed_range, default=range(20), metavar="A:B")
     parser.add_argument(
-        "--nodes", type=int, choices=range(1, 6), action="append", help="may be given more than once; default: 3"
+        "--nodes",
+        type=int,
+        choices=range(1, 6),
+        action="append",
+        help="founders; may be given more than once; default: 3",
     )
     parser.add_argument("--jobs", type=int, default=1, help="processes to use, default: %(default)s")
     parser.add_argument("--trace", type=int, metavar="SEED", help="one seed, with all that happened")
     parser.add_argument("--plant", choices=sorted(PLANTS), help="run with a planted bug, stop when it is found")
     parser.add_argument("--fleet", action="store_true", help="two clusters, and the SDK's steps over both")
+    parser.add_argument(
+        "--history", action="store_true", help="many changes of members under a light load; default: 1 to 5 founders"
+    )
     arguments = parser.parse_args(argv)
-    wanted, plant, fleet = arguments.nodes or [1 if arguments.fleet else 3], arguments.plant, arguments.fleet
+
+    def job(seed: int, nodes: int | None) -> ClusterJob:
+        usual = FOUNDERS[seed % len(FOUNDERS)] if arguments.history else 1 if arguments.fleet else 3
+        return ClusterJob(seed, nodes or usual, arguments.plant, arguments.fleet, arguments.history)
+
+    wanted = arguments.nodes or [None]
     if arguments.trace is not None:
-        return 0 if show(ClusterJob(arguments.trace, wanted[0], plant, fleet)) else 1
-    held = [run_seeds(nodes, arguments.seeds, processes=arguments.jobs, plant=plant, fleet=fleet) for nodes in wanted]
+        return 0 if show(job(arguments.trace, wanted[0])) else 1
+    held = [run_seeds([job(seed, nodes) for seed in arguments.seeds], processes=arguments.jobs) for nodes in wanted]
     return 0 if all(held) else 1

@@ -33,13 +33,22 @@ class SimConfig(NodeConfig):
         return self.replicated
 
 
+@dataclass
+class SettingsFile:
+    """The settings that differ between the machines of a run. A node reads them at each start."""
+
+    peers: list[str]
+    join: bool = False
+    founding_wait_ms: int = 0  # where `join` or the peers keep a node from founding, no time is needed for it
+
+
 def peer(name: str) -> Peer:
     """Addresses on the simulated network: a node's name and a port."""
     return Peer(name, f"{name}:{RAFT_PORT}", f"{name}:{BULK_PORT}", f"http://{name}:{HTTP_PORT}")
 
 
-def config_of(name: str, names: list[str], scenario: Scenario) -> SimConfig:
-    """Returns the configuration of node `name` in the cluster `names`."""
+def config_of(name: str, file: SettingsFile, scenario: Scenario) -> SimConfig:
+    """Returns the configuration of node `name`."""
     own = peer(name)
     return SimConfig(
         id=name,
@@ -48,7 +57,8 @@ def config_of(name: str, names: list[str], scenario: Scenario) -> SimConfig:
         http_listen=f"{name}:{HTTP_PORT}",
         raft_listen=own.raft,
         bulk_listen=own.bulk,
-        peers=tuple(peer(other) for other in names),
+        peers=tuple(peer(other) for other in file.peers),
+        join=file.join,
         insecure=True,
         journal_bytes_max=scenario.journal_bytes_max,
         segment_bytes=scenario.segment_bytes,
@@ -59,10 +69,11 @@ def config_of(name: str, names: list[str], scenario: Scenario) -> SimConfig:
         batch_operations_max=scenario.batch_operations_max,
         batches_in_flight_max=scenario.batches_in_flight_max,
         transfer_frame_bytes=scenario.transfer_frame_bytes,
-        founding_wait_ms=0,
+        founding_wait_ms=file.founding_wait_ms,
         heartbeat_ms=scenario.heartbeat_ms,
         election_ms_min=scenario.election_ms_min,
         election_ms_max=scenario.election_ms_max,
+        leader_fallback_ms=scenario.election_ms_min + scenario.election_ms_max + 200,
         request_timeout_ms=scenario.request_timeout_ms,
         replicated=scenario.limits(),
         undo_segment=scenario.undo_segment_bytes,

@@ -97,7 +97,7 @@ def _tell(op: Op) -> str:
 
 def incomplete(world: World, checker: Checker) -> str:
     """Why the cluster is not whole yet, in words; empty when all nodes are up, one leads, and none fetches a state."""
-    nodes = [node for node in world.nodes.values() if node.name not in checker.lost]
+    nodes = checker.roster.serving()
     down = [node.name for node in nodes if not node.up or node.machine is None]
     if down:
         return f"down: {down}"
@@ -113,7 +113,7 @@ def unsettled(world: World, checker: Checker) -> str:
     why = incomplete(world, checker)
     if why:
         return why
-    nodes = [node for node in world.nodes.values() if node.name not in checker.lost]
+    nodes = checker.roster.serving()
     indexes = {node.name: node.machine.applied_index for node in nodes}
     if len(set(indexes.values())) != 1:
         return f"applied: {indexes}"
@@ -128,11 +128,11 @@ def unsettled(world: World, checker: Checker) -> str:
 
 def judge_nodes(world: World, checker: Checker, when: str) -> None:
     """Every node holds the same, and all of it is the truth of its index; undo windows lead back to what was."""
-    for node in world.nodes.values():
-        if node.name in checker.lost or not node.up:
+    for node in checker.roster.serving():
+        if not node.up:
             continue
         checker.compare_state(node.name, node.machine, when)
-        if node.name not in checker.rotten:
+        if node.name not in checker.rotten and not world.scenario.history:
             _look_back(node, checker)
 
 

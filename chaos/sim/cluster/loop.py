@@ -48,12 +48,15 @@ class Ready(msgspec.Struct, eq=False):
 class NodeLoop(asyncio.AbstractEventLoop):
     """See the module. Times are those of the node's own clock."""
 
-    def __init__(self, life: Life, network: SimNetwork) -> None:
+    def __init__(self, life: Life, network: SimNetwork, timer_s: float = 0.0) -> None:
+        """`timer_s`: timers fire only at multiples of it. An idle node then costs a fraction."""
         self.life = life
+        self._timer_s = timer_s
         self.network = network
         self.failed: Callable[[BaseException], None] | None = None  # gets unhandled exceptions
         self._ready: deque[Ready] = deque()
         self._tasks: dict[asyncio.Task[Any], None] = {}  # held, so that none goes before its time
+        self._timers: dict[int, list[Ready]] = {}  # by the multiple of `timer_s` at which they fire
         self._tick_asked = False
         self._late_until_s = 0.0
         self._timeline = life.timeline
@@ -76,8 +79,24 @@ class NodeLoop(asyncio.AbstractEventLoop):
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
         clock = self._clock
         handle = Ready(callback, args, context, clock.monotonic() + delay)
+        if self._timer_s and delay > 0.0:
+            return self._at_next_timer(handle, delay)
         self._timeline.after(delay / clock.rate if delay > 0.0 else 0.0, self._run, self._when_due, handle)
         return handle
+
+    def _at_next_timer(self, handle: Ready, delay: float) -> Ready:
+        number = int(handle.when_s / self._timer_s) + 1
+        if number not in self._timers:
+            self._timers[number] = []
+            late_s = number * self._timer_s - handle.when_s
+            self._timeline.after((delay + late_s) / self._clock.rate, self._run, self._all_due, number)
+        self._timers[number].append(handle)
+        return handle
+
+    def _all_due(self, number: int) -> None:
+        self._ready.extend(sorted(self._timers.pop(number), key=Ready.when))
+        if not self._tick_asked:
+            self._go_on()
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
         return self.call_later(when - self.time(), callback, *args, context=context)

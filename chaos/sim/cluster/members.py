@@ -1,7 +1,7 @@
-"""A simulated operator, who adds and removes machines, replaces lost disks and moves the leadership during faults.
+"""A simulated operator, who adds, removes, empties and replaces any member and moves the leadership during faults.
 
-It uses only the API, and retries a request at any node until the answer is final. After the heal it finishes its
-current task, but begins no new one.
+It uses only the API and the nodes' settings files, and retries a request at any node until the answer is final. After
+the heal it finishes its current plan, but begins no new one.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any, Final
 
-from lastgood_server.chaos.sim.cluster.config import peer
+from lastgood_server.chaos.sim.cluster.config import SettingsFile, peer
 from lastgood_server.cluster.answer import Answer
 
 if TYPE_CHECKING:
@@ -18,22 +18,33 @@ if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.node import SimNode
     from lastgood_server.chaos.sim.cluster.world import World
 
-AGAIN_S: Final = 0.3
-LOOK_S: Final = 0.1
-JOINED_MAX: Final = 3  # from here on they leave again
-PLANS: Final = {"one": 1.0, "grow": 1.0, "hurry": 0.7, "replace": 1.5, "lead": 1.0}
+AGAIN_S: Final = 0.1
+LOOK_S: Final = 0.05
+PATIENCE_S: Final = 1.0  # for one answer
+MACHINES_MAX: Final = 5  # from here on a machine is added only in exchange for another
+# Smaller and greater than the founders' names, and these too: names decide who dials, and who gives way in elections.
+NAMES: Final = ("a", "m", "n0", "n1", "n10", "n2", "n3", "n4", "n5", "n6", "z")
+PLANS: Final = {
+    "add": 2.0, "remove": 1.0, "swap": 2.0, "renew": 1.5, "replace": 2.5, "early": 1.0, "hurry": 0.5, "back": 0.5,
+    "absent": 2.0, "lead": 0.7,
+}  # fmt: skip
 
 Steps = Generator[Any, Any, Any]  # yields seconds to wait, or (op, args) to ask
 
 
 class Operator:
-    """`settled` when nothing that was begun is still to be done; `doing` says what is."""
+    """`settled` when nothing that was begun is still to be done; `doing` says what is. It does nothing while
+    `paused`."""
 
     def __init__(self, world: World, checker: Checker, rng: random.Random) -> None:
         self.world, self.checker, self.rng = world, checker, rng
-        self.stopped = False
+        self.roster = checker.roster
+        self.active = rng.random() < world.scenario.operator
+        self.stopped = self.paused = False
         self.doing: list[str] = []
-        self._machines = len(world.names)  # so many were ever there
+        self.at_join: Callable[[SimNode], None] = lambda node: None  # hears of every machine that is to be added
+        self._requests = 0
+        self._sets_join = rng.random() < 0.5  # in every file, as the manual says; else only where it is needed
 
     @property
     def settled(self) -> bool:
@@ -41,15 +52,31 @@ class Operator:
 
     def start(self) -> None:
         """In a share of the runs: one plan after the other, some time between them."""
-        if self.rng.random() < self.world.scenario.operator:
-            self._plan()
+        if self.active:
+            self._await_cluster()
+
+    def _await_cluster(self) -> None:
+        if not self.checker.floor:
+            self.world.after(LOOK_S, self._await_cluster)
+            return
+        for node in self.world.nodes.values():
+            node.file.join |= self._sets_join
+        self._plan()
 
     def _plan(self) -> None:
-        plan = self.rng.choices(list(PLANS), list(PLANS.values()))[0]
-        if len(self._joined) >= JOINED_MAX:
-            plan = "shrink"
-        steps: Callable[[], Steps] = getattr(self, "_" + plan)
-        self.world.after(self.rng.uniform(0.2, 2.0), lambda: None if self.stopped else self._go(plan, steps()))
+        self.world.after(self.rng.uniform(*self.world.scenario.between_plans_s), self._begin)
+
+    def _begin(self) -> None:
+        if self.stopped:
+            return
+        weights = {plan: weight for plan, weight in (self.world.scenario.plans or PLANS).items() if self._can(plan)}
+        if not weights:
+            self._plan()
+            return
+        plan = self.rng.choices(list(weights), list(weights.values()))[0]
+        self.world.trace(f"operator: {plan}")
+        self.checker.counts[f"plan {plan}"] += 1
+        self._go(plan, getattr(self, "_" + plan)())
 
     def stop(self) -> None:
         """Begins nothing more."""
@@ -61,6 +88,9 @@ class Operator:
         self._resume(what, steps, None)
 
     def _resume(self, what: str, steps: Steps, value: Any) -> None:
+        if self.paused:
+            self.world.after(LOOK_S, self._resume, what, steps, value)
+            return
         try:
             wanted = steps.send(value)
         except StopIteration:
@@ -69,13 +99,16 @@ class Operator:
                 self._plan()
             return
         if isinstance(wanted, tuple):
-            node = self.world.nodes[self.rng.choice(self.world.names)]
-            node.call(*wanted, lambda answer: self._resume(what, steps, answer))
+            leader = self.world.leader
+            name = leader.name if leader is not None and self.rng.random() < 0.6 else self.rng.choice(self.world.names)
+            self.world.ask(name, *wanted, PATIENCE_S, lambda answer: self._resume(what, steps, answer))
         else:
             self.world.after(wanted, self._resume, what, steps, None)
 
     def _surely(self, op: str, args: dict[str, Any], for_good: tuple[int, ...]) -> Steps:
-        """Until it is done, or the answer says that it was done before."""
+        """Until it is done. Its key keeps an attempt that arrives late from undoing a later change."""
+        self._requests += 1
+        args = {**args, "idempotency_key": f"operator{self._requests}"}
         while True:
             answer: Answer | None = yield op, args
             status = None if answer is None else answer.status
@@ -87,100 +120,174 @@ class Operator:
                 return
             yield AGAIN_S
 
-    # ---------------------------------------------------------------- changes
+    # ---------------------------------------------------------------- choices
+    def _can(self, plan: str) -> bool:
+        machines = len(self.world.nodes)
+        if plan in ("add", "early", "hurry"):
+            return machines + (1 if plan == "add" else 2) <= MACHINES_MAX
+        if plan in ("remove", "renew", "back"):
+            return bool(self._removable)
+        if plan in ("replace", "absent"):
+            return bool(self._dispensable)
+        return plan == "swap" or machines > 1
+
     @property
-    def _joined(self) -> list[str]:
-        return [name for name in self.world.nodes if name not in self.world.names]
+    def _removable(self) -> list[str]:
+        return [name for name in sorted(self.roster.committed.voters) if self.roster.may_remove(name)]
+
+    @property
+    def _dispensable(self) -> list[str]:
+        return [name for name in sorted(self.roster.committed.voters) if self.roster.may_lose(name)]
+
+    def _pick(self, names: list[str]) -> SimNode:
+        """A lost member first, then mostly the one that has been there longest. One that is off is left off."""
+        nodes = [node for node in self.world.nodes.values() if node.name in names]
+        running = [node for node in nodes if not node.switched_off] or nodes
+        lost = [node for node in nodes if node.name in self.checker.lost]
+        return self.rng.choice(lost or (running[:1] if self.rng.random() < 0.4 else running))
 
     def _fresh(self, count: int) -> list[str]:
-        self._machines += count
-        return [f"n{number}" for number in range(self._machines - count + 1, self._machines + 1)]
+        return self.rng.sample([name for name in NAMES if name not in self.world.nodes], count)
 
-    def _join(self, name: str) -> Steps:
-        """A machine with an empty disk, started before or after it is added; until it votes."""
-        node = self.world.add_node(name)
-        self.world.after(self.rng.choice([0.0, 0.5, 1.5]), node.start)
-        yield from self._add(name)
+    # ---------------------------------------------------------------- machines
+    def _install(self, name: str, *more: str) -> SimNode:
+        """A new machine with an empty disk. Its file names the present members, and `more`."""
+        peers = sorted({name, *more, *self.roster.committed.voters})
+        node = self.world.add_node(name, SettingsFile(peers, join=self._sets_join))
+        self.roster.forbid_founding()
+        return node
 
-    def _add(self, name: str) -> Steps:
-        place = peer(name)
-        args = {"id": name, "raft": place.raft, "bulk": place.bulk, "http": place.http}
+    def _empty(self, node: SimNode) -> None:
+        """Empties a machine's disk. Mostly its file stays as it is, with members that may have left long ago."""
+        self.roster.wipe(node)
+        node.switched_off = False
+        if self.rng.random() < 0.3:
+            node.file.peers = sorted({node.name, *self.roster.committed.voters})
+        self.roster.forbid_founding()
+        self.checker.counts["replaced"] += 1
+
+    def _start_soon(self, node: SimNode) -> None:
+        """Before or after the next step."""
+        self.world.after(self.rng.choice([0.0, 0.0, 0.2, 0.6]), node.start)
+
+    def _retire(self, node: SimNode) -> Steps:
+        """The process of a removed member runs on for a while, and must not disturb the others."""
+        yield self.rng.choice([0.0, 0.1, 1.0])
+        self.world.remove_node(node.name)
+        self.checker.forget(node.name)
+
+    # ---------------------------------------------------------------- changes
+    def _join(self, node: SimNode) -> Steps:
+        """Adds a machine, and waits until it votes. Gives it up if it loses its disk before."""
+        place = peer(node.name)
+        self.at_join(node)
+        args = {"id": node.name, "raft": place.raft, "bulk": place.bulk, "http": place.http}
         yield from self._surely("addMember", args, (200, 201))
-        while not self._votes(name) and name not in self.checker.stays_down:  # it may lose its disk before that
+        while not self._votes(node.name):
+            if node.name in self.checker.lost:
+                yield from self._leave(node)
+                yield from self._retire(node)
+                return
             yield LOOK_S
 
     def _votes(self, name: str) -> bool:
-        leader, node = self.world.leader, self.world.nodes[name]
-        found = leader.replica.configuration if leader is not None else None
-        member = found.find(name) if found is not None else None
-        if member is None or node.runtime is None:
-            return False
-        return bool(member.voter and member.incarnation == node.runtime.identity.incarnation)
+        return name in self.roster.committed.voters
 
-    def _leave(self, name: str) -> Steps:
-        """Removes a member. Its process runs on for a while, and must not disturb the others."""
-        yield from self._surely("removeMember", {"id": name}, (204, 404))
-        yield self.rng.uniform(0.0, 1.0)
-        self.world.nodes[name].crash()
-        del self.world.nodes[name]
+    def _leave(self, node: SimNode) -> Steps:
+        self.roster.leaving.add(node.name)
+        yield from self._surely("removeMember", {"id": node.name}, (204, 404))
+        self.roster.leaving.discard(node.name)
 
     # ---------------------------------------------------------------- plans
-    def _one(self) -> Steps:
-        (name,) = self._fresh(1)
-        yield from self._join(name)
-        if self.rng.random() < 0.5 and not self.stopped:
-            yield self.rng.uniform(0.1, 1.0)
-            yield from self._leave(name)
+    def _add(self) -> Steps:
+        node = self._install(*self._fresh(1))
+        self._start_soon(node)
+        yield from self._join(node)
 
-    def _grow(self) -> Steps:
-        """Two more, one after the other, and back again."""
+    def _remove(self) -> Steps:
+        if removable := self._removable:
+            node = self._pick(removable)
+            yield from self._leave(node)
+            yield from self._retire(node)
+
+    def _swap(self) -> Steps:
+        """A machine of another name takes a member's place: it is added first, or the other is removed first."""
+        steps = [self._add(), self._remove()]
+        if len(self.world.nodes) >= MACHINES_MAX or self.rng.random() < 0.3:
+            steps.reverse()
+        for step in steps:
+            yield from step
+
+    def _renew(self) -> Steps:
+        """A member is removed, emptied, and added again."""
+        node = self._pick(self._removable)
+        yield from self._leave(node)
+        self._empty(node)
+        self._start_soon(node)
+        yield from self._join(node)
+
+    def _replace(self) -> Steps:
+        """A member's disk is lost. The machine runs again, empty, before it is removed and added."""
+        node = self._pick(self._dispensable)
+        self._empty(node)
+        self._start_soon(node)
+        yield self.rng.choice([0.0, 0.3, 1.0])
+        yield from self._leave(node)
+        self.checker.lost.discard(node.name)
+        if node.name in self.roster.damaged or not node.up:  # a fault has hit the new disk too
+            self._empty(node)
+            node.start()
+        yield from self._join(node)
+
+    def _back(self) -> Steps:
+        """A member is removed, and added again with the disk that it has."""
+        node = self._pick(self._removable)
+        yield from self._leave(node)
+        yield self.rng.choice([0.0, 0.3])
+        if node.name in self.roster.damaged:
+            self._empty(node)
+        node.switched_off = False
+        node.start()
+        yield from self._join(node)
+
+    def _early(self) -> Steps:
+        """Two empty machines that name each other run for a while before they are added, also without the members."""
         names = self._fresh(2)
-        for name in names:
-            yield from self._join(name)
-        yield self.rng.uniform(0.0, 0.5)
-        yield from self._shrink()
-
-    def _shrink(self) -> Steps:
-        """All that joined leave."""
-        for name in self.rng.sample(self._joined, len(self._joined)):
-            yield from self._leave(name)
+        nodes = [self._install(name, *names) for name in names]
+        if self.rng.random() < 0.6:
+            for member in self.roster.serving():
+                member.crash()
+                self.world.after(self.rng.uniform(0.5, 1.5), member.start)
+        for node in nodes:
+            node.start()
+        yield self.rng.uniform(0.3, 1.5)
+        for node in nodes:
+            yield from self._join(node)
 
     def _hurry(self) -> Steps:
         """Two changes at once: one is refused while the other goes on."""
-        for name in self._fresh(2):
-            self._go(f"join {name}", self._join(name))
+        for node in [self._install(name) for name in self._fresh(2)]:
+            self._start_soon(node)
+            self._go(f"join {node.name}", self._join(node))
         yield 0.0
 
-    def _replace(self) -> Steps:
-        """A member's disk is lost; the machine comes back empty under its old name, and is a new member."""
-        node = self._victim()
-        if node is None:
-            return
-        self.checker.lost.add(node.name)
-        self.checker.returning.add(node.name)
-        node.lose_disk()
-        self.world.after(self.rng.uniform(0.1, 1.0), node.start)
-        yield self.rng.uniform(0.0, 0.5)
-        yield from self._surely("removeMember", {"id": node.name}, (204, 404))
-        yield from self._add(node.name)
-        self.checker.lost.discard(node.name)
-        self.checker.returning.discard(node.name)
-        self.checker.counts["replaced"] += 1
-
-    def _victim(self) -> SimNode | None:
-        """None while a member is damaged already, or before the cluster is one."""
-        checker = self.checker
-        if len(self.world.names) < 3 or not checker.floor or checker.lost or checker.rotten or checker.excused:
-            return None
-        return self.world.nodes[self.rng.choice(self.world.names)]
+    def _absent(self) -> Steps:
+        """A member is switched off, and misses the replacement of another. Mostly it stays off until the end."""
+        off = [node for node in self.world.nodes.values() if node.switched_off]
+        node = self.rng.choice(off) if off else self.world.nodes[self.rng.choice(self._dispensable)]
+        node.switch_off()
+        others = set(self._removable) - {node.name}
+        yield from self._renew() if others and self.rng.random() < 0.6 else self._swap()
+        if self.rng.random() < 0.2 and self.world.nodes.get(node.name) is node:
+            node.switch_on()
 
     def _lead(self) -> Steps:
         """Moves the leadership several times, to a named node or to any node that has the whole log."""
-        for _ in range(self.rng.randint(3, 8)):
+        for _ in range(self.rng.randint(1, 4)):
             if self.stopped:
                 return
             answer = yield "moveLeader", {"id": self.rng.choice([None, *self.world.names])}
             if answer is not None and answer.status == 200:
                 self.checker.counts["moved"] += 1
                 self.world.trace(f"operator: {answer.body['leader']} leads")
-            yield self.rng.uniform(0.0, 0.6)
+            yield self.rng.uniform(0.0, 0.3)

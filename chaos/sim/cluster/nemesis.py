@@ -54,14 +54,18 @@ FAULTS: Final = {
     "strand": 0.5,
     "coup": 0.5,
     "stop": 1.0,
+    "long_entry": 1.0,
+    "long_read": 0.5,
 }
 BETWEEN: Final = {  # faults that need a second machine
     "isolate", "isolate_leader", "split", "one_way", "deaf", "flap", "slow_link", "reset", "lossy", "half_told",
-    "there_and_back", "mid_join", "lag", "strand", "coup", "ambush",
+    "there_and_back", "mid_join", "lag", "strand", "coup", "ambush", "long_read",
 }  # fmt: skip
 FULL_LEFT_BYTES: Final = (0, 0, 32 << 10, 1 << 20)
 HIT_STEPS: Final = 0.12  # share of the steps of updates that are hit
 RATES: Final = (1.0, 2.0, 2.0, 4.0)  # faults a second
+HISTORY_RATES: Final = (0.3, 0.7, 1.5)  # fewer, and the network is mended soon: members must get time to change
+HIT_COPIES: Final = 0.3  # share of the joining members that are cut off while they copy the log
 
 
 class Nemesis:
@@ -79,7 +83,7 @@ class Nemesis:
                 weights[name] *= 1.0 if name == "mend" else kept
         self._names = [name for name, weight in weights.items() if weight > 0]
         self._weights = [weights[name] for name in self._names]
-        self._rate = rng.choice(RATES)
+        self._rate = rng.choice(HISTORY_RATES if world.scenario.history else RATES)
         self._bad_pages = 0  # so many of the next pages that anybody receives have a wrong bit
 
     def damage_pages(self, patches: Patches) -> None:
@@ -105,6 +109,8 @@ class Nemesis:
         if len(self._here) > 1 or name not in BETWEEN:
             self.checker.counts["faults"] += 1
             getattr(self, "_" + name)()
+            if self.world.scenario.history:
+                self._later(self.rng.uniform(1.0, 2.0), self._mend)
         self._later(self.rng.expovariate(self._rate), self._strike)
 
     def _later(self, seconds: float, act: Callable[[], None]) -> None:
@@ -123,8 +129,7 @@ class Nemesis:
     def revive(self) -> None:
         """Starts what is down, as an operator would; nodes that can't come back are left."""
         for node in self.world.nodes.values():
-            if not node.up and node.name not in self.checker.stays_down:
-                node.start()
+            self._start(node)
 
     # ---------------------------------------------------------------- victims
 
@@ -152,10 +157,7 @@ class Nemesis:
 
     def _spare(self, node: SimNode) -> bool:
         """Whether one more node may be damaged for good. One without a disk is damaged enough."""
-        if node.name in self.checker.lost:
-            return False
-        damaged = self.checker.rotten | self.checker.excused | self.checker.lost
-        return node.name in damaged or len(damaged) < (len(self.world.names) - 1) // 2
+        return node.name not in self.checker.lost and self.checker.roster.may_lose(node.name)
 
     # ---------------------------------------------------------------- network
 
@@ -300,7 +302,7 @@ class Nemesis:
             victim = {"receiver": receiver, "sender": sender}.get(kind)
             if kind == "leader":
                 self.world.after(0.0, self._kill_leader)
-            elif victim is not None:
+            elif victim in self.world.nodes:
                 node = self.world.nodes[victim]
                 node.crash(power=power, after_effects=after)
                 self._later(self.rng.uniform(0.3, 1.2), lambda: self._start(node))
@@ -329,6 +331,24 @@ class Nemesis:
         leader = self._leader()
         leader.crash(power=self.rng.random() < 0.5, after_effects=self.rng.randint(0, 15))
         self._later(self.rng.uniform(0.3, 1.2), lambda: self._start(leader))
+
+    def at_join(self, node: SimNode) -> None:
+        """A machine is about to be added: now and then it is cut off with only the beginning of the log, whose
+        configurations are long outdated."""
+
+        def is_behind(one: SimNode) -> bool:
+            found = one.replica.configuration if one is node and one.replica is not None else None
+            return found is not None and found.number < self.checker.roster.committed.number - 1
+
+        def strike(_: list[SimNode]) -> None:
+            self.checker.counts["copies hit"] += 1
+            self._cut_off([node.name])
+            if self.rng.random() < 0.3:
+                self._later(0.1, lambda: self._down([node], False))
+            self._later(self.rng.uniform(1.0, 1.5), self._mend)
+
+        if not self.stopped and self.rng.random() < HIT_COPIES:
+            self._when(is_behind, strike, 500, 0.002)
 
     def _when(
         self, busy: Callable[[SimNode], bool], strike: Callable[[list[SimNode]], None], tries: int, every_s: float
@@ -414,6 +434,35 @@ class Nemesis:
 
         self._when(joins, strike, 400, 0.005)
 
+    def _long_entry(self) -> None:
+        """The next entry takes long on every node, but not equally long."""
+        seconds = self.rng.choice((0.1, 0.5, 1.2))
+        for node in self.world.nodes.values():
+            node.slow_entry(seconds * self.rng.uniform(0.5, 1.5))
+
+    def _long_read(self) -> None:
+        """A follower that lags asks for a read while the leader applies a long entry. The leader is deposed before it
+        can answer."""
+        leader, network = self._leader(), self.world.network
+        others = [node for node in self.world.nodes.values() if node is not leader]
+        follower = self.rng.choice(others)
+
+        def write() -> None:
+            leader.slow_entry(self.rng.uniform(1.0, 1.6))
+            leader.call("postSession", {}, lambda answer: None)
+            self._later(0.1, lambda: follower.call("listSpaces", {}, lambda answer: None))
+            self._later(0.15, depose)
+
+        def depose() -> None:
+            for node in others:
+                network.cut(leader.name, node.name)
+            self._later(0.3, follower.fast_disk)
+            self._later(self.rng.uniform(0.9, 1.3), self._mend)
+
+        follower.slow_disk(1.0)
+        leader.call("postSession", {}, lambda answer: None)
+        self._later(0.05, write)
+
     def _down(self, victims: list[SimNode], power: bool) -> None:
         for node in victims:
             if node.up:
@@ -422,7 +471,7 @@ class Nemesis:
             self._later(pause_s, lambda node=node: self._start(node))
 
     def _start(self, node: SimNode) -> None:
-        if not node.up and node.name not in self.checker.stays_down:
+        if node.name not in self.checker.lost:
             node.start()
 
     def _stop(self) -> None:
@@ -462,13 +511,13 @@ class Nemesis:
         node = self._anyone()
         if node.up and self._spare(node):
             self.checker.rotten.add(node.name)
+            self.checker.counts["rot"] += 1
             node.rot(self.rng, self.rng.choice(("/data/heap", "/data/heap", "/data/")))
             self._down([node], self.rng.random() < 0.5)
 
     def _lose_disk(self) -> None:
         node = self._anyone()
         if node.up and self.checker.floor and self._spare(node) and not self.checker.rotten:
-            self.checker.lost.add(node.name)
-            node.crash(power=True)
-            node.lose_disk()
-            self._later(self.rng.uniform(0.1, 1.0), lambda: None if node.up else node.start())
+            self.checker.roster.wipe(node)
+            self.checker.roster.forbid_founding()
+            self._later(self.rng.uniform(0.1, 1.0), node.start)

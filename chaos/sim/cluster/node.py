@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from lastgood_server.chaos.sim.cluster.calls import Done, SimCalls
 from lastgood_server.chaos.sim.cluster.clock import NodeClock
-from lastgood_server.chaos.sim.cluster.config import config_of
+from lastgood_server.chaos.sim.cluster.config import SettingsFile, config_of
 from lastgood_server.chaos.sim.cluster.life import Life
+from lastgood_server.chaos.sim.cluster.long_entries import LongEntries
 from lastgood_server.chaos.sim.cluster.loop import NodeLoop
 from lastgood_server.chaos.sim.cluster.system import sim_system
 from lastgood_server.chaos.sim.cluster.threads import SimThreads
@@ -33,8 +34,10 @@ DIE_S: Final = 0.3  # a death that waits for an effect comes after so long at th
 class SimNode:
     """See the module. Methods are called from the timeline, never from inside a node's own code."""
 
-    def __init__(self, world: World, name: str, rng: random.Random) -> None:
+    def __init__(self, world: World, name: str, file: SettingsFile, rng: random.Random) -> None:
         self.world, self.name, self.rng = world, name, rng
+        self.file = file
+        self.switched_off = False  # nothing starts it
         scenario = world.scenario
         drift = scenario.clock_drift
         self.clock = NodeClock(world.timeline, origin_s=rng.uniform(0, 1000), rate=1 + rng.uniform(-drift, drift))
@@ -44,13 +47,13 @@ class SimNode:
         self.starts = 0
         self.halted: BaseException | None = None
         self.excused = False  # a disk fault that may end the process was injected in this life
-        self.lost_disk = False
         self.rotten = False
         self.sync_s = 0.0  # added to every fdatasync
         self.runtime: NodeRuntime | None = None
         self.life: Life | None = None
         self.calls = SimCalls(self)
         self._threads: SimThreads | None = None
+        self._long_entries: LongEntries | None = None
         self._power_next = False
         self._without_power = False
 
@@ -93,7 +96,7 @@ class SimNode:
     # ---------------------------------------------------------------- starting
     def start(self) -> None:
         """Recovers what the disk holds and takes part."""
-        if self.up:
+        if self.up or self.switched_off:
             return
         world = self.world
         if self._without_power:
@@ -107,7 +110,7 @@ class SimNode:
         self.disk.fail_sync = None
         world.trace(f"{self.name} starts ({self.starts})")
         life = self.life = Life(self.name, world.timeline, self.clock, self._died)
-        loop = life.loop = NodeLoop(life, world.network)
+        loop = life.loop = NodeLoop(life, world.network, world.scenario.timer_s)
         rng = random.Random(self.rng.random())
         threads = self._threads = SimThreads(life, rng, world.scenario.work_s, self._unhandled)
         loop.failed = self._unhandled
@@ -122,8 +125,7 @@ class SimNode:
             rng=rng,
             wall_ms=self.clock.wall_ms,
         )
-        members = world.names if self.name in world.names else [*world.names, self.name]
-        config = config_of(self.name, members, world.scenario)
+        config = config_of(self.name, self.file, world.scenario)
         runtime = NodeRuntime(config, self._fatal, world.builds.outfit(self, system))
         life.after(0.0, self._boot, runtime, loop)
 
@@ -138,6 +140,7 @@ class SimNode:
             events._set_running_loop(None)
         self.runtime = runtime
         self.world.builds.opened(self)
+        self._long_entries = LongEntries(runtime.machine, loop)
         self._listen(runtime)
         self.world.watch.opened(self)
         loop.create_task(self._begin(runtime))
@@ -243,7 +246,7 @@ class SimNode:
             self.disk.kill()
         self.disk.on_effect = self.disk.before_sync = None
         self.world.graveyard.append((self.runtime, life, life.loop, threads))  # none of it goes before the run is over
-        self.runtime = self.life = self._threads = None
+        self.runtime = self.life = self._threads = self._long_entries = None
         self.calls.broken()
 
     def stop(self) -> None:
@@ -305,6 +308,21 @@ class SimNode:
         self.world.bad("unhandled", f"{self.name}: {type(error).__name__}: {error}{place}")
 
     # ---------------------------------------------------------------- faults
+    def switch_off(self) -> None:
+        """The machine goes down, and stays down until `switch_on`."""
+        self.crash(power=self.rng.random() < 0.5)
+        self.switched_off = True
+
+    def switch_on(self) -> None:
+        self.switched_off = False
+        self.start()
+
+    def slow_entry(self, seconds: float) -> None:
+        """The next entry that this process applies takes so long."""
+        if self._long_entries is not None:
+            self.world.trace(f"{self.name}: the next entry takes {seconds:.2f} s")
+            self._long_entries.next_s = seconds
+
     def pause(self, seconds: float) -> None:
         """As SIGSTOP: the kernel still takes what comes."""
         if self.up and not self.paused and self.life is not None:
@@ -326,7 +344,6 @@ class SimNode:
         """The machine comes back with an empty disk under the old name, or with that copy of an earlier one."""
         self.crash(power=True)
         self.world.trace(f"{self.name} has lost its disk{' and gets an older copy' if copy else ''}")
-        self.lost_disk = True
         self.rotten = False
         self.disk = copy or self._new_disk()
         self._without_power = False

@@ -12,6 +12,7 @@ from lastgood_server.chaos.sim.cluster import (  # noqa: F401 - they declare the
     guards,
     plants_consensus,
     plants_fleet,
+    plants_history,
     plants_machine,
     plants_many,
     plants_storage,

@@ -1,5 +1,5 @@
-"""Checks the promises of nodes to each other: one vote a term, one leader a term, one change of members at a time, and
-nothing is counted, applied or acknowledged before it is durable.
+"""Checks the promises of nodes to each other: one cluster, one vote a term, one leader a term and appends only from it,
+one change of members at a time, and nothing is counted, applied or acknowledged before it is durable.
 
 Votes are seen as they leave a node, so a vote that is forgotten shows when it is given again, not only when two leaders
 have come of it.
@@ -8,14 +8,17 @@ have come of it.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from lastgood_server.node.log.commands import InitCluster, configuration_of, decode_command
+from lastgood_server.node.log.members import Configuration
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.checker import Checker
     from lastgood_server.chaos.sim.cluster.node import SimNode
     from lastgood_server.chaos.sim.cluster.world import World
+
+FOUNDING_MAX: Final = 20  # index of a cluster's first command, after the empty entries of leaders that failed
 
 
 class Promises:
@@ -24,8 +27,8 @@ class Promises:
     def __init__(self, checker: Checker) -> None:
         self._checker = checker
         self._votes: dict[tuple[str, int], str] = {}  # (incarnation, term) -> candidate
-        self._number, self._voters = 0, frozenset[str]()  # the newest configuration that was applied
-        self._appended: dict[tuple[int, int], frozenset[str]] = {}  # (index, term) of a configuration -> its voters
+        self._roster = checker.roster
+        self._founded: dict[str, str] | None = None  # incarnations in the cluster's first entry
         self._leaders: dict[int, str] = {}  # term -> node
         self._top_in_term: dict[
             int, tuple[int, int]
@@ -35,13 +38,20 @@ class Promises:
         """From the start of a node's part in the cluster on."""
         core, journal = node.replica.core, node.journal
         send, role_changed, tick, append = core.io.send, core.on_role_change, core.tick, journal.append
+        send_to_all = core.io.send_to_all
 
         def sent(peer: str, cid: int, message: dict[str, Any]) -> None:
             if message["type"] == "response_vote":
                 self._vote(node, message["term"], peer)
             elif message["type"] == "request_vote":
                 self._vote(node, message["term"], node.name)
+            elif message["type"] == "append_entries":
+                self._appends(node, message["term"])
             send(peer, cid, message)
+
+        def sent_to_all(to: Any, message: dict[str, Any]) -> None:
+            self._appends(node, message["term"])
+            send_to_all(to, message)
 
         def changed() -> None:
             if node.leads:
@@ -52,16 +62,18 @@ class Promises:
             tick()
             if node.leads:
                 self._counts(node)
+            elif core.rewind_detector.broken is not None:
+                self._alarmed(node, core.rewind_detector.broken)
 
         def appended(command: bytes, index: int, term: int) -> None:
             found = configuration_of(command)
             if found is not None:
-                self._appended[index, term] = found.configuration.voters
+                self._roster.appended[index, term] = found.configuration
                 if node.leads:
                     self._changes(node, index)
             append(command, index, term)
 
-        core.io.send = sent
+        core.io.send, core.io.send_to_all = sent, sent_to_all
         core.on_role_change = changed
         core.tick = ticked
         journal.append = appended
@@ -74,8 +86,30 @@ class Promises:
         if other != candidate:
             self._checker.bad("1 one vote", f"{node.name} voted for {other} and for {candidate} in term {term}")
 
+    def _appends(self, node: SimNode, term: int) -> None:
+        if self._leaders.get(term) != node.name and not (node.leads and node.replica.term == term):
+            self._checker.bad("1 one leader", f"{node.name} sends an append in term {term}, which it does not lead")
+
+    def _alarmed(self, node: SimNode, reason: str) -> None:
+        """No node says that a disk was set back, or that writes are lost, unless a disk has rotted."""
+        if not self._checker.counts["rot"] and not self._checker.world.violations:
+            self._checker.bad("9 false alarm", f"{node.name} says: {reason[:160]}")
+
+    def founds_another(self, node: SimNode, index: int, raw: bytes) -> bool:
+        """Checks that an entry that is applied founds no second cluster."""
+        first = next(iter(decode_command(raw).operations), None) if index <= FOUNDING_MAX else None
+        if not isinstance(first, InitCluster):
+            return False
+        self._founded = self._founded or first.incarnations
+        if first.incarnations != self._founded:
+            self._checker.bad("1 one cluster", f"{node.name} founds a second one, of {sorted(first.incarnations)}")
+        return first.incarnations != self._founded
+
     def _leads(self, node: SimNode) -> None:
         term, journal = node.replica.term, node.journal
+        if self._founded is not None and not self._has_voted(node):
+            self._checker.bad("1 one cluster", f"{node.name} leads term {term} with a data folder that is no voter's")
+            return
         other = self._leaders.setdefault(term, node.name)
         if other != node.name:
             self._checker.bad("1 one leader", f"term {term} has two leaders, {other} and {node.name}")
@@ -88,10 +122,17 @@ class Promises:
                 "1 one log", f"{node.name} leads term {term} with another entry at {top} than was applied"
             )
 
+    def _has_voted(self, node: SimNode) -> bool:
+        """True if any configuration names the node's present data folder as a voter."""
+        own = node.runtime.identity.incarnation
+        members = (member for found in self._roster.appended.values() for member in found.members if member.voter)
+        return own in (self._founded or {}).values() or any(member.incarnation == own for member in members)
+
     def _changes(self, node: SimNode, index: int) -> None:
         """A leader appends a configuration once the one before it and an entry of its own term are committed."""
         journal, commit = node.journal, node.replica.core.engine.commit
-        before = max((at for at, term in self._appended if at < index and journal.term_at(at) == term), default=0)
+        appended = self._roster.appended
+        before = max((at for at, term in appended if at < index and journal.term_at(at) == term), default=0)
         if before > commit or journal.term_at(commit) != journal.term:
             text = f"{node.name} appends one at {index} behind {before}, in term {journal.term}, at commit {commit}"
             self._checker.bad("1 configurations", text)
@@ -140,26 +181,25 @@ class Promises:
         """Voters of the configuration that an entry follows, and of those that any log has behind it."""
         logs = [node.journal for node in world.nodes.values() if node.journal is not None]
         later = [
-            voters
-            for (at, term), voters in self._appended.items()
+            found.voters
+            for (at, term), found in self._roster.appended.items()
             if at > index and any(log.term_at(at) == term for log in logs)
         ]
-        return [self._voters, *later]
+        return [self._roster.committed.voters, *later]
 
     def _configured(self, index: int, raw: bytes) -> None:
         """Configurations follow each other without a gap, with one voter of difference at most."""
-        found = configuration_of(raw)
+        found, before = configuration_of(raw), self._roster.committed
         if found is None:
-            first = decode_command(raw).operations[0] if not self._voters else None
-            if isinstance(first, InitCluster):
-                self._voters = frozenset(first.incarnations)
+            if self._founded is not None and not before.members:
+                self._roster.committed = Configuration.initial(self._founded)
             return
         configuration = found.configuration
         number, voters = configuration.number, configuration.voters
-        if number != self._number + 1 or len(voters ^ self._voters) > 1:
-            text = f"{number} with voters {sorted(voters)} follows {self._number} with {sorted(self._voters)}"
+        if number != before.number + 1 or len(voters ^ before.voters) > 1:
+            text = f"{number} with voters {sorted(voters)} follows {before.number} with {sorted(before.voters)}"
             self._checker.bad("1 configurations", f"entry {index}: {text}")
-        self._number, self._voters = number, voters
+        self._roster.committed = configuration
 
     def acknowledged(self, node: SimNode, index: int) -> None:
         """A majority would still have the entry after a power cut now; nodes that are down may have it."""

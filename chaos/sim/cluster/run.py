@@ -14,9 +14,11 @@ from lastgood_server.chaos.sim.cluster.nemesis import Nemesis
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import INSTALLS, SHORT
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
-from lastgood_server.chaos.sim.cluster.scenario import draw
+from lastgood_server.chaos.sim.cluster.scenario import Scenario, draw, draw_history
+from lastgood_server.chaos.sim.cluster.trials import Trials
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
+from lastgood_server.cluster.consensus.replica import ReplicaConfig
 from lastgood_server.node.state import freeze_ahead as preparing
 from lastgood_server.node.state import space_cache as spaces
 
@@ -24,6 +26,8 @@ STEP_S = 0.25
 LOOK_S = 0.05  # while something is waited for: time without load or faults finds little, and costs as much
 OPEN_S = 6.0  # for the first leader
 INSTALLS_SHARE = 0.2  # of the seeds are about installs that are hit
+EARLY_SHARE = 0.15  # of the histories have faults while the cluster is founded
+RESTART_SHARE = 0.25  # of the histories end with the restart of all, as every other run does
 LOAD_ON_S = (0.3, 1.0)  # load goes on after the heal: at least so long, and until no node is missing, but no longer
 QUIET_S = 0.5  # of rest before everything is compared
 
@@ -38,15 +42,15 @@ class Verdict(NamedTuple):
     trace_hash: str
 
 
-def run_seed(seed: int, nodes: int, *, plant: str | None = None, loud: bool = False) -> Verdict:
-    """Runs one seed on `nodes` nodes, with a planted bug if one is named."""
+def run_seed(seed: int, nodes: int, *, plant: str | None = None, history: bool = False, loud: bool = False) -> Verdict:
+    """Runs one seed on `nodes` founders, with a planted bug if one is named. `history`: about changes of members."""
     with ExitStack() as stack:
-        scenario = draw(seed, nodes, plant)
+        scenario = (draw_history if history else draw)(seed, nodes, plant)
         if plant is not None:
             PLANTS[plant].plant(stack)
             scenario = replace(scenario, **PLANTS[plant].sizes)
         aim = PLANTS[plant].aim if plant is not None else None
-        if plant is None and random.Random(f"installs/{seed}/{nodes}").random() < INSTALLS_SHARE:
+        if plant is None and not history and random.Random(f"installs/{seed}/{nodes}").random() < INSTALLS_SHARE:
             scenario, aim = replace(scenario, **SHORT), INSTALLS
         checker = Checker()
         world = stack.enter_context(World(scenario, seed, checker, loud=loud))
@@ -55,11 +59,19 @@ def run_seed(seed: int, nodes: int, *, plant: str | None = None, loud: bool = Fa
         patches = stack.enter_context(Patches())
         patches.set(preparing, "SPACES_AHEAD", scenario.spaces_ahead)
         patches.set(spaces, "OBJECTS_MAX", scenario.objects_max)
+        _size_appends(patches, scenario)
         run.nemesis.damage_pages(patches)
         checker.transfers.observe(patches)
         run.go()
         trace = world.fingerprint()
     return Verdict(seed, world.violations, dict(checker.counts), round(world.time_s, 2), trace)
+
+
+def _size_appends(patches: Patches, scenario: Scenario) -> None:
+    """No setting of a node reaches these sizes."""
+    settings = ReplicaConfig.settings
+    sizes = {"message_bytes": scenario.message_bytes, "window_bytes": scenario.window_bytes}
+    patches.set(ReplicaConfig, "settings", lambda config: replace(settings(config), **sizes))
 
 
 class SimRun:
@@ -73,9 +85,12 @@ class SimRun:
         self.workload.at_step = self.nemesis.at_step
         self.restarted = False  # all nodes, for the last time: updates that are still open come to their deadline now
         self.operator = Operator(world, checker, random.Random(rng.random()))
+        self.operator.at_join = self.nemesis.at_join
+        self.trials = Trials(world, checker, random.Random(rng.random()))
+        self._rng = rng
 
     def go(self) -> None:
-        for phase in (self._load, self._heal, self._restart_all, self._judge):
+        for phase in (self._load, self._end_faults, self._heal, self._try, self._restart_all, self._judge):
             phase()
             if self.world.violations:
                 return
@@ -90,23 +105,37 @@ class SimRun:
     def _load(self) -> None:
         world = self.world
         world.start()
+        early = world.scenario.history and self._rng.random() < EARLY_SHARE
+        if early:
+            self.nemesis.start()
         stop_s = world.time_s + OPEN_S
         while unsettled(world, self.checker) and world.time_s < stop_s and self._run(STEP_S):
             pass
         self.workload.start()
-        self._run(0.4)
-        self.nemesis.start()
+        self._run(0.1 if world.scenario.history else 0.4)
+        if not early:
+            self.nemesis.start()
         self.operator.start()
         self._run(world.scenario.load_s)
 
-    def _heal(self) -> None:
-        """Faults end, nodes come back and catch up under load, then all come to rest and agree."""
-        world = self.world
+    def _end_faults(self) -> None:
+        """Where members change, a bare majority has to serve first, wherever the operator is in its plan."""
         self.nemesis.stop()
         self.operator.stop()
+        if self.operator.active and self.checker.floor:
+            self.operator.paused = True
+            self.trials.bare_majority()
+            self.operator.paused = False
+
+    def _heal(self) -> None:
+        """Nodes come back and catch up under load, then all come to rest and agree."""
+        world = self.world
         world.trace("heal everything")
+        for node in world.nodes.values():
+            node.switched_off = False
+        self.nemesis.revive()
         world.builds.last = True
-        least_s, most_s = LOAD_ON_S
+        least_s, most_s = (0.0, 0.0) if world.scenario.history else LOAD_ON_S
         stop_s = world.time_s + most_s
         self._run(least_s)
         while incomplete(world, self.checker) and world.time_s < stop_s and self._run(LOOK_S):
@@ -124,7 +153,7 @@ class SimRun:
             self.nemesis.revive()
             if not self._run(LOOK_S):
                 return
-        if self._run(QUIET_S):
+        if self._run(0.0 if world.scenario.history else QUIET_S):
             judge_nodes(world, self.checker, when)
 
     def _restless(self) -> str:
@@ -141,9 +170,17 @@ class SimRun:
         """Writes work again: each phase of rest begins with one."""
         return self.workload.probe()
 
+    def _try(self) -> None:
+        for trial in self.world.scenario.trials:
+            getattr(self.trials, trial)()
+            if not self.world.violations:
+                self._settle(f"after the trial {trial}")
+
     def _restart_all(self) -> None:
         """Every node comes back from its own disk, after a power cut of all, with the state that it had."""
         world = self.world
+        if world.scenario.history and self._rng.random() >= RESTART_SHARE:
+            return
         self.workload.forget_probe()
         self.restarted = True
         for node in world.nodes.values():

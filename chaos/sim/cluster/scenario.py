@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
 from lastgood_server.node.log.limits import StateLimits
 
 KIB: Final = 1024
+MIB: Final = 1024 * KIB
 WRITE_PAGES: Final = 6  # that a small write may copy: its registers' and what a size cuts
 LARGE_BYTES: Final = 256 * KIB  # more than the largest write of a client takes in heap, undo log and journal
 
 BUILDS_SHARE: Final = 0.15  # of the seeds are about a rolling upgrade too
+OPERATOR_SHARE: Final = 0.35
+FOUNDERS: Final = (1, 3, 2, 1, 3, 5, 1, 3, 4)  # of the histories, by seed
+PATIENT_SHARE: Final = 0.02  # of the histories have long election times, which cost as much as several other runs
+PATIENT: Final[dict[str, Any]] = {"election_ms_min": 4_000, "election_ms_max": 5_000, "trials": ("paused_leader",)}
+# New members get the log from its first entry on, with all its configurations; or they get a checkpoint.
+KEEPS_LOG: Final[dict[str, Any]] = {
+    "journal_bytes_max": 256 * KIB, "checkpoint_bytes": 128 * KIB, "checkpoint_interval_ms": 60_000,
+}  # fmt: skip
+CUTS_LOG: Final[dict[str, Any]] = {
+    "journal_bytes_max": 32 * KIB, "segment_bytes": 8 * KIB, "checkpoint_bytes": 2 * KIB, "padding_bytes": 3 * KIB,
+}  # fmt: skip
 UPDATES: Final = (0.0, 0.0, 0.0, 3.0, 12.0)
 MANY: Final = (0.0, 0.0, 3.0, 8.0)
 
@@ -47,6 +59,8 @@ class Scenario:
     batch_bytes_max: int = 8 * KIB
     batch_operations_max: int = 32
     batches_in_flight_max: int = 2
+    message_bytes: int = MIB  # entries of one append
+    window_bytes: int = 4 * MIB  # entries that a follower has not acknowledged yet
     request_timeout_ms: int = 3_000
     heartbeat_ms: int = 50
     election_ms_min: int = 400
@@ -55,17 +69,23 @@ class Scenario:
     sync_s: tuple[float, ...] = (0.0005, 0.002, 0.002, 0.03)  # an fdatasync takes one of these
     hop_s: tuple[float, float] = (0.0005, 0.003)
     work_s: tuple[float, float] = (0.0001, 0.004)  # until a worker thread begins
+    timer_s: float = 0.0  # timers fire at multiples of it; 0: on time
     clock_drift: float = 0.02
     look_ms: float = 0.01  # cost of reading the clock; if it is large, jobs take several slices
     # ---- of the workload and the nemesis
     space_count: int = 3
     client_count: int = 4
+    padding_bytes: int = 0  # of every write: few writes then fill the journal
     think_s: float = 0.05
     patience_s: tuple[float, ...] = (0.6, 1.2, 2.5)  # a client waits one of these for an answer
     updates: float = 0.0  # share of commit-confirmed updates among what clients ask, the others are about 100
     many: float = 0.0  # share of snapshots and rollbacks of many spaces, and of deleted ones that come back, likewise
     keys: float = 0.0  # share of requests about keys, likewise
-    operator: float = 0.35  # share of the runs in which members change
+    operator: float = OPERATOR_SHARE  # share of the runs in which members change
+    plans: dict[str, float] | None = None  # of the operator, in place of the usual mix
+    between_plans_s: tuple[float, float] = (0.2, 1.5)
+    history: bool = False  # the run is about changes of members, and has a light load
+    trials: tuple[str, ...] = ()  # in the cluster at rest, at the end (`trials.py`)
     builds: bool = False  # nodes restart as builds of two feature levels
 
     @property
@@ -121,7 +141,37 @@ def draw(seed: int, node_count: int, plant: str | None = None) -> Scenario:
         many=random.Random(f"many/{seed}").choice(MANY) if plant is None else 0.0,
         update_spaces_max=random.Random(f"few/{seed}").choice((1, 1_024)),
         keys=random.Random(f"keys/{seed}").choice(UPDATES) if plant is None else 0.0,
+        operator=OPERATOR_SHARE if plant is None else 0.0,
         builds=plant is None and random.Random(f"levels/{seed}/{node_count}").random() < BUILDS_SHARE,
         think_s=rng.choice([0.01, 0.05, 0.1]),
         patience_s=rng.choice([(0.6, 1.2, 2.5), (0.6, 1.2, 2.5), (4.0,)]),
     )
+
+
+def draw_history(seed: int, node_count: int, plant: str | None = None) -> Scenario:
+    """The scenario of a seed that is about members: many changes, few clients, coarse timers."""
+    rng = random.Random(f"history/{seed}/{node_count}")
+    scenario = replace(
+        draw(seed, node_count, plant),
+        history=True,
+        operator=1.0,
+        between_plans_s=(0.0, 0.1),
+        load_s=rng.choice([1.5, 2.5, 4.0]),
+        **rng.choice([KEEPS_LOG, CUTS_LOG]),
+        message_bytes=rng.choice([200, 200, MIB]),
+        window_bytes=rng.choice([1, 400, 4 * MIB]),
+        heartbeat_ms=100,
+        timer_s=0.05,
+        sync_s=rng.choice([(0.0005, 0.002, 0.002, 0.03), (0.001,)]),
+        hop_s=rng.choice([(0.0002, 0.001), (0.0005, 0.003), (0.002, 0.01)]),
+        work_s=(0.0001, 0.004),
+        space_count=1,
+        client_count=rng.choice([1, 2]),
+        think_s=rng.choice([0.15, 0.3]),
+        patience_s=(0.6, 1.2),
+        updates=0.0,
+        many=0.0,
+        keys=0.0,
+        trials=rng.choices([(), ("old_files",), ("slow_leader",), ("slow_election",)], [12, 6, 1, 1])[0],
+    )
+    return replace(scenario, **PATIENT) if rng.random() < PATIENT_SHARE else scenario

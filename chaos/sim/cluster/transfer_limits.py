@@ -71,10 +71,14 @@ class TransferLimits:
         store = self._stores[node.name] = node.runtime.transfers.fetcher._store
         self._done = {key: done for key, done in self._done.items() if key[0] != node.name}
         install = self._installs[node.name]
-        if node.lost_disk or install.let_go:
+        if install.let_go:
             self._installs.pop(node.name)
         elif install.verified and store.transfer is None:
             self._dropped(node.name)
+
+    def forget(self, name: str) -> None:
+        """The disk with what that node had received is gone."""
+        self._installs.pop(name, None)
 
     def _removed(self, name: str) -> None:
         """The file goes. While a process starts nobody has looked yet whether it is needed."""

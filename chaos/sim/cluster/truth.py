@@ -32,6 +32,7 @@ from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     Authored,
     Command,
+    Configure,
     ConfirmUpdateOp,
     CreateSpaceOp,
     DeleteSnapshotOp,
@@ -267,7 +268,7 @@ class Truth:
 
     def _operation(self, index: int, operation: LogOperation, outcome: Any, machine: StateMachine) -> None:
         replayed = isinstance(outcome, Replayed)
-        ident = getattr(operation, "ident", None)
+        ident = operation.request_id if isinstance(operation, Configure) else getattr(operation, "ident", None)
         ident = ident.ident if isinstance(ident, Authored) else ident
         if ident is not None and not self._decided(index, ident, outcome, machine):
             return

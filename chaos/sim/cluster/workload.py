@@ -14,7 +14,6 @@ from lastgood_server.chaos.sim.cluster.answers import Answers, code_of
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.clients import Seen, SimClient, SimRequest, Wait
 from lastgood_server.chaos.verdict.history import OperationHistory
-from lastgood_server.cluster.answer import Answer
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.world import World
@@ -23,6 +22,7 @@ MIX: Final = {
     "write": 34, "read": 20, "snapshot": 7, "snapread": 7, "rollback": 6, "past": 4, "dry_run": 1, "pin": 3,
     "forget": 2, "cut": 2, "fork": 2, "drop": 1, "big": 2, "wal": 2, "look": 3,
 }  # fmt: skip
+LIGHT_MIX: Final = {"write": 10, "read": 10, "snapshot": 1, "rollback": 1}  # of runs about histories of members
 
 
 class Workload:
@@ -48,7 +48,7 @@ class Workload:
         mix["read"] = max(mix["read"], 6)
         mix["update"], mix["many"], mix["keys"] = scenario.updates, scenario.many, scenario.keys
         self.keys_acked = 0  # index of the newest change of keys that any client knows
-        self._mix = mix
+        self._mix = LIGHT_MIX if scenario.history else mix
         self._probe: str | None = None  # what the write after the heal waits for; None: not begun
 
     def start(self) -> None:
@@ -60,8 +60,9 @@ class Workload:
             yield from self.create(seen, self.policy())
         for number in range(self.world.scenario.client_count):
             self._go(self._client(number))
-        self._go(self._watcher())
-        self._go(self._owner())
+        if not self.world.scenario.history:
+            self._go(self._watcher())
+            self._go(self._owner())
 
     # ---------------------------------------------------------------- driving
 
@@ -81,16 +82,8 @@ class Workload:
             self.world.after(wanted, lambda: self._resume(client, None))
 
     def _ask(self, client: Wait, ask: SimRequest) -> None:
-        open_ = [True]
-
-        def answered(answer: Answer | None) -> None:
-            if open_:
-                open_.clear()
-                self.world.after(0.0, lambda: self._resume(client, answer))
-
         self.checker.counts["asked"] += 1
-        self.world.after(ask.wait_s, lambda: answered(None))
-        self.world.nodes[ask.node].call(ask.op, ask.args, answered)
+        self.world.ask(ask.node, ask.op, ask.args, ask.wait_s, lambda answer: self._resume(client, answer))
 
     # ---------------------------------------------------------------- clients
 
@@ -172,7 +165,7 @@ class Workload:
         self._probe = None
 
     def _write_all(self) -> Wait:
-        client = SimClient(self, self.rng, self.rng.choice(self.world.names))
+        client = SimClient(self, self.rng, self.rng.choice(self.checker.roster.serving()).name)
         for seen in self.spaces:
             while not (yield from client.write_surely(seen)):
                 yield 0.1

@@ -10,11 +10,14 @@ from types import TracebackType
 from typing import Any
 
 from lastgood_server.chaos.sim.cluster.builds import Builds
+from lastgood_server.chaos.sim.cluster.calls import BROKEN_S, Done
 from lastgood_server.chaos.sim.cluster.clock import Timeline
+from lastgood_server.chaos.sim.cluster.config import SettingsFile
 from lastgood_server.chaos.sim.cluster.network import SimNetwork
 from lastgood_server.chaos.sim.cluster.node import SimNode
 from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.watch import Watch
+from lastgood_server.cluster.answer import Answer
 from lastgood_server.cluster.telemetry import logs as log
 
 STEP_S = 0.25  # the run looks for violations so often
@@ -48,10 +51,12 @@ class World:
         self.violations: list[tuple[float, str, str]] = []
         self.timeline = Timeline() if beside is None else beside.timeline
         self.rng = random.Random(f"world/{seed}/{scenario.node_count}")
-        self.names = [f"{prefix}{number}" for number in range(1, scenario.node_count + 1)]
+        self.founders = [f"{prefix}{number}" for number in range(1, scenario.node_count + 1)]
         network = SimNetwork(self.timeline, random.Random(self.rng.random()), scenario.hop_s)
         self.network = network if beside is None else beside.network
-        self.nodes = {name: SimNode(self, name, random.Random(self.rng.random())) for name in self.names}
+        self.nodes: dict[str, SimNode] = {}
+        for name in self.founders:
+            self.add_node(name, SettingsFile(self.founders))
         self.builds = Builds(self)
         self.graveyard: list[Any] = []
         self._collecting = False
@@ -87,10 +92,34 @@ class World:
         for node in self.nodes.values():
             self.after(0.1 * self.rng.random(), node.start)
 
-    def add_node(self, name: str) -> SimNode:
-        """A machine more, with an empty disk. It is not in `names`, which are the initial members."""
-        node = self.nodes[name] = SimNode(self, name, random.Random(self.rng.random()))
+    # ---------------------------------------------------------------- machines
+    @property
+    def names(self) -> list[str]:
+        """Of all machines, members or not. Clients ask any of them."""
+        return list(self.nodes)
+
+    def add_node(self, name: str, file: SettingsFile) -> SimNode:
+        """A machine more, with an empty disk."""
+        node = self.nodes[name] = SimNode(self, name, file, random.Random(self.rng.random()))
+        self.network.power_back(name)
         return node
+
+    def remove_node(self, name: str) -> None:
+        """The machine is gone for good. Another one may get its name."""
+        self.nodes[name].switch_off()
+        del self.nodes[name]
+
+    def ask(self, name: str, op: str, args: dict[str, Any], wait_s: float, done: Done) -> None:
+        """Sends a request. `done(None)`: no answer came within `wait_s`, or there is no such machine any more."""
+        waiting = [done]
+
+        def answered(answer: Answer | None) -> None:
+            if waiting:
+                self.after(0.0, waiting.pop(), answer)
+
+        self.after(wait_s if name in self.nodes else BROKEN_S, answered, None)
+        if name in self.nodes:
+            self.nodes[name].call(op, args, answered)
 
     # ---------------------------------------------------------------- time
     @property

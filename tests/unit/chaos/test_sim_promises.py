@@ -3,6 +3,8 @@
 from types import SimpleNamespace
 
 from lastgood_server.chaos.sim.cluster.promises import Promises
+from lastgood_server.chaos.sim.cluster.roster import Roster
+from lastgood_server.node.log.members import Configuration
 
 
 class Place:
@@ -13,11 +15,13 @@ class Place:
         self.checker = SimpleNamespace(
             bad=lambda rule, text: self.found.append(rule), rotten=set(), lost=set(), world=None, applied_at={}
         )
+        self.checker.roster = Roster(self.checker)
         self.promises = Promises(self.checker)
 
     def node(self, name, *terms):
         """A node whose log has entries of these terms, from index 1 on."""
-        core = SimpleNamespace(io=SimpleNamespace(send=lambda *sent: None), on_role_change=lambda: None, tick=None)
+        io = SimpleNamespace(send=lambda *sent: None, send_to_all=lambda *sent: None)
+        core = SimpleNamespace(io=io, on_role_change=lambda: None, tick=None)
         journal = SimpleNamespace(
             last_index=len(terms), term_at=dict(enumerate(terms, 1)).get, append=None, first_index=1, durable_lsn=99
         )
@@ -55,13 +59,26 @@ def test_two_votes_in_one_term():
     assert place.found == ["1 one vote"]
 
 
+def test_an_append_in_the_term_of_another_leader():
+    place = Place()
+    deposed, leader = place.node("a", 1), place.node("b", 1)
+    place.lead(deposed, 2)
+    place.lead(leader, 3)
+    deposed.leads, deposed.replica.term = False, 3
+    deposed.replica.core.io.send("c", 1, {"type": "append_entries", "term": 2})  # it had waited for the disk
+    leader.replica.core.io.send_to_all([], {"type": "append_entries", "term": 3})
+    assert not place.found
+    deposed.replica.core.io.send_to_all([], {"type": "append_entries", "term": 3})
+    assert place.found == ["1 one leader"]
+
+
 def test_a_leader_without_what_was_applied_before():
     for log, held in (((1,), 3), ((1, 2), 3), ((1, 1), 3), ((1,), 1)):
         place = Place()
         node = place.node("a", 1, 1)
         node.replica.term = 2
         place.checker.world = SimpleNamespace(nodes={"a": node})
-        place.promises._voters = frozenset({"a"})
+        place.checker.roster.committed = Configuration.initial({"a": "a"})
         assert place.promises.applied_first(node, 2, 1, b"\0", 1) and not place.found
         place.lead(place.node("b", *log), held)
         assert place.found == (["1 one log"] if log != (1, 1) and held == 3 else [])
