@@ -307,7 +307,7 @@ def _made(job: Job, judge: _States | _Databases, only: Path | None, reader: tabl
     else:
         judge_older = _judge_of_older(judge, job.content, only)
         for step, content in enumerate(_older(job)):
-            if any(first <= job.steps[step].lvc <= last for first, last in job.rolled_back):
+            if any(first < job.steps[step].lvc <= last for first, last in job.rolled_back):
                 continue
             then = _groups(judge_older(content), shared)
             if good := [group for group in bad if then.get(group) is False and group not in found]:

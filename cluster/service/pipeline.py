@@ -80,6 +80,7 @@ RESULTS: Final[dict[type, type]] = {
     ops.RestoreSpaceOp: SpaceDone,
     ops.RollbackSpacesOp: SpacesRolledBack,
     ops.ReplaceSpacesOp: SpacesRolledBack,
+    ops.ReplacePartsOp: SpacesRolledBack,
     ops.GrowUpdateOp: UpdateInfo,
     ops.DeleteSnapshotOp: NoResult,
     ops.PinSnapshotOp: SnapshotInfo,

@@ -42,6 +42,7 @@ from lastgood_server.node.log.commands import (
     RecallOp,
     RecallSpacesOp,
     RefoundOp,
+    ReplacePartsOp,
     ReplaceSpacesOp,
     RequestId,
     RestoreSpaceOp,
@@ -146,6 +147,7 @@ class Applier:
             RecallSpacesOp: self.many.recall,
             PrepareSpacesOp: self.many.recall,
             ReplaceSpacesOp: self._replace_spaces,
+            ReplacePartsOp: self._replace_spaces,
             RollbackSpacesOp: self.many.roll_back,
             OpenUpdateOp: self.updater.open,
             OpenHeldUpdateOp: self.updater.open,
@@ -381,7 +383,7 @@ class Applier:
         return done
 
     def _replace_spaces(self, asked: ReplaceSpacesOp, position: int) -> Iterator[Result | None]:
-        yield from replace_spaces(self.registry, self.catalogue, asked)
+        yield from replace_spaces(self.registry, self.catalogue, self.keys, asked)
 
     def _rolled_back(self, space: SpaceState) -> None:
         """Counts the new epoch after a rollback, and treats the snapshot of the state before like any other."""

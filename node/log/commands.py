@@ -455,6 +455,17 @@ class ReplaceSpacesOp(Struct, array_like=True, tag="re"):
     without: list[int] = msgspec.field(default_factory=list)
 
 
+class ReplacePartsOp(ReplaceSpacesOp, tag="ro"):
+    """A `ReplaceSpacesOp` with `only`, which its undo and the spaces remember. Known from level ROLLBACKS on.
+
+    `everywhere`: that part goes back in all members of each state, not only in those that match a condition. `steps` on
+    keys are applied atomically with it.
+    """
+
+    everywhere: bool = False
+    steps: list[KvStep] = msgspec.field(default_factory=list)
+
+
 class ConfirmUpdateOp(Struct, array_like=True, tag="uc"):
     """Ends an update and keeps what was written since it was opened. `space`, if given, must belong to the update."""
 
@@ -578,6 +589,7 @@ LogOperation: TypeAlias = (
     | RecallSpacesOp
     | PrepareSpacesOp
     | ReplaceSpacesOp
+    | ReplacePartsOp
     | OpenUpdateOp
     | OpenHeldUpdateOp
     | ExtendUpdateOp

@@ -48,6 +48,8 @@ OWN_KEYS: Final = 4  # a rollback of keys leaves those of `lastgood apply` and o
 
 REAL_MAP: Final = 5  # the keys below `fleet/` are a fleet's only if `fleet/map` holds a map
 CONDITIONS: Final = 5  # a policy can refuse writes without a condition; a refused If-Match tells of a new epoch
+RESOLVED: Final = 5  # a label of many spaces keeps its meaning; a rollback tells "there was none" from "it is gone"
+ROLLBACKS: Final = 5  # each space remembers its newest rollbacks, and an undo which part its rollback changed
 
 
 def _release() -> str:

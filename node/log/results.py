@@ -104,6 +104,7 @@ class SnapshotInfo(Struct, tag="snapshot", gc=False):
     pins: list[str]
     notice: Notice = UNSET
     led_to: int | UnsetType = UNSET  # LVC that a rollback right after it brought back; from level UNDONE on
+    prefix: str | UnsetType = UNSET  # it has a label and was taken of all spaces below this; from level RESOLVED on
 
 
 class SnapshotsDone(Struct, tag="snapshots"):

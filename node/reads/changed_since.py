@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from lastgood_server.node.log.commands import PastMoment
 from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.rollback.resolve import none
 from lastgood_server.node.state.packed import Brief, Packed
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
@@ -100,7 +101,7 @@ def since(
         if number % A_SLICE == 0:
             yield None
     if not there:  # the rollback would delete every space
-        yield Refusal("not_found", f"there was no space then whose name begins with {prefix!r}")
+        yield none(registry, f"there was no space then whose name begins with {prefix!r}")
         return
     for names in by_entry.values():  # the undo records of an entry are read together
         changed |= dict.fromkeys(names)

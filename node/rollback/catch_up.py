@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from lastgood_server.node.rollback.count import WHOLE, part_of
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.node.snapshots.take import (
     Moment,
@@ -19,7 +20,7 @@ from lastgood_server.node.snapshots.take import (
 from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SnapshotState, SpaceState
-from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkReplace, BulkSnapshot
+from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkReplace, BulkReplacePart, BulkSnapshot
 from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.undo.window import NoBook
 
@@ -70,7 +71,8 @@ class Follower:
                 space.set_covered(target, covered=False)
         elif isinstance(operation, BulkReplace):
             made = self._registry.bulk.replacements[space.uid][operation.seq]
-            self._reverter.to_replacement(space, made, moment, key, operation.reason, epoch=operation.fence)
+            part = part_of(operation.only, operation.everywhere) if isinstance(operation, BulkReplacePart) else WHOLE
+            self._reverter.to_replacement(space, made, moment, key, operation.reason, epoch=operation.fence, part=part)
             self._rolled_back(space)
         else:
             self._end(space, operation, moment, key)
@@ -97,6 +99,7 @@ class Follower:
                 ttl_ms=operation.ttl_ms,
                 pin=operation.pin,
                 covered=operation.update > 0,
+                prefix=operation.prefix if operation.whole and operation.reason != "rollback" else None,
             )
         space.taken = (*space.taken, (operation.seq, snapshot.id))
         self._taken(space, snapshot, operation.seq)

@@ -3,14 +3,12 @@ space follows later (node/tables/bulk.py)."""
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
-from itertools import chain
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
-from msgspec.structs import replace
 
 from lastgood_server.node.log.commands import (
     EVERY,
@@ -19,18 +17,36 @@ from lastgood_server.node.log.commands import (
     PrepareSpacesOp,
     RecallSpacesOp,
     Replacement,
+    RequestId,
     RollbackSpacesOp,
     Tx,
     writes_of,
 )
-from lastgood_server.node.log.levels import CUTS, DELETED_PARTS, INVERSE, NAMES, OWN_UPDATE, SELECTIVE, UNDONE
-from lastgood_server.node.log.results import NoResult, Refusal, Result, SnapshotsDone, SpacesRolledBack, UpdateInfo
+from lastgood_server.node.log.levels import CUTS, INVERSE, NAMES, RESOLVED, SELECTIVE, UNDONE
+from lastgood_server.node.log.results import (
+    NoResult,
+    Refusal,
+    Result,
+    SnapshotInfo,
+    SnapshotsDone,
+    SpacesRolledBack,
+    UpdateInfo,
+)
 from lastgood_server.node.rollback.catch_up import brief, live, resolved
 from lastgood_server.node.rollback.count import Counted, changes_since
+from lastgood_server.node.rollback.resolve import (
+    APART_MAX,
+    LOOKED_AT_A_SLICE,
+    UNDO,
+    Apart,
+    Spared,
+    Together,
+    lost,
+    none,
+    resolve,
+)
 from lastgood_server.node.snapshots.take import (
     PREPARING_MS,
-    UPDATE,
-    before_update,
     expire_snapshot,
     hint_at_time,
     snapshot_older_state,
@@ -38,17 +54,15 @@ from lastgood_server.node.snapshots.take import (
     unknown_snapshot,
 )
 from lastgood_server.node.state.registry import PREPARED_TTL, Registry
-from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
+from lastgood_server.node.state.space import MOMENT, SpaceState
 from lastgood_server.node.tables.bulk import NO_ONE, BulkEnd, BulkOperation, BulkSnapshot, BulkWayBack
 from lastgood_server.node.undo.window import NoBook
 from lastgood_server.node.writes.catalogue import Catalogue, check_reason, in_progress
 from lastgood_server.node.writes.keys import KeyChanges
 from lastgood_server.node.writes.transact import apply_slices, check_pages
 
-LOOKED_AT_A_SLICE: Final = 256
 SORTED_A_SLICE: Final = 4_096
 AWAITED_BYTES_MAX: Final = 64 << 20  # of packed states that wait for their spaces; the rest are applied at once
-CUT_SPACES_MAX: Final = 16_384  # before level WIDE, one entry took snapshots of at most so many spaces
 NAMED_MAX: Final = 100  # deleted spaces that an answer names
 LISTED_MAX: Final = 65_536  # most spaces that a rollback lists as changed, for its undo
 TOO_LATE: Final = Refusal("rate_limited", "too much has happened to these spaces since this began: try it again")
@@ -209,7 +223,7 @@ class ManySpaces:
         for uid in () if plan.takes else plan.restored:  # first, because the bulk snapshot below must cover them
             registry.bring_back(registry.by_uid[uid])
         takes = plan.takes or [(yield from self._bulk_snapshot_of(asked.prefix, plan.listed))]
-        undo = f"before-rollback-{catalogue.fleet_step(asked.ident) or registry.bulk.seq + 1}"
+        undo = undo_label(catalogue, asked.ident)
         left: Callable[..., BulkSnapshot] = BulkSnapshot
         if registry.level >= INVERSE and len(plan.back) + len(plan.made) + len(plan.restored) <= LISTED_MAX:
             changed = tuple(sorted({*plan.back, *plan.made}.difference(() if plan.takes else plan.restored)))
@@ -225,7 +239,7 @@ class ManySpaces:
             registry.bring_back(registry.by_uid[uid])
             yield None
         yield from registry.drop_oldest()
-        inverse = plan.takes and changed_by(plan.takes) is not None
+        inverse = any(isinstance(take, BulkWayBack) for take in plan.takes)
         only = tuple(sorted({*plan.back, *plan.restored})) if inverse else None
         epoch = self.end([take.seq for take in takes], prefix=asked.prefix, reason=asked.reason, only=only)
         if asked.fence is not None:
@@ -264,6 +278,11 @@ class ManySpaces:
         return self.catalogue.add_bulk_snapshot(prefix or "", taken, reason="rollback", uids=uids)
 
 
+def undo_label(catalogue: Catalogue, request_id: RequestId | None) -> str:
+    """Returns the label of the snapshots that the next rollback of many spaces leaves."""
+    return f"{UNDO}{catalogue.fleet_step(request_id) or catalogue.registry.bulk.seq + 1}"
+
+
 def at_bulk_snapshot(registry: Registry, space: SpaceState, take: int) -> SpaceState | None:
     """Returns the state that the space had at that bulk snapshot, as a copy that may be changed: the present state if
     it has not changed since. None if its snapshot is gone."""
@@ -275,13 +294,6 @@ def at_bulk_snapshot(registry: Registry, space: SpaceState, take: int) -> SpaceS
     if snapshot is None:
         return None
     return space.with_content(snapshot.facts, snapshot.facts.epoch, snapshot.leaves, snapshot.after)
-
-
-def changed_by(takes: list[BulkSnapshot]) -> set[int] | None:
-    """If these snapshots were left by a rollback, returns the uids of the spaces that it changed or deleted. Returns
-    None for other snapshots, or if the spaces are not known."""
-    left = [take for take in takes if isinstance(take, BulkWayBack)]
-    return {uid for take in left for uid in take.changed} if left else None
 
 
 def _returned(takes: list[BulkSnapshot]) -> Iterator[int]:
@@ -299,25 +311,16 @@ def made_under(registry: Registry, info: UpdateInfo) -> Iterator[SpaceState]:
 def plan_of(registry: Registry, asked: RollbackSpacesOp) -> Iterator[Plan | Refusal | None]:
     """Plans a rollback of many spaces and changes nothing, for the log and for dry runs. In slices: None, and at last
     the plan or a refusal."""
-    info = None
     if asked.then is not None:
         yield from _prepared(registry, asked, asked.then)
         return
-    if asked.to.startswith(UPDATE):
-        info = registry.updates.named(
-            asked.to.removeprefix(UPDATE), asked.prefix if registry.level >= OWN_UPDATE else None
-        )
-        if info is None:
-            below = f" over spaces below {asked.prefix!r}" if asked.prefix and registry.level >= OWN_UPDATE else ""
-            yield Refusal("not_found", f"there is no {asked.to!r}{below}, or it ended long ago")
-            return
-        takes = registry.bulk.takes(registry.bulk.of_update(info.id), asked.prefix)
+    moment = yield from resolve(registry, asked.to, asked.prefix)
+    if isinstance(moment, Together):
+        yield from _together(registry, asked, moment, moment)
+    elif isinstance(moment, Apart):
+        yield (yield from _apart(registry, asked, moment))
     else:
-        takes = registry.bulk.labelled(asked.to[1:], asked.prefix)
-    if takes:
-        yield from _by_bulk_snapshot(registry, asked, takes, takes)
-    else:
-        yield from _listed(registry, asked, info)
+        yield moment
 
 
 def restores_namesakes(registry: Registry, plan: Plan | Refusal) -> bool:
@@ -336,15 +339,16 @@ def _prepared(registry: Registry, asked: RollbackSpacesOp, then: PastMoment) -> 
         return
     # Stands for a bulk snapshot before all others. Spaces that were deleted then and restored since stay.
     past = BulkSnapshot(seq=0, prefix=asked.prefix or "", counter=then.counter, index=0, now_ms=then.now_ms, wall_ms=0)
-    yield from _by_bulk_snapshot(registry, asked, [] if take is None else [take], [past])
+    yield from _together(
+        registry, asked, Together(asked.to, [] if take is None else [take]), Together(asked.to, [past])
+    )
 
 
-def _by_bulk_snapshot(
-    registry: Registry, asked: RollbackSpacesOp, takes: list[BulkSnapshot], then: list[BulkSnapshot]
+def _together(
+    registry: Registry, asked: RollbackSpacesOp, moment: Together, existed: Together
 ) -> Iterator[Plan | Refusal | None]:
-    """Plans a rollback to bulk snapshots. `takes`: the targets. `then`: the bulk snapshots that decide which spaces
-    existed."""
-    below = asked.prefix or ""
+    """Plans a rollback to bulk snapshots. `moment` has the targets, `existed` decides which spaces existed."""
+    below, takes, then, only = asked.prefix or "", moment.takes, existed.takes, existed.only
     for take in then:
         within = take.prefix if asked.prefix is None else asked.prefix
         if take.uids:
@@ -358,44 +362,28 @@ def _by_bulk_snapshot(
         if update:
             yield in_progress(update, f"spaces that begin with {within!r}" if within else "some of its spaces")
             return
-
-    def there(space: SpaceState) -> bool:
-        return any(take.covers(space) for take in then)
-
-    def could(space: SpaceState) -> bool:
-        return any(take.could_cover(space.name) for take in then)
-
-    made, restored, named_then = dict[int, None](), list[int](), set[str]()
-    only = changed_by(then)
+    made, restored = dict[int, None](), list[int]()
     since = registry.made_since(then) if only is None else registry.living(_returned(then))
     for number, space in enumerate(() if asked.keep_new else since, 1):
-        if space.name.startswith(below) and (only is not None or (could(space) and not there(space))):
+        is_new = only is not None or (existed.is_about(space.name) and not any(take.covers(space) for take in then))
+        if is_new and space.name.startswith(below):
             made[space.uid] = None
         if number % LOOKED_AT_A_SLICE == 0:
             yield None
-    gone_since = registry.gone[bisect_left(registry.gone, (then[0].now_ms, 0, "")) :]
-    for number, uid in enumerate([uid for _, uid, name in gone_since if name.startswith(below)], 1):
-        space = registry.by_uid[uid]
-        before = [take for take in then if space.gone and space.gone.followed >= take.seq]
-        # Below level NAMES, several deleted spaces may seem to have had the name. The first one had it.
-        if only is not None and uid not in only:
-            continue
-        if any(take.covers(space) for take in before) and (registry.level < NAMES or space.name not in named_then):
-            named_then.add(space.name)
-            heir = registry.spaces.uids.get(space.name)  # the space that has its name now
-            if heir is None or not asked.keep_new:
-                restored.append(uid)
-                made |= {} if heir is None else {heir: None}
-        if number % LOOKED_AT_A_SLICE == 0:
-            yield None
+    for uid, name in (yield from existed.deleted(registry, below)).items():
+        heir = registry.spaces.uids.get(name)  # the space that has its name now
+        if heir is None or not asked.keep_new:
+            restored.append(uid)
+            made |= {} if heir is None else {heir: None}
     seqs, back, bulk = [take.seq for take in takes], set(restored), registry.bulk
     waiting = [bulk.waiting.get(seq, NO_ONE) for seq in seqs]  # for what was prepared
     changed, writes = sum(one.changed for one in waiting), sum(one.writes for one in waiting)
     goes, followed, prepared = list[int](), list[int](), bulk.replacements.get
     for seq in seqs:
         for number, uid in enumerate(bulk.taken[seq], 1):
-            if only is None or uid in only:
-                (goes if seq in prepared(uid, ()) else followed).append(uid)
+            state = prepared(uid, {}).get(seq)
+            if (only is None or uid in only) and (state is None or _differs(registry, True, state.undone)):
+                (followed if state is None else goes).append(uid)
             if number % SORTED_A_SLICE == 0:
                 yield None
     # Spaces that have yet to follow an earlier rollback have changed too, but have no snapshot so far.
@@ -408,19 +396,23 @@ def _by_bulk_snapshot(
         now = brief(registry, uid)
         if now is None or not now.name.startswith(below) or (now.gone is not None and uid not in back):
             continue
-        found = [identity for take, identity in now.taken if take in seqs and identity in now.snapshots]
-        if not found and uid in behind:
+        target = moment.snapshot_of(now)
+        if target is None and uid in behind:
             continue
-        if not found:
-            gone = f"the snapshot of {now.name!r} at {asked.to!r} is gone: it has had newer ones"
-            yield Refusal("not_found", gone if asked.then is not None else f"{gone}. {hint_at_time(then[0].wall_ms)}")
+        if target is None:
+            yield moment.gone(registry, now.name, hint=asked.then is None)
             return
-        lvc = now.snapshots[found[0]].facts.lvc
-        if now.lvc != lvc:
+        undone = _undone(registry, now, target.lvc)
+        if _differs(registry, now.lvc != target.lvc, undone):
             goes.append(uid)
-        undone = _undone(registry, now, lvc)
         changed, writes = changed + (undone is not None), writes + (undone or 0)
     yield Plan(takes, [], goes, changed, writes, list(made), restored)
+
+
+def _differs(registry: Registry, has_other_lvc: bool, undone: int | None) -> bool:
+    """Tells whether a rollback changes a space, so that its undo has to. One that an earlier rollback has brought to
+    the same state has another LVC all the same."""
+    return undone is not None if registry.level >= RESOLVED else has_other_lvc
 
 
 def _undone(registry: Registry, space: Counted, lvc: int) -> int | None:
@@ -428,92 +420,82 @@ def _undone(registry: Registry, space: Counted, lvc: int) -> int | None:
     return changes_since(space, lvc) if registry.level >= UNDONE else (space.lvc - lvc or None)
 
 
-def _may_have_had(registry: Registry, space: SpaceState, label: str) -> bool:
-    """Tells whether an update of that label covered the space, or one whose label is forgotten."""
-    known = [registry.updates.find(identity) for identity in registry.updates.over(space.name, space.uid)]
-    taken = sum(one.facts.reason == "update" for one in space.snapshots.values())
-    return taken > len(known) or any(info is not None and info.label == label for info in known)
-
-
-def _deleted_parts(registry: Registry, info: UpdateInfo, prefix: str, *, each: bool) -> list[int]:
-    """Returns the uids of an update's deleted spaces below the prefix that can go back, and whose names are free.
-    `each`: of all updates with its label."""
-    if registry.level < DELETED_PARTS:
-        return []
-    found: dict[str, int] = {}
-    for one in [one for one in registry.updates.ended.values() if one.label == info.label] if each else [info]:
-        for part in one.parts:
-            is_free = part.space.startswith(prefix) and part.space not in registry.spaces.uids
-            space = registry.by_uid.get(part.uid) if is_free else None
-            if space is not None and part.snapshot in space.snapshots and part.space not in registry.covered:
-                found[part.space] = max(part.uid, found.get(part.space, 0))
-    return sorted(found.values())
-
-
-def _listed(registry: Registry, asked: RollbackSpacesOp, info: UpdateInfo | None) -> Iterator[Plan | Refusal | None]:
-    """Plans a rollback to snapshots that were taken one by one. Every space that is asked for must have one.
-
-    Below a prefix, the label of updates over named spaces means the newest one of each space. Spaces without one stay.
-    """
-    update, each, hint = "" if info is None else str(info.id), False, ""
-    if info is not None and asked.prefix is not None and registry.level >= OWN_UPDATE:
-        if info.prefix is UNSET and asked.to == UPDATE + info.label:
-            update, each = info.label, True
-        elif info.prefix is not UNSET and not asked.prefix.startswith(info.prefix):
-            hint = f". Update {info.id} was over the prefix {info.prefix!r}: name that one"
-    if asked.prefix is not None:
-        names = list(registry.shown_from("", asked.prefix))
-    elif info is not None:
+def _apart(registry: Registry, asked: RollbackSpacesOp, moment: Apart) -> Generator[None, None, Plan | Refusal]:
+    """Plans a rollback to snapshots of single spaces. Every space that the moment is about must have one."""
+    info, below, is_exact = moment.info, asked.prefix or "", registry.level >= RESOLVED
+    if asked.prefix is not None or info is None:
+        names = list(islice(registry.shown_from("", below), APART_MAX + 1))
+    else:
         living = registry.spaces.uids
         names = [part.space for part in info.parts if living.get(part.space) == part.uid]  # others were deleted since
-    else:
-        yield Refusal("not_found", f"no snapshots {asked.to!r} were taken of many spaces at once: name a prefix")
-        return
-    restored = [] if info is None else _deleted_parts(registry, info, asked.prefix or "", each=each)
-    if not names and not restored:  # a bulk snapshot without names would cover all spaces
-        deleted = f"all spaces of {asked.to!r} were deleted since"
-        yield Refusal("not_found", deleted if asked.prefix is None else f"no space begins with {asked.prefix!r}")
-        return
     wide = registry.level >= CUTS and info is None
-    if len(names) > (CUT_SPACES_MAX if wide or each else registry.limits.update_spaces_max):
-        detail = f"no snapshot {asked.to!r} was taken of all {len(names)} spaces that begin with {asked.prefix!r}"
-        yield Refusal("not_found", detail)
-        return
-    listed, goes, late, taken = [], list[int](), list[SpaceState](), dict[int, int]()
-    changed = writes = 0
-    for found in chain((registry.by_name[name] for name in names), map(registry.by_uid.__getitem__, restored)):
-        space = resolved(registry, found)
-        if each and not _may_have_had(registry, space, update):
-            yield None
-            continue
-        if other := registry.update_over(found):
-            yield in_progress(other, f"space {space.name!r}")
-            return
-        target = before_update(registry, space, update) if update else space.find(asked.to)
-        if target is None and wide and not space.knows(asked.to):
-            late.append(space)
-            yield None
-            continue
-        if not isinstance(target, SnapshotState):
-            yield unknown_snapshot(space, asked.to) if target is None else replace(target, detail=target.detail + hint)
-            return
-        taken[target.facts.index] = target.facts.created_ms
-        listed.append((found, target.id))
-        if space.lvc != target.facts.lvc:
-            goes.append(space.uid)
-        undone = _undone(registry, space, target.facts.lvc)
-        changed, writes = changed + (undone is not None), writes + (undone or 0)
+    if len(names) > (APART_MAX if wide or moment.each else registry.limits.update_spaces_max):
+        many = len(names) if asked.prefix is None else registry.count(below)
+        detail = f"no snapshot {asked.to!r} was taken of all {many} spaces that begin with {asked.prefix!r}"
+        return lost(registry, detail) if registry.bulk.has_dropped(0) else Refusal("not_found", detail)
+    found = _Listed()
+    for name in names:
+        if (space := registry.by_name.get(name)) is not None and (refused := found.add(registry, moment, space, wide)):
+            return refused
         yield None
-    if each and not listed:
-        yield Refusal("not_found", f"all spaces of {asked.to!r} below {asked.prefix!r} were deleted since")
-        return
-    for space in late:  # which was made since, or never had one
-        if space.created_ms <= max(taken.values(), default=space.created_ms):
-            yield unknown_snapshot(space, asked.to)
-            return
+    deleted = yield from moment.deleted(registry, below, max(found.taken.values(), default=0))
+    restored = [uid for uid, name in deleted.items() if name not in registry.spaces.uids]
+    for uid in restored:
+        if deleted[uid] in registry.covered:
+            return in_progress(registry.covered[deleted[uid]][1], f"space {deleted[uid]!r}")
+        if (space := registry.by_uid.get(uid)) is not None and (refused := found.add(registry, moment, space, False)):
+            return refused
+        yield None
+    if not names and not restored:  # a bulk snapshot without names would cover all spaces
+        gone = f"all spaces of {asked.to!r} were deleted since"
+        return none(registry, gone if asked.prefix is None else f"no space begins with {asked.prefix!r}")
+    if moment.each and not found.listed:
+        return none(registry, f"all spaces of {asked.to!r} below {asked.prefix!r} were deleted since")
+    for space in found.late:  # which was made since, or never had one
+        if not found.listed or (moment.joint is None and space.created_ms <= max(found.taken.values())):
+            return unknown_snapshot(resolved(registry, space), asked.to)
         if not asked.keep_new:
-            detail = f"space {space.name!r} was made after the snapshots {asked.to!r}: keep_new (--keep-new) leaves it"
-            then = f". {hint_at_time(*taken.values())}" if len(taken) == 1 else ""
-            yield Refusal("not_found", f"{detail}{then}")
-            return
-    yield Plan([], listed, goes, changed, writes, [], restored)
+            return _made_later(space.name, asked.to, [*found.taken.values()])
+    if is_exact and info is not None and info.prefix is not UNSET and asked.prefix is None and not asked.keep_new:
+        parts = {*names}
+        for name in registry.shown_from("", info.prefix):
+            if name not in parts and info.covers(name):
+                return _made_later(name, asked.to, [info.opened_ms])
+    return Plan([], found.listed, found.goes, found.changed, found.writes, [], restored)
+
+
+def _made_later(name: str, to: str, taken_ms: list[int]) -> Refusal:
+    detail = f"space {name!r} was made after the snapshots {to!r}: keep_new (--keep-new) leaves it"
+    return Refusal("not_found", f"{detail}. {hint_at_time(*taken_ms)}" if len(taken_ms) == 1 else detail)
+
+
+class _Listed:
+    """Spaces with snapshots of their own, as far as they are planned."""
+
+    def __init__(self) -> None:
+        self.listed: list[tuple[SpaceState, int]] = []
+        self.goes: list[int] = []
+        self.late: list[SpaceState] = []  # without a snapshot of the label
+        self.taken: dict[int, int] = {}  # index of each entry that took a snapshot -> its wall time
+        self.changed = self.writes = 0
+
+    def add(self, registry: Registry, moment: Apart, space: SpaceState, may_be_late: bool) -> Refusal | None:
+        """Plans one space. Returns the refusal of the whole rollback if it can't go back."""
+        now = resolved(registry, space)
+        target = moment.target(registry, now)
+        if target is Spared.NOT_COVERED:
+            return None
+        if other := registry.update_over(space):
+            return in_progress(other, f"space {space.name!r}")
+        if isinstance(target, Spared) and may_be_late:
+            self.late.append(space)
+            return None
+        if not isinstance(target, SnapshotInfo):
+            return target if isinstance(target, Refusal) else unknown_snapshot(now, moment.to)
+        self.taken[target.index] = target.created_ms
+        self.listed.append((space, target.id))
+        undone = _undone(registry, now, target.lvc)
+        if _differs(registry, now.lvc != target.lvc, undone):
+            self.goes.append(space.uid)
+        self.changed, self.writes = self.changed + (undone is not None), self.writes + (undone or 0)
+        return None

@@ -7,18 +7,21 @@ Each space changes when the log next writes to it, or as pending work (node/tabl
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final
 
 import msgspec
 
-from lastgood_server.node.log.commands import Replacement, ReplaceSpacesOp
+from lastgood_server.node.log.commands import Replacement, ReplacePartsOp, ReplaceSpacesOp
 from lastgood_server.node.log.results import Refusal, Result, SpacesRolledBack
 from lastgood_server.node.rollback.catch_up import brief
+from lastgood_server.node.rollback.many_spaces import undo_label
 from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.tables.bulk import BulkReplace
+from lastgood_server.node.tables.bulk import BulkReplace, BulkReplacePart
 from lastgood_server.node.writes.catalogue import Catalogue, check_reason, in_progress
+from lastgood_server.node.writes.keys import KeyChanges
 
 LOOKED_AT_A_SLICE: Final = 64
 STORED_A_SLICE: Final = 256
@@ -51,7 +54,9 @@ def _is_at(registry: Registry, uid: int, lvc: int) -> bool:
     return now is not None and now.gone is None and now.lvc == lvc
 
 
-def replace_spaces(registry: Registry, catalogue: Catalogue, asked: ReplaceSpacesOp) -> Iterator[Result | None]:
+def replace_spaces(
+    registry: Registry, catalogue: Catalogue, keys: KeyChanges, asked: ReplaceSpacesOp
+) -> Iterator[Result | None]:
     """Replaces the content of all spaces, or refuses. After a refusal the staged replacements stay, because the leader
     tries again."""
     staged = check_reason(asked.reason) or registry.stages.collect(asked.stage or "", asked.stage_parts)
@@ -79,11 +84,18 @@ def replace_spaces(registry: Registry, catalogue: Catalogue, asked: ReplaceSpace
     if not found:
         yield Refusal("bad_request", "no space is named")
         return
+    kind: Callable[..., BulkReplace] = BulkReplace
+    if isinstance(asked, ReplacePartsOp):
+        kind = partial(BulkReplacePart, only=asked.only or "", everywhere=asked.everywhere)
+        for outcome in keys.run(asked.steps, asked.reason) if asked.steps else ():
+            yield outcome if isinstance(outcome, Refusal) else None
+            if isinstance(outcome, Refusal):
+                return
     registry.stages.drop(asked.stage or "")
-    undo, uids = f"before-rollback-{catalogue.fleet_step(asked.ident) or registry.bulk.seq + 1}", tuple(sorted(found))
+    undo, uids = undo_label(catalogue, asked.ident), tuple(sorted(found))
     catalogue.add_bulk_snapshot(asked.prefix or "", (), reason="rollback", label=undo, uids=uids)
     registry.counter += 1
-    operation = BulkReplace(
+    operation = kind(
         prefix=asked.prefix or "", uids=uids, fence=registry.counter, reason=asked.reason, **catalogue.placed()
     )
     registry.add_bulk(operation)

@@ -12,12 +12,12 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from lastgood_server.node.log.commands import Replacement, writes_of
-from lastgood_server.node.log.levels import PREPARED, UNDONE
+from lastgood_server.node.log.levels import PREPARED, ROLLBACKS, UNDONE
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone
 from lastgood_server.node.pages.damage import Repairable
 from lastgood_server.node.pages.page_table import Bools, Leaf, Table, pages_since, shrink, stamp_versions, used_pages
-from lastgood_server.node.rollback.count import changes_since
+from lastgood_server.node.rollback.count import WHOLE, changes_since, remember
 from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_back
 from lastgood_server.node.snapshots.take import Moment, resolve_kind, take_snapshot
 from lastgood_server.node.state.space import SnapshotState, SpaceState
@@ -108,9 +108,19 @@ class Reverter:
         return self._finish(space, past, left, to_lvc, 0, moment, key, reason, changed)
 
     def to_replacement(
-        self, space: SpaceState, made: Replacement, moment: Moment, key: int, reason: str | None, *, epoch: int
+        self,
+        space: SpaceState,
+        made: Replacement,
+        moment: Moment,
+        key: int,
+        reason: str | None,
+        *,
+        epoch: int,
+        part: int,
     ) -> RollbackDone:
         """Changes the content to what was made from the present state: see node/rollback/new_content.py."""
+        if part != WHOLE:
+            remember(space, made.lvc, part)
         left = self._keep_left(space, None if made.undone is None else made.lvc, moment)
         then = self.made_of(space, made, space.lvc)
         past = PastState(then.table, then.size, then.pages, then.context())
@@ -160,6 +170,8 @@ class Reverter:
         full, `target` is not the one dropped, because it may be needed again. `led_to`: the version that comes back;
         None if the new content is not that of a version."""
         undone = 0 if led_to is None else changes_since(space, led_to) or 0
+        if led_to is not None and moment.level >= ROLLBACKS:
+            remember(space, led_to, WHOLE)
         context = space.context()
         taken = space.snapshots.get(space.snapshot_seq) if moment.level >= PREPARED else None
         facts = None if taken is None else (taken.facts.index, taken.facts.reason, taken.facts.lvc)

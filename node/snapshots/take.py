@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from lastgood_server.node.log.levels import FIRST, THINNED, WIDE
+from lastgood_server.node.log.levels import FIRST, RESOLVED, THINNED, WIDE
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, SnapshotInfo
 from lastgood_server.node.snapshots.policy import LABELLED_DEFAULT, LATELY_MS, decide_snapshot, lately_max
@@ -77,10 +77,11 @@ def take_snapshot(
     ttl_ms: int | None = None,
     pin: str | None = None,
     covered: bool = False,
+    prefix: str | None = None,
 ) -> SnapshotState:
     """Freezes the present state as a snapshot of a resolved `kind`. Its ring drops the oldest ones beyond its bound.
 
-    `covered`: an update that is being opened needs it.
+    `covered`: an update that is being opened needs it. `prefix`: all spaces below it get such a snapshot.
     """
     if ttl_ms is None and space.policy.ttl_s is not None:
         ttl_ms = int(space.policy.ttl_s * 1000)
@@ -106,6 +107,7 @@ def take_snapshot(
         created_ms=moment.wall_ms,
         expires_ms=None if ttl_ms is None else moment.wall_ms + ttl_ms,
         pins=[pin] if pin is not None else [],
+        prefix=prefix if prefix is not None and label is not None and moment.level >= RESOLVED else msgspec.UNSET,
     )
     after = _dirtiness_after(space, identity, kind)
     space.set_context(after)

@@ -32,6 +32,7 @@ from lastgood_server.node.state.image import (
     SpaceMeta,
     StateMeta,
     WindowImage,
+    with_rollbacks,
 )
 from lastgood_server.node.state.packed import (
     RECORDS_FEW,
@@ -319,14 +320,15 @@ def _window_image(window: UndoWindow, rows_from_lvc: int) -> WindowImage:
 
 
 def _space_meta(space: SpaceState) -> SpaceMeta:
+    kept = kept_policy(
+        space.policy, space.removed, space.seen, space.taken, space.gone, space.away, space.before, space.owner
+    )
     return SpaceMeta(
         name=space.name,
         uid=space.uid,
         page_size=space.page_size,
         max_pages=space.max_pages,
-        policy=kept_policy(
-            space.policy, space.removed, space.seen, space.taken, space.gone, space.away, space.before, space.owner
-        ),
+        policy=with_rollbacks(kept, space.rollbacks),
         created_ms=space.created_ms,
         epoch=space.epoch,
         lvc=space.lvc,
@@ -451,7 +453,7 @@ def _fill(registry: Registry, space: SpaceState, image: SpaceImage) -> None:
     space.snapshots, space.labels, space.filed, space.pinned = {}, {}, {}, 0
     space.forked_from = meta.forked_from
     space.interval_due_ms = meta.interval_due_ms
-    space.removed = meta.policy.removed or ()
+    space.removed, space.rollbacks = meta.policy.removed or (), meta.policy.rollbacks
     space.taken = meta.policy.taken or ()
     space.gone = meta.policy.gone or None
     space.away = meta.policy.away or ()

@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET, UnsetType
+from msgspec.structs import asdict, astuple
 
 from lastgood.api.operation import Author
 from lastgood_server.node.log.levels import AUTHORS, FIRST, HOLDERS, KV, LINEAGE, NAMES, WIDE, Build
@@ -53,6 +54,15 @@ class RemovedLabel(NamedTuple):
     at_ms: int
 
 
+class PastRollback(NamedTuple):
+    """A rollback of a space: the version that it made, the one that it went back to, and of which part of the state
+    (node/rollback/count.py)."""
+
+    made: int
+    to: int
+    part: int
+
+
 class Gone(NamedTuple):
     """When a space was deleted (replicated and wall time), the last bulk operation that it had followed, and the update
     whose end deleted it (0: none). `covered_by`: the open update that brings it back if it is aborted (0: none)."""
@@ -88,6 +98,27 @@ class KeptPolicy(PolicyRecord, frozen=True):
     before: Before | UnsetType = UNSET
     owner: int | UnsetType = UNSET
 
+    @property
+    def rollbacks(self) -> tuple[PastRollback, ...]:
+        return ()
+
+
+class _WithRollbacks(KeptPolicy, frozen=True):
+    """A sixteenth member would change the bytes of all policies, even where it is unset."""
+
+    rollbacks: tuple[PastRollback, ...] = ()
+
+
+def with_rollbacks(policy: KeptPolicy, rollbacks: tuple[PastRollback, ...]) -> KeptPolicy:
+    """Adds the rollbacks that a space remembers to its policy."""
+    return _WithRollbacks(**asdict(policy), rollbacks=rollbacks) if rollbacks else policy
+
+
+if TYPE_CHECKING:
+    AnyKeptPolicy = KeptPolicy
+else:
+    AnyKeptPolicy = _WithRollbacks  # for decoders
+
 
 class SpaceMeta(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One space without leaves, snapshots and window."""
@@ -96,7 +127,7 @@ class SpaceMeta(msgspec.Struct, array_like=True, frozen=True, gc=False):
     uid: int
     page_size: int
     max_pages: int
-    policy: KeptPolicy
+    policy: AnyKeptPolicy
     created_ms: int
     epoch: int
     lvc: int
@@ -108,6 +139,11 @@ class SpaceMeta(msgspec.Struct, array_like=True, frozen=True, gc=False):
     snapshot_seq: int
     snapshot_lvc: int
     context: Context
+
+    def __post_init__(self) -> None:
+        """Decoders fill in a member that is not stored."""
+        if type(self.policy) is _WithRollbacks and not self.policy.rollbacks:
+            msgspec.structs.force_setattr(self, "policy", KeptPolicy(*astuple(self.policy)[:-1]))
 
 
 class WindowImage(msgspec.Struct, frozen=True, eq=False, gc=False):
@@ -137,7 +173,7 @@ def _digested(policy: KeptPolicy) -> tuple[KeptPolicy, list[float | None]]:
     numbers = [getattr(policy, name) for name in PolicyRecord.__struct_fields__]
     floats = [None if value is None else float(value) for value in numbers if value is not UNSET]
     names = ("removed", "seen", "taken", "gone", "away", "before", "owner")
-    return KeptPolicy(**{name: getattr(policy, name) for name in names}), floats
+    return with_rollbacks(KeptPolicy(**{name: getattr(policy, name) for name in names}), policy.rollbacks), floats
 
 
 class SpaceImage(msgspec.Struct, frozen=True, eq=False, gc=False):

@@ -28,12 +28,14 @@ from lastgood_server.node.state.image import (
     Before,
     Gone,
     KeptPolicy,
+    PastRollback,
     RemovedLabel,
     SnapshotImage,
     SnapshotMeta,
     SpaceImage,
     SpaceMeta,
     WindowImage,
+    with_rollbacks,
 )
 from lastgood_server.node.state.roots import page_digests_in
 from lastgood_server.node.tables.bulk import Absences
@@ -116,6 +118,12 @@ class _Lasting(_Look, array_like=True, frozen=True, gc=False):
     snapshots: tuple[SnapshotMeta, ...]  # without roots
 
 
+class _WithRollbacks(_Lasting, array_like=True, frozen=True, gc=False):
+    """The same for a space that remembers rollbacks. All rows are decoded as this."""
+
+    rollbacks: tuple[PastRollback, ...] = ()
+
+
 class _Rest(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Fields at the end of the row, which differ between nodes. `retained`: LVCs of undo records, with the tables that
     they retain."""
@@ -137,7 +145,7 @@ _BLOB_AT: Final = Layout("<Q").size  # in an undo record, behind its key
 _new_tuple: Final = tuple.__new__
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
-_lasting: Final = msgspec.msgpack.Decoder(_Lasting).decode
+_lasting: Final = msgspec.msgpack.Decoder(_WithRollbacks).decode
 _rest: Final = msgspec.msgpack.Decoder(_Rest).decode
 _look: Final = msgspec.msgpack.Decoder(_Look).decode
 ROWS_TOGETHER: Final = 16_384  # rows processed by one NumPy step
@@ -158,6 +166,7 @@ class Brief(NamedTuple):
     taken: tuple[tuple[int, int], ...]
     away: Absences
     snapshots: dict[int, SnapshotMeta]
+    rollbacks: tuple[PastRollback, ...]
 
 
 class Due(NamedTuple):
@@ -215,7 +224,7 @@ class Packed(msgspec.Struct, eq=False, gc=False):
         lasting = _lasting(rest)
         return Brief(
             name, row.uid, lasting.created_ms, row.epoch, row.lvc, row.size, row.log_seq, lasting.gone, row.seen,
-            lasting.taken, lasting.away, {one.facts.id: one for one in lasting.snapshots},
+            lasting.taken, lasting.away, {one.facts.id: one for one in lasting.snapshots}, lasting.rollbacks,
         )  # fmt: skip
 
     def is_plainly_at(self, lvc: int, seen: int) -> bool:
@@ -370,6 +379,8 @@ def _say(
         meta.created_ms, meta.forked_from, meta.interval_due_ms, meta.snapshot_seq, meta.snapshot_lvc,
         kept.removed or (), kept.taken or (), kept.gone or None, kept.away or (), tuple(tables), tuple(rootless),
     )  # fmt: skip
+    if kept.rollbacks:
+        lasting = _WithRollbacks(**asdict(lasting), rollbacks=kept.rollbacks)
     present = _PRESENT.pack(
         meta.page_size.bit_length() - 1, len(leaves), records, first_lvc, meta.pages, context.interval,
         context.baseline_interval, context.chain, meta.max_pages, meta.uid, meta.epoch, meta.lvc, meta.size,
@@ -565,12 +576,13 @@ def _rest_of(raw: bytes, row: Row) -> _Rest:
 
 
 def _meta_of(row: Row, name: str, policy: PolicyRecord, lasting: _Look) -> SpaceMeta:
+    kept = kept_policy(policy, lasting.removed, row.seen, lasting.taken, lasting.gone, lasting.away)
     return SpaceMeta(
         name=name,
         uid=row.uid,
         page_size=1 << row.page_shift,
         max_pages=row.max_pages,
-        policy=kept_policy(policy, lasting.removed, row.seen, lasting.taken, lasting.gone, lasting.away),
+        policy=with_rollbacks(kept, lasting.rollbacks) if isinstance(lasting, _WithRollbacks) else kept,
         created_ms=lasting.created_ms,
         epoch=row.epoch,
         lvc=row.lvc,

@@ -15,7 +15,7 @@ from lastgood_server.node.log.limits import RING_MAX
 from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo, SpaceRecord
 from lastgood_server.node.pages.heap import Heap
 from lastgood_server.node.pages.page_table import Leaves, Table
-from lastgood_server.node.state.image import Before, Gone, RemovedLabel, SnapshotImage, SnapshotMeta
+from lastgood_server.node.state.image import Before, Gone, PastRollback, RemovedLabel, SnapshotImage, SnapshotMeta
 from lastgood_server.node.tables.bulk import Absences
 from lastgood_server.node.undo.record import Context
 from lastgood_server.node.undo.window import UndoWindow
@@ -133,6 +133,7 @@ class SpaceState(Watchable):
         "pinned",
         "policy",
         "removed",
+        "rollbacks",
         "seen",
         "size",
         "snapshot_lvc",
@@ -184,6 +185,7 @@ class SpaceState(Watchable):
         self.snapshots: dict[int, SnapshotState] = {}  # living ones, ascending
         self.labels: dict[str, list[int]] = {}  # ids of living snapshots with that label, ascending
         self.removed: tuple[RemovedLabel, ...] = ()  # the newest ones, oldest first
+        self.rollbacks: tuple[PastRollback, ...] = ()  # likewise, from level ROLLBACKS on
         # Ids of living snapshots, ascending: unpinned ones by ring (those of updates count as `labelled`), and all that
         # imports took. The newest of an import is in no ring. Most spaces have no snapshots, and so no lists.
         self.filed: dict[str, list[int]] = {}

@@ -149,7 +149,14 @@ class BulkReplace(_Bulk, tag="replace", array_like=True, frozen=True, kw_only=Tr
     reason: str | None = None
 
 
-BulkOperation: TypeAlias = BulkSnapshot | BulkWayBack | BulkEnd | BulkReplace
+class BulkReplacePart(BulkReplace, tag="part", array_like=True, frozen=True, kw_only=True):
+    """Replaces only a part of each state: see `ReplacePartsOp`. It follows the bulk snapshot that undoes it."""
+
+    only: str
+    everywhere: bool
+
+
+BulkOperation: TypeAlias = BulkSnapshot | BulkWayBack | BulkEnd | BulkReplace | BulkReplacePart
 
 
 def _replaces(newer: BulkOperation, older: BulkOperation) -> bool:
@@ -261,6 +268,10 @@ class BulkBook:
             found = [take for take in found if take.whole or (take.uids and isinstance(take, BulkWayBack))]
             found = [take for take in found if prefix.startswith(take.prefix)][-1:]
         return [take for take in found if take.index == found[-1].index]
+
+    def has_dropped(self, after: int) -> bool:
+        """Tells whether an operation with a number above `after` is no longer kept."""
+        return sum(seq > after for seq in self.operations) < self.seq - after
 
     def prefixes(self, label: str) -> list[str]:
         """Returns the prefixes that have a bulk snapshot of that label, newest first."""

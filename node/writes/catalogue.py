@@ -388,7 +388,7 @@ class Catalogue:
         for number, space in enumerate(spaces, 1):
             yield from space.table.finish_in_slices()
             kind = resolve_kind(space, asked, registry.limits)
-            taken.append((space, self._take(space, self.moment, kind=kind, **options)))
+            taken.append((space, self._take(space, self.moment, kind=kind, prefix=take.prefix, **options)))
             if number % SPACES_A_SLICE == 0:
                 yield None
         if wide and take.prefix is not None and take.label is not None:

@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from lastgood.routes.rules import hash_of
 from lastgood_server.node.log.commands import RestoreSpaceOp, RollbackSpacesOp, TakeSnapshotsOp
-from lastgood_server.node.log.levels import INVERSE, WIDE
+from lastgood_server.node.log.levels import INVERSE, RESOLVED, WIDE
 from lastgood_server.node.log.results import Refusal, SnapshotsDone, SpaceDone
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.tables.bulk import BulkEnd
@@ -156,7 +156,7 @@ class ManyTruth:
         covered = then.keys() | {space.uid for space in fresh}
         undo = {uid: lvc for uid, lvc in there.items() if uid in covered}
         back_uids = {space.uid for space in back}
-        goes = {uid for uid in then if uid in there or uid in back_uids if truth.spaces[uid].lvc != then[uid]}
+        goes = {uid for uid in then if uid in there or uid in back_uids if self._goes(uid, then[uid], outcome, machine)}
         changes = self._changes(goes | {space.uid for space in made}, back_uids)
         self.moments.append(moment._replace(label=outcome.undo, spaces=undo, changes=changes))
         for space in made:
@@ -168,6 +168,13 @@ class ManyTruth:
             if truth.living.get(space.name) is space:
                 truth.fence(index, space, then.get(uid, space.lvc), outcome.epoch)
         self._fence(index, asked, outcome, covered | {space.uid for space in back})
+
+    def _goes(self, uid: int, lvc: int, outcome: Any, machine: StateMachine) -> bool:
+        """Whether going back to that LVC changes a space. With the same values the node may know that it does not."""
+        space, left = self._truth.spaces[uid], machine.registry.bulk.labelled(outcome.undo, None)
+        if self._truth.level < RESOLVED or space.values.get(lvc) != space.values.get(space.lvc):
+            return space.lvc != lvc
+        return any(uid in getattr(take, "changed", ()) for take in left)
 
     def _changes(self, changed: Iterable[int], returned: Iterable[int]) -> tuple[frozenset[int], frozenset[int]] | None:
         return (frozenset(changed), frozenset(returned)) if self._truth.level >= INVERSE else None
@@ -218,7 +225,7 @@ class ManyTruth:
                 self._bad(index, f"{space.name} went back to {known}, not to {asked.to}")
             facts = node.snapshots[identity].facts if known is None else None
             lvc = known.lvc if known is not None else facts.lvc if facts is not None else space.lvc
-            if space.lvc != lvc:
+            if self._goes(uid, lvc, outcome, machine):
                 goes.add(uid)
             self._truth.fence(index, space, lvc, outcome.epoch)
         high = 0 if asked.prefix is None else 1 << 32

@@ -44,6 +44,7 @@ from lastgood_server.node.log.commands import (
     RecallOp,
     RecallSpacesOp,
     Replacement,
+    ReplacePartsOp,
     ReplaceSpacesOp,
     RestoreSpaceOp,
     RollbackKvOp,
@@ -190,6 +191,16 @@ def test_replacements():
     operations = [replace, PrepareSpacesOp(9, [one], {4096: 3})]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-replace.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_replacements_of_parts():
+    one = Replacement(7, 5, 3, 4, (0,), b"packed")
+    operations = [
+        ReplacePartsOp("@good", [one], {4096: 3}, "room-", "gold", everywhere=True, steps=[KvStep("set", "k")])
+    ]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-parts.bin", raw)
     assert decode_command(raw).operations == operations
 
 
