@@ -35,7 +35,7 @@ class TxDone(Struct, tag="tx", gc=False):
     tx_id: str
 
 
-class PolicyRecord(Struct, frozen=True):
+class BasicPolicy(Struct, frozen=True):
     """Policy of a space: when snapshots are due and how long things are kept. Bounds: see `node.policy.check_policy`.
 
     Without `labelled`, as below level HOLDERS, labelled snapshots count in the ring of requested ones.
@@ -49,6 +49,11 @@ class PolicyRecord(Struct, frozen=True):
     ttl_s: float | None = None
     undo_bytes: int = 67_108_864
     labelled: int | UnsetType = UNSET
+
+
+class PolicyRecord(BasicPolicy, frozen=True):
+    """The policy with the members of later levels, which checkpoints store apart: see `KeptPolicy`."""
+
     conditional: int | UnsetType = UNSET  # 1, from level CONDITIONS on: writes without a condition are refused
 
 

@@ -32,7 +32,7 @@ from lastgood_server.node.state.image import (
     SpaceMeta,
     StateMeta,
     WindowImage,
-    with_rollbacks,
+    extended,
 )
 from lastgood_server.node.state.packed import (
     RECORDS_FEW,
@@ -328,7 +328,7 @@ def _space_meta(space: SpaceState) -> SpaceMeta:
         uid=space.uid,
         page_size=space.page_size,
         max_pages=space.max_pages,
-        policy=with_rollbacks(kept, space.rollbacks),
+        policy=extended(kept, rollbacks=space.rollbacks),
         created_ms=space.created_ms,
         epoch=space.epoch,
         lvc=space.lvc,
@@ -453,7 +453,7 @@ def _fill(registry: Registry, space: SpaceState, image: SpaceImage) -> None:
     space.snapshots, space.labels, space.filed, space.pinned = {}, {}, {}, 0
     space.forked_from = meta.forked_from
     space.interval_due_ms = meta.interval_due_ms
-    space.removed, space.rollbacks = meta.policy.removed or (), meta.policy.rollbacks
+    space.removed, space.rollbacks = meta.policy.removed or (), meta.policy.rollbacks or ()
     space.taken = meta.policy.taken or ()
     space.gone = meta.policy.gone or None
     space.away = meta.policy.away or ()

@@ -21,7 +21,7 @@ from lastgood.api.operation import Author
 from lastgood_server.node.log.levels import AUTHORS, FIRST, HOLDERS, KV, LINEAGE, NAMES, WIDE, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
-from lastgood_server.node.log.results import AnyUpdate, KvRow, PolicyRecord, Result, SnapshotInfo
+from lastgood_server.node.log.results import AnyUpdate, BasicPolicy, KvRow, PolicyRecord, Result, SnapshotInfo
 from lastgood_server.node.pages.digest import DigestTable
 from lastgood_server.node.pages.page_table import Leaves
 from lastgood_server.node.tables.bulk import Absences
@@ -85,7 +85,7 @@ class Before(NamedTuple):
     snapshots: int
 
 
-class KeptPolicy(PolicyRecord, frozen=True):
+class KeptPolicy(BasicPolicy, frozen=True):
     """A space's policy as it is stored, with fields that only some spaces have. They are here because a map can have
     optional members: without them the bytes are those of every release. `removed`: the newest labels whose snapshots
     were dropped."""
@@ -99,25 +99,32 @@ class KeptPolicy(PolicyRecord, frozen=True):
     owner: int | UnsetType = UNSET
 
     @property
-    def rollbacks(self) -> tuple[PastRollback, ...]:
-        return ()
+    def conditional(self) -> int | UnsetType:
+        return UNSET
+
+    @property
+    def rollbacks(self) -> tuple[PastRollback, ...] | UnsetType:
+        return UNSET
 
 
-class _WithRollbacks(KeptPolicy, frozen=True):
-    """A sixteenth member would change the bytes of all policies, even where it is unset."""
+class _Extended(KeptPolicy, frozen=True):
+    """A policy with members of level 5. A sixteenth member of `KeptPolicy` would change the bytes of all policies, even
+    where it is unset: msgpack then begins the map in another way."""
 
-    rollbacks: tuple[PastRollback, ...] = ()
+    conditional: int | UnsetType = UNSET
+    rollbacks: tuple[PastRollback, ...] | UnsetType = UNSET
 
 
-def with_rollbacks(policy: KeptPolicy, rollbacks: tuple[PastRollback, ...]) -> KeptPolicy:
-    """Adds the rollbacks that a space remembers to its policy."""
-    return _WithRollbacks(**asdict(policy), rollbacks=rollbacks) if rollbacks else policy
+def extended(policy: KeptPolicy, **members: Any) -> KeptPolicy:
+    """Adds those members of level 5 that are neither empty nor unset."""
+    given = {name: value for name, value in members.items() if value}
+    return _Extended(**asdict(policy) | given) if given else policy
 
 
 if TYPE_CHECKING:
     AnyKeptPolicy = KeptPolicy
 else:
-    AnyKeptPolicy = _WithRollbacks  # for decoders
+    AnyKeptPolicy = _Extended  # for decoders
 
 
 class SpaceMeta(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -141,9 +148,10 @@ class SpaceMeta(msgspec.Struct, array_like=True, frozen=True, gc=False):
     context: Context
 
     def __post_init__(self) -> None:
-        """Decoders fill in a member that is not stored."""
-        if type(self.policy) is _WithRollbacks and not self.policy.rollbacks:
-            msgspec.structs.force_setattr(self, "policy", KeptPolicy(*astuple(self.policy)[:-1]))
+        """Decoders fill in members that are not stored."""
+        if type(self.policy) is _Extended and not self.policy.conditional and not self.policy.rollbacks:
+            first = astuple(self.policy)[: len(KeptPolicy.__struct_fields__)]
+            msgspec.structs.force_setattr(self, "policy", KeptPolicy(*first))
 
 
 class WindowImage(msgspec.Struct, frozen=True, eq=False, gc=False):
@@ -173,7 +181,7 @@ def _digested(policy: KeptPolicy) -> tuple[KeptPolicy, list[float | None]]:
     numbers = [getattr(policy, name) for name in PolicyRecord.__struct_fields__]
     floats = [None if value is None else float(value) for value in numbers if value is not UNSET]
     names = ("removed", "seen", "taken", "gone", "away", "before", "owner")
-    return with_rollbacks(KeptPolicy(**{name: getattr(policy, name) for name in names}), policy.rollbacks), floats
+    return extended(KeptPolicy(**{name: getattr(policy, name) for name in names}), rollbacks=policy.rollbacks), floats
 
 
 class SpaceImage(msgspec.Struct, frozen=True, eq=False, gc=False):

@@ -12,15 +12,15 @@ from functools import lru_cache
 from itertools import islice
 from struct import Struct as Layout
 from struct import error as layout_error
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 from msgspec import UNSET
-from msgspec.structs import asdict, astuple, replace
+from msgspec.structs import asdict, replace
 
-from lastgood_server.node.log.results import PolicyRecord
+from lastgood_server.node.log.results import BasicPolicy, PolicyRecord
 from lastgood_server.node.pages.digest import DIGEST_BYTES, absent_digests, domain, leaf_digest
 from lastgood_server.node.pages.heap import U8, U32, Heap
 from lastgood_server.node.pages.page_table import Leaf, Leaves, Small, few_entries
@@ -35,7 +35,7 @@ from lastgood_server.node.state.image import (
     SpaceImage,
     SpaceMeta,
     WindowImage,
-    with_rollbacks,
+    extended,
 )
 from lastgood_server.node.state.roots import page_digests_in
 from lastgood_server.node.tables.bulk import Absences
@@ -427,9 +427,9 @@ def kept_policy(
     owner: int = 0,
 ) -> KeptPolicy:
     """Returns the policy with the other fields that a checkpoint stores with it."""
-    return _plain(
+    kept = _plain(
         KeptPolicy(
-            **asdict(policy),
+            **{name: getattr(policy, name) for name in BasicPolicy.__struct_fields__},
             removed=removed or UNSET,
             seen=seen or UNSET,
             taken=taken or UNSET,
@@ -439,6 +439,11 @@ def kept_policy(
             owner=owner or UNSET,
         )
     )
+    return extended(kept, conditional=policy.conditional)
+
+
+def _numbers(kept: KeptPolicy) -> list[Any]:
+    return [getattr(kept, name) for name in PolicyRecord.__struct_fields__]
 
 
 def _plain(policy: KeptPolicy) -> KeptPolicy:
@@ -450,13 +455,13 @@ def _plain(policy: KeptPolicy) -> KeptPolicy:
 @lru_cache(maxsize=1_024)
 def policy_of(kept: KeptPolicy) -> PolicyRecord:
     """Returns the policy without the other fields stored with it."""
-    return PolicyRecord(*astuple(kept)[: len(PolicyRecord.__struct_fields__)])
+    return PolicyRecord(*_numbers(kept))
 
 
 @lru_cache(maxsize=1_024)
 def say_policy(kept: KeptPolicy) -> bytes:
     """Packs the policy's numbers in their order; `labelled` may be missing."""
-    numbers = astuple(_plain(kept))[: len(PolicyRecord.__struct_fields__)]
+    numbers = _numbers(_plain(kept))
     return _encode([number for number in numbers if number is not UNSET])
 
 
@@ -582,7 +587,7 @@ def _meta_of(row: Row, name: str, policy: PolicyRecord, lasting: _Look) -> Space
         uid=row.uid,
         page_size=1 << row.page_shift,
         max_pages=row.max_pages,
-        policy=with_rollbacks(kept, lasting.rollbacks) if isinstance(lasting, _WithRollbacks) else kept,
+        policy=extended(kept, rollbacks=lasting.rollbacks) if isinstance(lasting, _WithRollbacks) else kept,
         created_ms=lasting.created_ms,
         epoch=row.epoch,
         lvc=row.lvc,
