@@ -194,10 +194,17 @@ def _check_peers(config: NodeConfig) -> None:
     if len(set(ids)) != len(ids):
         raise ConfigError(f"peers: an id is there twice in {ids}")
     for peer in config.peers:
-        split_address(peer.raft, name=f"peers.{peer.id}.raft")
-        split_address(peer.bulk, name=f"peers.{peer.id}.bulk")
-        if not peer.http.startswith(("http://", "https://")):
-            raise ConfigError(f"peers.{peer.id}.http: {peer.http!r} is not a URL")
+        check_peer(config, peer, f"peers.{peer.id}.")
+
+
+def check_peer(config: NodeConfig, peer: Peer, prefix: str = "") -> None:
+    """Raises ConfigError unless a node with these settings can use the addresses. `prefix`: before their names."""
+    split_address(peer.raft, name=f"{prefix}raft")
+    split_address(peer.bulk, name=f"{prefix}bulk")
+    if not peer.http.startswith(("http://", "https://")):
+        raise ConfigError(f"{prefix}http: {peer.http!r} is not a URL")
+    if config.tls_cert and config.tls_key and config.tls_ca and not peer.http.startswith("https://"):
+        raise ConfigError(f"{prefix}http: {peer.http} must begin with https://, since tls_cert is set")
 
 
 def _check_tracing(config: NodeConfig) -> None:
@@ -239,9 +246,6 @@ def _check_security(config: NodeConfig) -> None:
                 f"{name}: {host} is reachable from other machines; name tls_cert, tls_key and tls_ca (`lastgood certs` "
                 "makes them), or set insecure = true if everybody on that network may speak as a node"
             )
-    for peer in config.peers:
-        if tls and not peer.http.startswith("https://"):
-            raise ConfigError(f"peers.{peer.id}.http: {peer.http} must begin with https://, since tls_cert is set")
 
 
 def load_config(path: str | None, environ: Mapping[str, str], overrides: Mapping[str, Any] | None = None) -> NodeConfig:

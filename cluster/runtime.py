@@ -8,6 +8,7 @@ import posixpath
 import random
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
 from time import thread_time
@@ -19,6 +20,7 @@ from lastgood_server.cluster.api.http import ApiOptions
 from lastgood_server.cluster.config import NodeConfig, split_address
 from lastgood_server.cluster.consensus.address_book import AddressBook
 from lastgood_server.cluster.consensus.replica import Levels, Replica, ReplicaConfig
+from lastgood_server.cluster.consensus.seams import Message
 from lastgood_server.cluster.consensus.succession import Succession
 from lastgood_server.cluster.identity import Identity
 from lastgood_server.cluster.repair.auditing import Auditing
@@ -26,11 +28,13 @@ from lastgood_server.cluster.repair.repairs import NodeRepairs
 from lastgood_server.cluster.security.reload import HandshakeWatch, NodeSecurity
 from lastgood_server.cluster.service.batcher import Batcher, BatchLimits, Stamper
 from lastgood_server.cluster.service.feed import EventFeed
-from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
+from lastgood_server.cluster.service.forward import LARGE_SILENCE_S, Forwarder, PeerHistory, StreamSocket
 from lastgood_server.cluster.service.holders import HolderConnections, Holders, WriteLeases, Writers
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.pace import Outbox
 from lastgood_server.cluster.service.pipeline import WritePipeline
+from lastgood_server.cluster.service.reachability import Reachability
+from lastgood_server.cluster.service.relay import Relay
 from lastgood_server.cluster.service.service import NodeService
 from lastgood_server.cluster.storage.archivist import ARCHIVE, Archivist
 from lastgood_server.cluster.storage.disk_space import DiskWatch
@@ -113,6 +117,9 @@ class NodeRuntime:
         self.replica = self.disks.replica = self._make_replica(self.identity)
         self.addresses.attach(self.replica.contacts, lambda: self.replica.configuration)
         self.replica.on_members = self.addresses.refresh
+        self.reachability = Reachability(self.replica, self.addresses, self.security.tls)
+        self._relay = Relay(self.replica, self._dial_self)
+        self.replica.on_link, self.replica.on_note = self._link_changed, self._noted
         self.keeper = CheckpointKeeper(config, self.machine, self.replica, self.metrics, system.now)
         checkpointer = self.storage.make_checkpointer(
             self._pool, loop.call_soon_threadsafe, self.keeper.on_durable, self._fatal
@@ -246,6 +253,7 @@ class NodeRuntime:
             self.disks.run(self.service.dispatch),
             self.repairs.run(),
             self.security.watch(self.metrics),
+            *(() if self.system.knock is None else (self.reachability.run(self.system.knock),)),
             *(() if self.archivist is None else (self.archivist.run(),)),
         )
         for job in jobs:
@@ -335,6 +343,7 @@ class NodeRuntime:
         return NodeParts(
             config=config,
             addresses=self.addresses,
+            reachability=self.reachability,
             replica=self.replica,
             machine=self.machine,
             pipeline=pipeline,
@@ -364,7 +373,13 @@ class NodeRuntime:
             secret_of=self.replica.run_of,
             tls=self.security.tls.http_client if self.security.tls is not None else None,
             tracer=self.metrics.tracer,
+            relay=self._relay,
         )
+
+    def _dial_self(self, caller: str) -> AbstractAsyncContextManager[StreamSocket]:
+        """Opens a stream at this node's own listener, for a member whose requests are relayed."""
+        url = self.api.url.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//127.0.0.1:")
+        return self.host.forwarder.dial(url, LARGE_SILENCE_S, caller, self.config.id, self._secret)
 
     def _allowed_hosts(self) -> list[str]:
         advertised = self.config.advertised.http.split("//", 1)[1].split("/", 1)[0]
@@ -386,6 +401,13 @@ class NodeRuntime:
             self._reported_leader = replica.leader
             self.metrics.add("leader_changes")
             self.feed.add_own("leader.changed", index=replica.commit_index, leader=replica.leader, term=replica.term)
+
+    def _link_changed(self, peer: str) -> None:
+        self._relay.on_link(peer)
+        self.reachability.on_link(peer)
+
+    def _noted(self, peer: str, note: Message) -> None:
+        (self._relay if note["type"] == "relay" else self.reachability).on_note(peer, note)
 
     def _applied_event(self, event: EventRecord) -> None:
         self.feed.signal()
@@ -538,6 +560,7 @@ class NodeRuntime:
         await self.api.stop()
         await self.host.forwarder.close()
         await self._peer_forwarder.close()
+        await self._relay.close()
         await self.service.close()
         if self.metrics.tracer is not None:
             await in_thread(self._pool.submit, self._loop.call_soon_threadsafe, self.metrics.tracer.close)

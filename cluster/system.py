@@ -14,6 +14,7 @@ from typing import Any
 
 from lastgood_server.cluster.api.http import ApiRunner, serve
 from lastgood_server.cluster.service.forward import DialStream
+from lastgood_server.cluster.service.reachability import Knock, knock
 from lastgood_server.cluster.storage.folder_lock import DataLock
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.source import SpoolFile, spool_in
@@ -45,6 +46,7 @@ class System:
     dial_stream: DialStream | None
     serve: Callable[..., Awaitable[ApiRunner]]
     heap_options: dict[str, Any]
+    knock: Knock | None = None  # None: the addresses of other members are not tried
     build: Build = THIS
     keeps_archive: bool = True  # False without a real disk: the archive is a SQLite file
 
@@ -69,4 +71,5 @@ def real_system() -> System:
         dial_stream=None,
         serve=serve,
         heap_options={},
+        knock=knock,
     )

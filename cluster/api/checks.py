@@ -44,7 +44,7 @@ def check_identity(asked: requests.Seated) -> Answer | None:
     return None
 
 
-def check_add_member(asked: requests.AddMember) -> Answer | None:
+def check_member(asked: requests.AddMember | requests.UpdateMember) -> Answer | None:
     for name in ("raft", "bulk", "http"):
         text = getattr(asked, name)
         port = text.rpartition(":")[2]
@@ -237,5 +237,6 @@ CHECKS: Final[dict[str, Check]] = {
     "postRollbacks": check_post_keys,
     "getEvents": check_events,
     "getLeader": check_get_leader,
-    "addMember": check_add_member,
+    "addMember": check_member,
+    "updateMember": check_member,
 }

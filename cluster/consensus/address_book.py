@@ -1,11 +1,14 @@
-"""Present addresses of the members: from this node's own file for initial ones, from the log for those added later."""
+"""Present addresses of the members: from the log for added or updated ones, else from this node's own file."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
 from lastgood_server.cluster.config import NodeConfig, Peer
+from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.node.log.members import Configuration, MemberRecord
+
+log = get_log("cluster.members")
 
 
 class AddressBook:
@@ -36,7 +39,14 @@ class AddressBook:
             if (peer := self._place(name, member)) is not None
         }
         found = self._configuration()
+        before = self.me
         self.me = self._place(self._config.id, found.find(self._config.id) if found else None) or self.me
+        if self.me != before and self._config.advertised in self._config.peers and self.me != self._config.advertised:
+            known = f"{self.me.raft}, {self.me.bulk} and {self.me.http}"
+            remedy = f"if it has moved, run `lastgood members update {self.me.id} …`"
+            log.warning(
+                "member.other_addresses", reason=f"the cluster knows this node at {known}, unlike `peers`; {remedy}"
+            )
 
     def _place(self, name: str, member: MemberRecord | None) -> Peer | None:
         own = self._file.get(name)

@@ -57,6 +57,8 @@ class RaftFrameKind(IntEnum):
 
 
 BRIEF: Final = 3
+NOTES: Final = frozenset({"links", "relay"})  # messages for other parts of the node than consensus
+NOTES_LEVEL: Final = 5  # a member that supports less would close the connection
 
 
 class BadFrame(Exception):
@@ -100,6 +102,8 @@ _INT_FIELDS: Final[dict[str, tuple[str, ...]]] = {
     "term_hint": ("term",),
     "witness": ("term", "index"),
     "audit": ("index",),
+    "links": (),
+    "relay": ("stream",),
 }
 _OTHER_FIELDS: Final[dict[str, dict[str, type | tuple[type, ...]]]] = {
     "append_entries": {"entries": list},
@@ -110,6 +114,8 @@ _OTHER_FIELDS: Final[dict[str, dict[str, type | tuple[type, ...]]]] = {
     "prevote_answer": {"granted": bool},
     "read_answer": {"index": (int, type(None))},
     "audit": {"digest": bytes},
+    "links": {"links": list, "faults": list},
+    "relay": {"caller": bool, "data": (bytes, type(None)), "more": bool},
 }
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -396,6 +402,8 @@ def _check_fields(message: Message) -> None:
             raise BadFrame(f"{kind}.{name} is missing or of another type")
     if "news" in message:
         message["news"] = msgspec.convert(message["news"], News)
+    if kind == "links":
+        msgspec.convert((message["links"], message["faults"]), tuple[list[str], list[tuple[str, str]]])
     if kind == "install":
         base = message["base"]
         if len(base) != 5 or [type(value) for value in base] != [int, int, int, int, bytes]:

@@ -35,8 +35,8 @@ UNSETTLED: Final = NotSubmitted("the change before is not committed yet")
 
 
 class Changes:
-    """Adds and removes members. `done` gets EntryCommitted once the change is permanent, or the reason why it was not
-    made."""
+    """Adds, updates and removes members. `done` gets EntryCommitted once the change is permanent, or the reason why
+    it was not made."""
 
     def __init__(self, core: ConsensusCore) -> None:
         self._core = core
@@ -57,17 +57,32 @@ class Changes:
             if same:
                 # It is in force, but not permanent: the entry may be lost with its leader.
                 return done(EntryCommitted(0, None) if self._settled() else UNSETTLED)
-            return done(Declined("conflict", f"{member.id} is a member, with other addresses; remove it first"))
-        for other in taken.members:
-            if {member.raft, member.bulk, member.http} & {other.raft, other.bulk, other.http}:
-                return done(Declined("conflict", f"an address of {member.id} is that of member {other.id}"))
-        busy = self._why_busy(None)
+            return done(
+                Declined("conflict", f"{member.id} is a member, with other addresses: update it, or remove it first")
+            )
+        busy = _clash(member, taken) or self._why_busy(None)
         if busy is not None:
             return done(busy)
         if len(found.members) >= MEMBERS_MAX:
             return done(Declined("conflict", f"the cluster has {MEMBERS_MAX} members, that is the limit"))
         learner = msgspec.structs.replace(member, incarnation="", voter=False, since=found.number + 1)
         return self._append(taken.with_member(learner), done, request_id)
+
+    def update(self, addresses: MemberRecord, done: Done, request_id: RequestId | None = None) -> None:
+        """Gives the member `addresses.id` these addresses, which from then on come before those in any node's file. A
+        learner is no obstacle: it may need them to catch up."""
+        refusal = self._why_not_now()
+        if refusal is not None or not self._settled():
+            return done(refusal or UNSETTLED)
+        found = self._with_addresses(self._configuration)
+        known = found.find(addresses.id)
+        if known is None:
+            return done(Declined("not_found", f"there is no member {addresses.id!r}; there are {_names(found)}"))
+        moved = msgspec.structs.replace(
+            known, raft=addresses.raft, bulk=addresses.bulk, http=addresses.http, since=found.number + 1
+        )
+        clash = _clash(moved, found)
+        return done(clash) if clash is not None else self._append(found.with_member(moved), done, request_id)
 
     def remove(self, member_id: str, done: Done, request_id: RequestId | None = None) -> None:
         """Removes `member_id`. Answers `leads` for the leader itself: its host has to hand the leadership over
@@ -205,6 +220,13 @@ class Changes:
 
 def _ignore(_outcome: Outcome) -> None:
     """Ignores the outcome of a change: the next tick checks again."""
+
+
+def _clash(member: MemberRecord, found: Configuration) -> Declined | None:
+    for other in found.members:
+        if other.id != member.id and {member.raft, member.bulk, member.http} & {other.raft, other.bulk, other.http}:
+            return Declined("conflict", f"an address of {member.id} is that of member {other.id}")
+    return None
 
 
 def _names(found: Configuration) -> str:

@@ -7,6 +7,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from itertools import cycle
 from typing import TYPE_CHECKING, Final
 
 from lastgood_server.cluster.consensus.frames import (
@@ -73,18 +74,19 @@ def address_of(text: str) -> Address | None:
     return host.strip("[]"), int(port)
 
 
-def addresses_of(own: Mapping[str, Address], contacts: Mapping[str, MemberRecord | None]) -> dict[str, Address]:
-    """Addresses to dial: from the log for members that were added later, from this node's own file for initial ones.
+def addresses_of(own: Mapping[str, Address], contacts: Mapping[str, MemberRecord | None]) -> dict[str, list[Address]]:
+    """Addresses to dial in turn. For initial members that of this node's own file counts. For later ones both that of
+    the log and that of the file: if they have all moved, there is no majority that could change the log.
 
     Members without any address are left out: they have to dial this node.
     """
-    found: dict[str, Address] = {}
+    found: dict[str, list[Address]] = {}
     for name, member in contacts.items():
         logged = address_of(member.raft) if member is not None else None
         known = own.get(name)
-        address = known if known is not None and (member is None or not member.since or logged is None) else logged
-        if address is not None:
-            found[name] = address
+        both = [known or logged] if member is None or not member.since else [logged, known]
+        if addresses := [address for address in dict.fromkeys(both) if address is not None]:
+            found[name] = addresses
     return found
 
 
@@ -103,7 +105,7 @@ class RaftNetwork:
     ) -> None:
         self._config, self._events = config, events
         self._now, self._random, self._members = now, random, members
-        self._addresses: dict[str, Address] = dict(config.peers)
+        self._addresses = {peer: [address] for peer, address in config.peers.items()}
         self._dialling: dict[str, asyncio.Task[None]] = {}
         self._encoder = EntryEncoder()
         self._links: dict[str, PeerSession] = {}  # peer -> its present connection, after the hello
@@ -113,7 +115,7 @@ class RaftNetwork:
         self._epoch = 0
         self._server: Listener | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self._complained: dict[str, str] = {}
+        self._complained: dict[str, list[str]] = {}  # the last reasons, one for each address
         self._closing = False
         # A closed connection starts an election at once, so it must outlast the times that the settings allow.
         self._dead_s = max(DEAD_S, config.election_max_s, config.fallback_s)
@@ -160,7 +162,7 @@ class RaftNetwork:
         return bound
 
     # ---------------------------------------------------------------- contacts
-    def set_contacts(self, addresses: Mapping[str, Address]) -> None:
+    def set_contacts(self, addresses: Mapping[str, list[Address]]) -> None:
         """Sets the members with which connections are kept; others are closed. Dials again where an address has
         changed."""
         before, self._addresses = self._addresses, dict(addresses)
@@ -179,8 +181,8 @@ class RaftNetwork:
 
     def _dial(self, peer: str) -> None:
         if peer not in self._dialling:
-            loop, address = asyncio.get_running_loop(), self._addresses[peer]
-            self._dialling[peer] = loop.create_task(self._keep_dialling(peer, address))
+            loop, addresses = asyncio.get_running_loop(), self._addresses[peer]
+            self._dialling[peer] = loop.create_task(self._keep_dialling(peer, addresses))
 
     # ---------------------------------------------------------------- use
     def send(self, peer: str, cid: int, message: Message) -> None:
@@ -222,14 +224,14 @@ class RaftNetwork:
 
     def complaint(self, peer: str) -> str | None:
         """Reason why there is no connection, as far as it is known."""
-        return None if peer in self._links else self._complained.get(peer)
+        return None if peer in self._links else "; ".join(self._complained.get(peer, ())) or None
 
     # ---------------------------------------------------------------- dialling
-    async def _keep_dialling(self, peer: str, address: Address) -> None:
+    async def _keep_dialling(self, peer: str, addresses: list[Address]) -> None:
         first = self._config.node_id > peer
         pause_s = 0.0 if first else REDIAL_S
-        while True:
-            await asyncio.sleep(pause_s * (0.25 + 0.75 * self._random()))
+        for address in cycle(addresses):
+            await asyncio.sleep(pause_s * (0.25 + 0.75 * self._random()) / len(addresses))
             started, pause_s = self._now(), REDIAL_S if first else KNOCK_S
             try:
                 link = self._links.get(peer) or await self._connect(peer, address)
@@ -412,8 +414,9 @@ class RaftNetwork:
             self._events.on_disconnect(link.peer, link.cid)
 
     def _complain(self, peer: str, reason: str) -> None:
-        if self._complained.get(peer) != reason and not self._closing and peer not in self._links:
-            self._complained[peer] = reason
+        known = self._complained.get(peer, [])
+        if reason not in known and not self._closing and peer not in self._links:
+            self._complained[peer] = [*known, reason][-len(self._addresses.get(peer, ())) or -1 :]
             log.warning("raft.no_connection", peer=peer, reason=reason)
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from lastgood_server.cluster.consensus.core import EVERYDAY, ConsensusCore
 from lastgood_server.cluster.consensus.engine import FOLLOWER
+from lastgood_server.cluster.consensus.frames import NOTES, NOTES_LEVEL
 from lastgood_server.cluster.consensus.guard import check_installed
 from lastgood_server.cluster.consensus.network import Address, RaftNetwork, addresses_of
 from lastgood_server.cluster.consensus.seams import (
@@ -172,6 +173,8 @@ class Replica:
         self.fetcher: Fetcher  # set before `start`
         self.on_installed: Callable[[], None] = lambda: None
         self.on_state_fetched: Callable[[], None] = lambda: None  # an invalid state was replaced
+        self.on_link: Callable[[str], None] = lambda peer: None  # a connection has begun or ended
+        self.on_note: Callable[[str, Message], None] = lambda peer, note: None
         self.core = ConsensusCore(config.settings(), journal, machine, self, state_invalid=state_invalid)
         self.core.on_role_change = self._role_changed
         if has_room is not None:
@@ -399,6 +402,20 @@ class Replica:
         silent_s = self._network.silent_s(peer)
         return silent_s is not None and silent_s < self.config.election_min_s
 
+    @property
+    def linked(self) -> list[str]:
+        """Members to which there is a connection."""
+        return sorted(peer.id for peer in self.core.peers.values() if peer.cid is not None)
+
+    def takes_notes(self, peer: str) -> bool:
+        """True if that member knows the messages in NOTES."""
+        return self.config.levels.of(peer).level >= NOTES_LEVEL
+
+    def send_note(self, peer: str, note: Message) -> None:
+        """Sends one of NOTES, if there is a connection and the member knows them."""
+        if self.takes_notes(peer):
+            self.core.put(self.core.peer(peer), note)
+
     def run_of(self, peer: str) -> str | None:
         """Random id of that member's running process, as it told this node over their connection; None if it never
         connected."""
@@ -419,6 +436,10 @@ class Replica:
     def add_member(self, member: MemberRecord, done: Done, ident: RequestId | None = None) -> None:
         """Adds a member; see `Changes.add`."""
         self._change(self.core.changes.add, member, done, ident)
+
+    def update_member(self, addresses: MemberRecord, done: Done, ident: RequestId | None = None) -> None:
+        """Gives a member other addresses; see `Changes.update`."""
+        self._change(self.core.changes.update, addresses, done, ident)
 
     def remove_member(self, member_id: str, done: Done, ident: RequestId | None = None) -> None:
         """Removes a member; see `Changes.remove`."""
@@ -501,6 +522,7 @@ class Replica:
     # ---------------------------------------------------------------- the network's side
     def on_connect(self, peer: str, cid: int, incarnation: str, members: Configuration | None) -> None:
         self._guard(self.core.on_connect, peer, cid, incarnation, members)
+        self._guard(self.on_link, peer)
         self._tell_status()
         self._after()
 
@@ -523,11 +545,15 @@ class Replica:
 
     def on_disconnect(self, peer: str, cid: int) -> None:
         self._guard(self.core.on_disconnect, peer, cid)
+        self._guard(self.on_link, peer)
         self._after()
 
     def on_message(self, peer: str, cid: int, message: Message) -> None:
-        self._guard(self.core.on_raw, peer, cid, message)
         kind = message["type"]
+        if kind in NOTES:
+            self._guard(self.on_note, peer, message)
+            return
+        self._guard(self.core.on_raw, peer, cid, message)
         if kind not in EVERYDAY:
             if kind == "witness":
                 self._tell_status()

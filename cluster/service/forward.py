@@ -2,7 +2,8 @@
 
 If a request was never sent, its answer is `no_leader`: nothing happened. If the connection broke after it was sent, the
 answer is `unknown_outcome`. The connection's headers prove that a member passes the requests on, so the leader neither
-checks the client's token again nor passes them on itself.
+checks the client's token again nor passes them on itself. While the leader's address does not answer, requests go over
+the Raft connection (`relay.py`).
 
 The class `PeerHistory`, below, asks other nodes for old states of spaces.
 """
@@ -14,7 +15,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import aiohttp
 import msgspec
@@ -33,12 +34,15 @@ from lastgood_server.node.reads.pinned import PinnedVersion
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.replica import Replica
+    from lastgood_server.cluster.service.relay import Relay
 
 
 OPEN_MAX: Final = 1024  # unanswered requests on a connection
 OPEN_BYTES_MAX: Final = 128 * 1024 * 1024
+RELAYED_BYTES_MAX: Final = 16 * 1024 * 1024  # less, because acknowledgements of the log wait behind them
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024  # of requests in one message; a larger request has a message of its own
 CONNECT_TIMEOUT_S: Final = 1.0
+REDIAL_S: Final = 1.0  # how often the leader's address is tried while requests are relayed
 # Interval of pings. A connection breaks if one is not answered within half of it.
 SILENCE_S: Final = 2.0
 LARGE_SILENCE_S: Final = 60.0  # where a ping may have to wait behind a request of 64 MiB
@@ -49,9 +53,17 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[int, int, Any, dict[str, str] | None]]).decode
 
 
-class StreamSocket:
-    """Stream of whole binary messages to another node, over HTTP."""
+class StreamSocket(Protocol):
+    """Stream of whole binary messages to another node."""
 
+    async def send(self, message: bytes) -> None: ...
+
+    def messages(self) -> AsyncIterator[bytes]:
+        """Yields messages until the other side closes. Raises the error that broke the connection."""
+        ...
+
+
+class _WebSocket:
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         self._socket = socket
 
@@ -59,20 +71,20 @@ class StreamSocket:
         await self._socket.send_bytes(message)
 
     async def messages(self) -> AsyncIterator[bytes]:
-        """Yields messages until the other side closes. Raises the error that broke the connection."""
         async for message in self._socket:
             if message.type is not aiohttp.WSMsgType.BINARY:
                 raise message.data if isinstance(message.data, Exception) else ValueError("no answer")
             yield message.data
 
 
+Dial = Callable[[], AbstractAsyncContextManager[StreamSocket]]
 DialStream = Callable[[str, str, float], AbstractAsyncContextManager[StreamSocket]]
 """(url, id of this node, interval of pings in seconds) -> the stream of the node at `url`."""
 
 
 @asynccontextmanager
 async def dial_stream(
-    url: str, node_id: str, silence_s: float, *, leader: str, proof: dict[str, str], tls: ssl.SSLContext | None
+    url: str, silence_s: float, *, leader: str, proof: dict[str, str], tls: ssl.SSLContext | None
 ) -> AsyncIterator[StreamSocket]:
     """Opens a WebSocket to `leader`, with `proof` that this node is a member, and `tls` for https.
 
@@ -89,12 +101,12 @@ async def dial_stream(
                 names = node_names(socket.get_extra_info("peercert") or {})
                 if leader not in names:
                     raise ConnectionRefusedError(f"the certificate names {', '.join(sorted(names)) or 'nobody'}")
-            yield StreamSocket(socket)
+            yield _WebSocket(socket)
 
 
 class Forwarder:
-    """Connections to the present leader: one for small requests, one for large. Loop thread only; `close` at the
-    end."""
+    """Connections to the present leader: one for small requests, one for large, and one that is relayed. Loop thread
+    only; `close` at the end."""
 
     def __init__(
         self,
@@ -106,6 +118,7 @@ class Forwarder:
         secret_of: Callable[[str], str | None] = lambda leader: "",
         tls: ssl.SSLContext | None = None,
         tracer: Tracer | None = None,
+        relay: Relay | None = None,
     ) -> None:
         """`secret_of(leader)`: the secret that the leader told this node over the raft connection, None without one.
         `tls`: for https; the certificate must be from the cluster's CA and name the leader. `dial`: a WebSocket if not
@@ -117,7 +130,8 @@ class Forwarder:
         self._url_of = url_of
         self._timeout_s = timeout_s
         self._dial = dial
-        self._links: dict[float, _Link] = {}  # by their interval of pings
+        self._relay = relay
+        self._links: dict[str, _Link] = {}  # small, large, relayed
         self._retired: dict[_Link, None] = {}  # to former leaders, until they have answered
         self._next_id = 0
 
@@ -125,22 +139,47 @@ class Forwarder:
         """Sends `op` to `leader`. Calls `reply` exactly once."""
         self._next_id += 1
         item = _encode((self._next_id, op, args))
-        silence_s = SILENCE_S if len(item) <= MESSAGE_BYTES_MAX else LARGE_SILENCE_S
-        link = self._links.get(silence_s)
-        if link is None or link.leader != leader or link.closed:
-            url = self._url_of(leader)
-            secret = self._secret_of(leader)
-            if url is None or secret is None:
-                reply(problem("no_leader", f"the way to leader {leader} is not known"))
-                return
-            self._retire_all_but(leader)
-            proof = pass_headers(secret, sender=self._node_id, receiver=leader)
-            dial = self._dial or partial(dial_stream, leader=leader, proof=proof, tls=self._tls)
-            link = _Link(dial, leader, url, self._node_id, silence_s)
-            self._links[silence_s] = link
+        secret = self._secret_of(leader)
+        if secret is None:
+            reply(problem("no_leader", f"the way to leader {leader} is not known"))
+            return
+        kind = "small" if len(item) <= MESSAGE_BYTES_MAX else "large"
+        link = self._links.get(kind)
+        if link is None or not link.connected or link.closed or (link.leader, link.secret) != (leader, secret):
+            link = self._choose(leader, secret, kind)
         if self._tracer is not None and self._tracer.passing is not None:
             link.traces[self._next_id], self._tracer.passing = self._tracer.passing, None
         link.send(self._next_id, item, reply, SEARCH_S if op == "postRollbacks" else self._timeout_s)
+
+    def _choose(self, leader: str, secret: str, kind: str) -> _Link:
+        """Returns the link for a request if none is up: one that is dialling, or the relayed one if a dial failed."""
+        self._retire_all_but(leader)
+        for name, link in list(self._links.items()):
+            if link.secret != secret:  # perhaps at an address that now swallows everything
+                self._links.pop(name).abandon("it was restarted")
+        last = self._links.get(kind)
+        failed = last is not None and not last.connected and (last.closed or last.after_failure)
+        relay = self._relay if failed and self._relay is not None and self._relay.reaches(leader) else None
+        if last is None or (last.closed and (relay is None or asyncio.get_running_loop().time() > last.redial_s)):
+            silence_s = SILENCE_S if kind == "small" else LARGE_SILENCE_S
+            dial = partial(self.dial, self._url_of(leader), silence_s, self._node_id, leader, secret)
+            self._links[kind] = _Link(dial, leader, secret, OPEN_BYTES_MAX, after_failure=failed)
+        if relay is None:
+            return self._links[kind]
+        if "relayed" not in self._links or self._links["relayed"].closed:
+            self._links["relayed"] = _Link(partial(relay.dial, leader), leader, secret, RELAYED_BYTES_MAX)
+        return self._links["relayed"]
+
+    def dial(
+        self, url: str | None, silence_s: float, sender: str, receiver: str, secret: str
+    ) -> AbstractAsyncContextManager[StreamSocket]:
+        """Opens the stream of the member `receiver`, whose secret that is. Raises as `dial_stream` does."""
+        if url is None:
+            raise ConnectionError("its address is not known")
+        if self._dial is not None:
+            return self._dial(url, sender, silence_s)
+        proof = pass_headers(secret, sender=sender, receiver=receiver)
+        return dial_stream(url, silence_s, leader=receiver, proof=proof, tls=self._tls)
 
     def follow(self, leader: str | None, hears: Callable[[str], bool]) -> None:
         """Stops waiting for former leaders that have fallen silent, once another node leads. Called often.
@@ -155,9 +194,9 @@ class Forwarder:
                 asyncio.get_running_loop().call_later(LAST_WORDS_S, link.abandon, f"it fell silent, and {leader} leads")
 
     def _retire_all_but(self, leader: str) -> None:
-        for silence_s, link in list(self._links.items()):
+        for kind, link in list(self._links.items()):
             if link.leader != leader:
-                del self._links[silence_s]
+                del self._links[kind]
                 self._retired[link] = None
                 link.retire()
         self._retired = {link: None for link in self._retired if not link.closed}
@@ -173,9 +212,12 @@ class _Link:
     """Connection to one leader, with the requests that wait for it. Once closed it stays closed; the forwarder opens
     another."""
 
-    def __init__(self, dial: DialStream, leader: str, url: str, node_id: str, silence_s: float) -> None:
-        self.leader = leader
-        self._silence_s = silence_s
+    def __init__(self, dial: Dial, leader: str, secret: str, bytes_max: int, *, after_failure: bool = False) -> None:
+        self.leader, self.secret = leader, secret
+        self.after_failure = after_failure  # the dial before this one has failed
+        self.redial_s = asyncio.get_running_loop().time() + REDIAL_S
+        self._bytes_max = bytes_max
+        self.connected = False  # stays true after the end
         self.closed = False
         self._unsent: list[tuple[int, bytes]] = []
         self._waiting: dict[int, tuple[Reply, asyncio.TimerHandle, int]] = {}
@@ -184,15 +226,15 @@ class _Link:
         self.traces: dict[int, str] = {}  # `traceparent` of each request that is not sent yet
         self._sent: set[int] = set()
         self._wake = asyncio.Event()
-        self._task = asyncio.get_running_loop().create_task(self._run(dial, url, node_id))
+        self._task = asyncio.get_running_loop().create_task(self._run(dial))
 
     def send(self, number: int, item: bytes, reply: Reply, timeout_s: float) -> None:
         """Queues an encoded request. Replies at once if too many are unanswered."""
         if len(self._waiting) >= OPEN_MAX:
             reply(problem("rate_limited", f"{OPEN_MAX} requests are on their way to the leader, that is the limit"))
             return
-        if self._waiting and self._waiting_bytes + len(item) > OPEN_BYTES_MAX:
-            detail = f"{self._waiting_bytes} bytes are on their way to the leader, at most {OPEN_BYTES_MAX}"
+        if self._waiting and self._waiting_bytes + len(item) > self._bytes_max:
+            detail = f"{self._waiting_bytes} bytes are on their way to the leader, at most {self._bytes_max}"
             reply(problem("rate_limited", detail))
             return
         timer = asyncio.get_running_loop().call_later(timeout_s, self._expire, number, timeout_s)
@@ -248,10 +290,11 @@ class _Link:
     async def ended(self) -> None:
         await asyncio.wait([self._task])
 
-    async def _run(self, dial: DialStream, url: str, node_id: str) -> None:
+    async def _run(self, dial: Dial) -> None:
         why = "the connection closed"
         try:
-            async with dial(url, node_id, self._silence_s) as socket:
+            async with dial() as socket:
+                self.connected = True
                 writer = asyncio.get_running_loop().create_task(self._write(socket))
                 try:
                     async for answers in socket.messages():

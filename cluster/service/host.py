@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
     from lastgood_server.cluster.service.holders import HolderConnections, Holders, WriteLeases, Writers
     from lastgood_server.cluster.service.pipeline import WritePipeline
+    from lastgood_server.cluster.service.reachability import Reachability
     from lastgood_server.cluster.storage.archivist import Archivist
     from lastgood_server.cluster.storage.disk_space import DiskWatch
     from lastgood_server.cluster.storage.lost_state import LostState
@@ -29,6 +30,7 @@ class NodeParts:
 
     config: NodeConfig
     addresses: AddressBook
+    reachability: Reachability
     replica: Replica
     machine: StateMachine
     pipeline: WritePipeline

@@ -1,13 +1,15 @@
-"""Adds and removes members and hands the leadership over. Runs on the leader, and replies when that is done."""
+"""Changes members and hands the leadership over. Runs on the leader, and replies when that is done."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import combinations
 from typing import Final
 
 from lastgood import answers, requests
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.config import ConfigError, Peer, check_peer
 from lastgood_server.cluster.consensus.replica import (
     EntryCommitted,
     LeaderUnknown,
@@ -62,11 +64,15 @@ def restart_risk(host: NodeParts, member_id: str) -> str | None:
     if member_id not in unfit:
         return None  # a learner
     del unfit[member_id]
-    fit, voters = sum(why is None for why in unfit.values()), len(unfit) + 1
-    if 2 * fit > voters:
+    fit, voters = [name for name, why in unfit.items() if why is None], len(unfit) + 1
+    # This leader has a connection to all that are fit. Its successor needs as many.
+    apart = [] if own in fit else [pair for pair in combinations(fit, 2) if not host.reachability.are_linked(*pair)]
+    most = max((len(fit) - sum(name in pair for pair in apart) for name in fit), default=0)
+    if 2 * most > voters:
         return None
     reasons = "".join(f"; {name} {why}" for name, why in unfit.items() if why is not None)
-    return f"without {member_id} only {fit} of {voters} voters can store writes, which is no majority{reasons}"
+    reasons += "".join(f"; {one} and {other} have no connection to each other" for one, other in apart)
+    return f"without {member_id} only {most} of {voters} voters can store writes, which is no majority{reasons}"
 
 
 def _unfitness(peer: PeerStatus, last_index: int) -> str | None:
@@ -90,7 +96,7 @@ class MemberChanges:
 
     async def add_member(self, args: requests.AddMember, reply: Reply) -> None:
         """Adds a member. Replies 201 with the learner; 200 if that member exists with the same addresses."""
-        member = MemberRecord(args.id, "", args.raft, args.bulk, args.http)
+        member = self._checked(args)
         ident = conditions.identity(args)
         if await self._was_done(ident):
             reply(self._member_answer(args.id, 201, replayed=True))
@@ -103,6 +109,28 @@ class MemberChanges:
         if outcome.index:
             log.info("member.added", id=args.id, raft=args.raft, bulk=args.bulk, http=args.http)
         reply(self._member_answer(args.id, 201 if outcome.index else 200))
+
+    async def update_member(self, args: requests.UpdateMember, reply: Reply) -> None:
+        """Gives a member other addresses. Replies 200 with the member."""
+        member = self._checked(args)
+        if await self._was_done(conditions.identity(args)):
+            reply(self._member_answer(args.id, 200, replayed=True))
+            return
+        outcome = await self._submit(
+            lambda done: self._host.replica.update_member(member, done, conditions.authored(args))
+        )
+        if not isinstance(outcome, EntryCommitted):
+            raise _problem_of(outcome)
+        log.info("member.updated", id=args.id, raft=args.raft, bulk=args.bulk, http=args.http)
+        reply(self._member_answer(args.id, 200))
+
+    def _checked(self, args: requests.AddMember | requests.UpdateMember) -> MemberRecord:
+        """Raises ProblemError for addresses that the setting `peers` would not take."""
+        try:
+            check_peer(self._host.config, Peer(args.id, args.raft, args.bulk, args.http))
+        except ConfigError as error:
+            raise ProblemError("bad_request", str(error)) from None
+        return MemberRecord(args.id, "", args.raft, args.bulk, args.http)
 
     async def remove_member(self, args: requests.RemoveMember, reply: Reply) -> None:
         """Removes a member. Replies 204. If it leads, its successor removes it."""

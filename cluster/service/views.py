@@ -115,6 +115,8 @@ class Views:
         nodes = [self._self_row(last)]
         nodes.extend(self._peer_row(peer, seen[peer.id], last) for peer in host.addresses.others if peer.id in seen)
         nodes.sort(key=lambda row: row["id"])
+        for row in nodes:
+            row["unanswered"] = host.reachability.unanswered(row["id"])
         tokens_differ: list[str] = []
         if replica.role == "leader":
             reporting = {peer.id: peer for peer in seen.values() if peer.news is not None}

@@ -534,7 +534,8 @@ class BulkServer:
             if not closed:
                 connection.run()
         except (OSError, Damaged) as error:
-            log.info("transfer.connection_ended", address=str(address), reason=str(error))
+            if self._wires.get(wire) is None:  # without a hello it was another node that tried this address
+                log.info("transfer.connection_ended", address=str(address), reason=str(error))
         except Exception as error:
             # An error while sending must not end this node: the receiver sees a closed connection and asks another
             # peer.

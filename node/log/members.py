@@ -12,9 +12,9 @@ MEMBERS_MAX = 31
 class MemberRecord(msgspec.Struct, array_like=True, frozen=True):
     """One member. `incarnation` is empty until its data folder has said hello; a learner neither votes nor counts.
 
-    `since` is the number of the configuration that added it, 0 for the initial members. The addresses are `raft` and
-    `bulk` as host:port and `http` as a URL; empty means unknown. For initial members each node's own config file takes
-    precedence over them. For later members they take precedence over any file.
+    `since` is the number of the configuration that added or updated it, else 0. The addresses are `raft` and
+    `bulk` as host:port and `http` as a URL; empty means unknown. While `since` is 0, each node's own config file takes
+    precedence over them. Otherwise they take precedence over any file.
     """
 
     id: str

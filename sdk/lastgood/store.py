@@ -665,6 +665,10 @@ class Store:
         """Adds a member as a learner, which becomes a voter by itself. Adding the same member again is no error."""
         return self.stream.ask(requests.AddMember(id=member_id, raft=raft, bulk=bulk, http=http))
 
+    def update_member(self, member_id: str, *, raft: str, bulk: str, http: str) -> Awaitable[Member]:
+        """Gives a member other addresses. It keeps its data and its vote. Raises NotFound."""
+        return self.stream.ask(requests.UpdateMember(id=member_id, raft=raft, bulk=bulk, http=http))
+
     def remove_member(self, member_id: str) -> Awaitable[None]:
         """Removes a member. If it is the leader, it hands over the leadership first."""
         return self.stream.ask(requests.RemoveMember(id=member_id))
@@ -767,6 +771,7 @@ class SyncStore(Blocking):
     moment_text = blocking(Store.moment_text)
     member = blocking(Store.member)
     add_member = blocking(Store.add_member)
+    update_member = blocking(Store.update_member)
     remove_member = blocking(Store.remove_member)
     safe_to_restart = blocking(Store.safe_to_restart)
     move_leader = blocking(Store.move_leader)

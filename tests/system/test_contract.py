@@ -137,6 +137,7 @@ ROWS = [
     ("safeToRestart", "GET", "/v1/cluster/members/n1/safe-to-restart", None, 200),
     ("addMember", "POST", "/v1/cluster/members", NINTH, 201),
     ("addMember", "POST", "/v1/cluster/members", NINTH, 200),
+    ("updateMember", "PUT", "/v1/cluster/members/n9", {name: NINTH[name] for name in ("raft", "bulk", "http")}, 200),
     ("removeMember", "DELETE", "/v1/cluster/members/n9", None, 204),
     ("moveLeader", "POST", "/v1/cluster/leader", None, 200),
 ]

@@ -88,7 +88,7 @@ def _try(api, url, row, mode):
                 case.path_parameters["id"] = api.good("GET", "/v1/spaces/schema-room/updates?limit=1")[0]["id"]
         elif row.label.endswith("/data") and row.label.startswith("GET"):
             case.path_parameters["space"] = "none"  # a name that another request made may stand for 64 GiB of zeros
-        elif row.definition.raw.get("operationId") == "addMember" and mode is GenerationMode.POSITIVE:
+        elif row.definition.raw.get("operationId") in ("addMember", "updateMember") and mode is GenerationMode.POSITIVE:
             raft, bulk, http = (f"127.0.0.1:{port}" for port in free_ports(3))  # the nodes dial what is given
             case.body |= {"raft": raft, "bulk": bulk, "http": f"http://{http}"}
         checks = CHECKS if mode is GenerationMode.POSITIVE else [*CHECKS, negative_data_rejection]

@@ -10,6 +10,7 @@ from typing import Final
 import click
 
 import lastgood
+from lastgood.connection.calls import if_there
 from lastgood_server.cluster.config import ID
 from lastgood_server.tools.cli.client import Client, Failure, client_options
 from lastgood_server.tools.cli.refs import Duration, Word, when
@@ -25,7 +26,7 @@ URL: Final = Word("URL", when(re.compile(r"https?://[^/\s]+/?").fullmatch), "is 
 
 @click.group(epilog="\b\nExample:\n  lastgood members list")
 def members() -> None:
-    """Members of the cluster: list, add, remove. One change at a time."""
+    """Members of the cluster: list, add, update, remove. One change at a time."""
 
 
 @members.command("list", epilog="\b\nExample:\n  lastgood members list --json")
@@ -73,7 +74,10 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
         deadline = time.monotonic() + wait_s
         while member.role == "learner" and time.monotonic() < deadline:
             await asyncio.sleep(LOOK_S)
-            member = await store.add_member(member_id, raft=raft, bulk=bulk, http=http)
+            found = await if_there(store.member(member_id))
+            if found is None:
+                raise Failure(f"{member_id} was removed before it became a voter", code="not_found")
+            member = found
         return member, already
 
     member, already = client.run(work)
@@ -89,6 +93,27 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
     elif member.incarnation is None:
         state = "is added as a learner; start its node, then it joins"
     client.out.line(member, f"{member.id} {state}")
+
+
+@members.command(
+    epilog="\b\nExample:\n  lastgood members update n4 --raft 10.0.1.4:7811 --bulk 10.0.1.4:7821 --http http://10.0.1.4:7801"
+)
+@click.argument("member_id", metavar="ID", type=MEMBER)
+@click.option("--raft", metavar="HOST:PORT", type=HOST_PORT, help="Where the other members reach its raft listener.")
+@click.option("--bulk", metavar="HOST:PORT", type=HOST_PORT, help="Where they reach its bulk listener.")
+@click.option("--http", metavar="URL", type=URL, help="Where its API is.")
+@client_options
+def update(client: Client, member_id: str, raft: str | None, bulk: str | None, http: str | None) -> None:
+    """Give a member other addresses. It keeps its data, its vote, and the addresses that you don't name."""
+    if raft is bulk is http is None:
+        raise click.UsageError("name --raft, --bulk or --http")
+
+    async def work(store: lastgood.Store) -> lastgood.Member:
+        old = await store.member(member_id)
+        return await store.update_member(member_id, raft=raft or old.raft, bulk=bulk or old.bulk, http=http or old.http)
+
+    member = client.run(work)
+    client.out.line(member, f"{member.id} is at {member.raft}, {member.bulk} and {member.http}")
 
 
 @members.command(epilog="\b\nExample:\n  lastgood members remove n2")

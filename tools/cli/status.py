@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from shlex import quote
@@ -16,9 +17,9 @@ import msgspec
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, failure, first
 from lastgood_server.tools.cli.edge import Job
-from lastgood_server.tools.cli.members import MEMBER
+from lastgood_server.tools.cli.members import LOOK_S, MEMBER
 from lastgood_server.tools.cli.output import author, json_text, moment, rate_text, readable, size_text, span_text
-from lastgood_server.tools.cli.refs import EVERY, NATURAL, PROGRAM, SPACE
+from lastgood_server.tools.cli.refs import EVERY, NATURAL, PROGRAM, SPACE, Duration
 from lastgood_server.tools.localfiles import Secrets
 from lastgood_server.tools.probe import why_not_ready
 
@@ -102,6 +103,10 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
         disk, ahead_s = node.disk, node.clock_ahead_s or 0
         if node.state == "down" and node.reachable:
             yield f"{node.id}: it runs, but is not ready: {why_not_ready(node.http or '', trust=trust)}"
+        for fault in node.unanswered:
+            yield f"{node.id}: {fault}"
+        if node.unanswered:
+            yield f"{node.id}: if an address is wrong, correct it with `lastgood members update {node.id}`"
         if disk is not None and disk.full:
             left = f"{disk.path} has {size_text(disk.free_bytes)} free, and writes need {size_text(disk.needed_bytes)}"
             yield f"{node.id}: the disk is full: {left}. Free space there, or delete spaces: `space list --sort size`"
@@ -131,13 +136,29 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
 
 @click.command(epilog="\b\nExample:\n  lastgood safe-to-restart n2 && ssh db2 systemctl restart lastgood")
 @click.argument("node", metavar="NODE", type=MEMBER)
+@click.option("--wait", "wait_s", type=Duration(), default=0.0, help="How long to wait until it can.")
 @client_options
-def safe_to_restart(client: Client, node: str) -> None:
+def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
     """Tell whether a node can be restarted now: exits with 0 when the others can store writes meanwhile, else with 1.
 
+    --wait gives up at once if there are fewer than three voters: then no restart is ever safe.
     An orchestrator can ask GET /v1/cluster/members/NODE/safe-to-restart, which answers 200 or 409.
     """
-    found = client.run(lambda store: store.safe_to_restart(node))
+
+    async def ask(store: lastgood.Store) -> lastgood.SafeRestart:
+        deadline = time.monotonic() + wait_s
+        while True:
+            try:
+                return await store.safe_to_restart(node)
+            except lastgood.Conflict:
+                if (
+                    time.monotonic() >= deadline
+                    or sum(one.role != "learner" for one in (await store.cluster()).nodes) < 3
+                ):
+                    raise
+            await asyncio.sleep(LOOK_S)
+
+    found = client.run(ask)
     client.out.document(found, lambda: client.out.say(f"{node} can be restarted"))
 
 

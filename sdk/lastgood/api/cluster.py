@@ -64,6 +64,7 @@ class NodeStatus(Struct, frozen=True):
     disk: Its disk, as reported to the leader within the last seconds; null without a report.
     clock_ahead_s: How far its clock is ahead of those of most nodes; null without a report.
     safe_to_restart: Whether the others can store writes without it; null without an answer from a leader.
+    unanswered: Its addresses that don't answer other members although it runs, in words.
 
     >>> sorted((node.id, node.role) for node in (await store.cluster()).nodes)
     [('n1', '...'), ('n2', '...'), ('n3', '...')]
@@ -83,6 +84,7 @@ class NodeStatus(Struct, frozen=True):
     disk: DiskStatus | None = None
     clock_ahead_s: float | None = None
     safe_to_restart: bool | None = None
+    unanswered: list[str] = []
 
 
 class OtherCluster(Struct, frozen=True):
@@ -199,6 +201,21 @@ class AddMember(Accountable, kw_only=True):
     All other nodes must reach the member under these addresses.
 
     id: Id of the new member, as in its configuration.
+    """
+
+    id: MemberId
+    raft: Address
+    bulk: Address
+    http: Url
+
+
+@operation("PUT", "/v1/cluster/members/{id}", Role.ADMIN, Member, "not_found", "conflict")
+class UpdateMember(Accountable, kw_only=True):
+    """Gives a member other addresses; it keeps its data and its vote.
+
+    From then on they come before those in the settings of any node.
+
+    id: Id of the member.
     """
 
     id: MemberId

@@ -33,6 +33,11 @@ APPEND: dict[str, Any] = {
 }
 INTEGERS = {name: 3 for fields in frames._INT_FIELDS.values() for name in fields}
 OTHERS: dict[str, Any] = {
+    "links": ["n2"],
+    "faults": [["n2", "its raft address does not answer"]],
+    "caller": True,
+    "data": b"piece",
+    "more": False,
     "base": [5, 4, 3, 2, b"digest"],
     "success": True,
     "reset": False,

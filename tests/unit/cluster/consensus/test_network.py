@@ -98,7 +98,7 @@ def test_an_address_that_changed_is_dialled_once() -> None:
 
     async def story(side: Side) -> None:
         await side.connected.get()
-        side.network.set_contacts({"n1": ("localhost", side.address[1])})
+        side.network.set_contacts({"n1": [("localhost", side.address[1])]})
         await side.connected.get()
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.3):
@@ -132,7 +132,7 @@ async def test_either_member_dials_and_one_connection_stays(diallers: str) -> No
         async with asyncio.timeout(30):
             addresses = {name: ("127.0.0.1", members[other[name]].network.port) for name in diallers.split()}
             for name, address in addresses.items():
-                members[name].network.set_contacts({other[name]: address})
+                members[name].network.set_contacts({other[name]: [address]})
             for member in members.values():
                 await member.connected.get()
             if len(addresses) == 2:  # as if both had dialled at the same moment
