@@ -21,8 +21,10 @@ const answers = (node) => node.reachable !== false && node.state !== "down";
 /** What needs attention though all nodes may answer: `lastgood status` says the same. */
 export function warnings({ nodes, others: apart, archive_space: space, archive_s: kept, ...cluster }) {
   const found = [];
-  for (const { id, state, reachable, disk, clock_ahead_s: ahead } of nodes) {
+  for (const { id, state, reachable, disk, clock_ahead_s: ahead, unanswered = [] } of nodes) {
     if (state === "down" && reachable) found.push(`${id}: it runs, but is not ready`);
+    found.push(...unanswered.map((fault) => `${id}: ${fault}`));
+    if (unanswered.length) found.push(`${id}: if an address is wrong, correct it with \`lastgood members update ${id}\``);
     if (disk?.full) {
       found.push(`${id}: the disk is full: ${disk.path} has ${size(disk.free_bytes)} free, and writes need ${
         size(disk.needed_bytes)}. Free space there, or delete spaces: \`space list --sort size\``);
