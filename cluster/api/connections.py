@@ -28,6 +28,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 from aiohttp._websocket.helpers import websocket_mask
+from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler
 
@@ -35,6 +36,7 @@ from lastgood.api.operation import HEADER_BYTES_MAX
 from lastgood.connection.websocket import Frames, head_of
 from lastgood_server.cluster.answer import MEDIA_TYPE, problem
 from lastgood_server.cluster.api.render import SERVER, respond
+from lastgood_server.cluster.api.shortcut import Shortcut
 from lastgood_server.cluster.security.tls import Listener
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
@@ -59,6 +61,7 @@ KEEPALIVE: Final = (
 FDS_KEPT: Final = 512  # descriptors reserved for files, Raft and transfers
 AIOHTTP_KNOWN: Final = ("3.14.5",)  # versions whose private parts behave as this file expects
 PRIVATE: Final = (  # of RequestHandler
+    "_loop",
     "_request_count",
     "_current_request",
     "_waiter",
@@ -122,10 +125,26 @@ def canned(code: str, detail: str) -> bytes:
 class HttpConnection(RequestHandler):
     """One HTTP connection. Errors of the HTTP parser are answered as problems; aiohttp would send text or HTML."""
 
-    __slots__ = ("_frames", "_head_since", "_heard", "_stuck", "_unmasked", "resumed")
+    __slots__ = (
+        "_frames",
+        "_head_since",
+        "_heard",
+        "_later",
+        "_owed",
+        "_stuck",
+        "_unmasked",
+        "resumed",
+        "shortcut",
+        "take",
+    )
 
     def __init__(self, manager: ConnectionServer, **kwargs: Any) -> None:
         super().__init__(manager, **kwargs)
+        self.shortcut = Shortcut()
+        # Gets first what may be a whole request. If it returns True, it has called `begin`, and `finish` follows.
+        self.take: Callable[[HttpConnection, bytes], bool] | None = None
+        self._later: bytes | None = None  # from `begin` to `finish`: what the client has sent meanwhile
+        self._owed: int | None = 0  # bytes up to the next request; None if only aiohttp's parser knows
         self._head_since: float | None = None  # since when a request head is incomplete
         self._frames: Frames | None = None  # set once the connection is a WebSocket
         self.resumed: Callable[[], None] = lambda: None  # called when the client has read enough, see `writing_paused`
@@ -150,12 +169,65 @@ class HttpConnection(RequestHandler):
             else:
                 self._take_frames(self._frames, data)
             return
+        if self._later is not None:  # answers keep the order of their requests
+            self._later += data
+            if data and self.transport is not None:
+                self.transport.pause_reading()
+            return
+        if (
+            self.take is not None
+            and self._owed == 0
+            and self._is_idle()
+            and not self.writing_paused
+            and self.take(self, data)
+        ):
+            return
         parsed = self._request_count
         super().data_received(data)
+        if data and self._owed is not None:
+            self._owed = self._owed_after(data, self._owed, self._request_count - parsed)
         if self._request_count != parsed:
             self._head_since = None
         elif self._head_since is None and self._current_request is None and data:
             self._head_since = asyncio.get_running_loop().time()
+
+    def _owed_after(self, data: bytes, owed: int, heads: int) -> int | None:
+        """Returns the bytes up to the next request, after aiohttp has found so many `heads` in `data`. Only follows
+        requests that come one at a time, with their head in one piece and with a length."""
+        if not owed:
+            message = self._messages[-1][0] if heads == 1 and data[:1].isalpha() else None
+            if not isinstance(message, RawRequestMessage) or message.upgrade or "Transfer-Encoding" in message.headers:
+                return None
+            owed = data.find(b"\r\n\r\n") + 4 + int(message.headers.get("Content-Length", 0))
+        return owed - len(data) if owed >= len(data) else None
+
+    def begin(self) -> None:
+        """Begins a request that aiohttp does not see."""
+        self._later = b""
+        self._stay()
+
+    def finish(self, response: bytes, *, closing: bool) -> None:
+        """Sends the answer to that request, and continues with the next one or closes."""
+        later, self._later = self._later, None
+        transport = self.transport
+        if transport is None or transport.is_closing():
+            return
+        if closing:
+            self.end(response)
+            return
+        transport.write(response)
+        self._stay()
+        if later:
+            transport.resume_reading()
+            self._owed = None  # only aiohttp keeps many requests in order
+            self.data_received(later)
+
+    def _stay(self) -> None:
+        """Keeps aiohttp from closing the connection as an unused one."""
+        self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
+
+    def _is_idle(self) -> bool:
+        return self._later is None and self._waiter is not None and not self._waiter.done() and not self._messages
 
     def connection_lost(self, exc: BaseException | None) -> None:
         request = self._current_request
@@ -245,8 +317,7 @@ class HttpConnection(RequestHandler):
 
     def idle_since(self) -> float | None:
         """Time of the last answer, or of the connection's start. None while a request is being read or answered."""
-        waits = self._waiter is not None and not self._waiter.done() and not self._messages
-        return self._next_keepalive_close_time - self.keepalive_timeout if waits else None
+        return self._next_keepalive_close_time - self.keepalive_timeout if self._is_idle() else None
 
     def end(self, last_words: bytes = b"") -> None:
         """Closes the connection after it has sent `last_words` and all earlier data."""
@@ -318,6 +389,10 @@ class ConnectionServer(web.Server):
             self._running.call_later(GOODBYE_S, _hang_up, self._running, _of_socket(transport))
         super().connection_made(handler, transport)
         self._living.add(handler)
+
+    def unsent_bytes(self) -> int:
+        """Bytes of answers that clients have not read yet."""
+        return sum(one.transport.get_write_buffer_size() for one in self.connections if one.transport is not None)
 
     def connection_lost(self, handler: RequestHandler, exc: BaseException | None = None) -> None:
         super().connection_lost(handler, exc)

@@ -7,8 +7,9 @@ import asyncio
 import re
 import ssl
 from codecs import BOM_UTF8
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from time import perf_counter, thread_time
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -32,6 +33,7 @@ from lastgood.requests import (
     GetChanges,
     GetEvents,
     GetLeader,
+    GetState,
     ListKeys,
     PostKeys,
     PostRollbacks,
@@ -44,7 +46,7 @@ from lastgood.requests import (
 from lastgood_server.cluster.answer import Answer, Client, DataStream, ProblemError, parse_wait_ms, problem
 from lastgood_server.cluster.api import render
 from lastgood_server.cluster.api.access import Access, Caller, agent_of, program_of, with_author
-from lastgood_server.cluster.api.checks import CHECKS
+from lastgood_server.cluster.api.checks import CHECKS, check_put_state
 from lastgood_server.cluster.api.connections import (
     ONLY_WAITS,
     ConnectionLimits,
@@ -71,6 +73,7 @@ from lastgood_server.cluster.api.requests import (
     read_body,
     split_target,
 )
+from lastgood_server.cluster.api.shortcut import Sender
 from lastgood_server.cluster.api.stream import HEARTBEAT_S, StreamSession
 from lastgood_server.cluster.security.tls import Listener, listen_on
 from lastgood_server.cluster.service.holders import HolderConnection
@@ -84,6 +87,8 @@ if TYPE_CHECKING:
 POLL_MS_MAX: Final = 50_000  # a longer poll is answered after this time, because proxies give up after a minute
 # Limit for a message of the forwarder, with some reserve.
 FORWARDED_MESSAGE_BYTES_MAX: Final = 2 * STREAM_MESSAGE_BYTES_MAX
+SHORT_ANSWER_BYTES_MAX: Final = 128 * 1024  # each connection may hold one such answer, whatever the others hold
+COMMAND: Final = "lastgood"  # this program ends with its answer, so it can't spoil a space later
 CONDITIONS: Final = ("If-Match", "If-None-Match")
 # They store nothing, so they accept the idempotency key that a client sends with every POST, and ignore it.
 HARMLESS_TWICE: Final = frozenset({"holdUpdate", "holdSpaceUpdate", "postSql"})
@@ -113,6 +118,16 @@ class ApiOptions:
     connections: ConnectionLimits = field(default_factory=ConnectionLimits)
 
 
+class _Taken(msgspec.Struct):
+    """An open request of the shortcut. `held`: its bytes of the budget for bodies."""
+
+    connection: HttpConnection
+    asked: GetState | PutState
+    sender: Sender
+    held: int
+    began_s: float
+
+
 class Api:
     """Request handler of one listener. All calls are made on the event loop."""
 
@@ -136,6 +151,7 @@ class Api:
         self._answers = ByteBudget(options.answers_bytes_max)
         self._ticks = LoopBudget(processor_s=thread_time)
         self._outbox = outbox
+        self.unsent_bytes: Callable[[], int] = lambda: 0  # of all connections
         self._consul = Speaker()
         self._fleet = FleetDoor(service)
         self._open = 0
@@ -143,6 +159,7 @@ class Api:
         self._downloads = Places(options.downloads_max, "long reads are under way, the most of this node")
         self._event_streams = Places(options.event_streams_max, "event streams are open, the most of this node")
         self._forwarded_streams = 0
+        self._repeating: set[asyncio.Task[None]] = set()  # requests of the shortcut that wait for a leader
         self._sockets: dict[web.WebSocketResponse, StreamSession] = {}
         self._leaving = False
         self._draining = False
@@ -163,6 +180,8 @@ class Api:
         """Ends event streams and WebSockets. Their open requests get no answer."""
         if not self._stopping.done():
             self._stopping.set_result(None)
+        for task in self._repeating:
+            task.cancel()
         closing = [socket.close(code=WSCloseCode.GOING_AWAY, message=b"the node stops") for socket in self._sockets]
         await asyncio.gather(*closing, return_exceptions=True)
 
@@ -210,8 +229,7 @@ class Api:
                 self._access.admit(caller, operation)  # checked before any byte of the body is read
                 waited_s = await self._ticks.wait()
                 if waited_s > self._options.tick_wait_s and operation.path.startswith("/v1/"):
-                    detail = f"this node was busy for {waited_s:.1f} s before it came to this"
-                    raise ProblemError("rate_limited", detail)
+                    raise ProblemError.of(_too_busy(waited_s))
                 response = await self._serve(request, caller, route, path, raw_query)
         except ProblemError as error:
             response = respond(plain(error.answer) if is_consul(request) else error.answer)
@@ -226,6 +244,8 @@ class Api:
             self._open -= 1
             if self._draining:
                 self._quiet.set()
+        if operation is not None and operation.args in (GetState, PutState) and response.status == 200:
+            self._offer_shortcut(request, caller)
         if self._leaving:
             response.force_close()
         if CLUSTER in request.headers and not response.prepared:
@@ -235,6 +255,81 @@ class Api:
         took_s = perf_counter() - began_s if operation and not lives_long else None
         self._metrics.count_request(operation.id if operation else "unknown", response.status, took_s)
         return response
+
+    def _offer_shortcut(self, request: web.BaseRequest, caller: Caller) -> None:
+        """Lets further requests with the same head take the shortcut, unless they are traced."""
+        if self._metrics.tracer is None and request.method != "HEAD":
+            connection = cast(HttpConnection, request.protocol)
+            self._access.follow(caller)
+            connection.shortcut.learn(
+                request.method, request.raw_headers, Sender(caller, client_of(request, stream=False))
+            )
+            connection.take = self._take_shortcut
+
+    def _take_shortcut(self, connection: HttpConnection, data: bytes) -> bool:
+        """Begins a request within the callback of its connection. Returns False if `handle` has to get it, which is
+        also the only one to refuse a request."""
+        parsed = connection.shortcut.parse(data)
+        if parsed is None or self._leaving or self._open >= self._options.requests_open_max:
+            return False
+        asked, sender = parsed
+        if sender.caller.role < asked.operation.role or not self._service.fleet.is_home(asked.space):
+            return False
+        if type(asked) is PutState and check_put_state(asked) is not None:
+            return False
+        if not self._budget.take(len(data)):
+            return False
+        self._open += 1
+        connection.begin()
+        self._dispatch_in_turn(_Taken(connection, asked, sender, len(data), perf_counter()))
+        return True
+
+    def _dispatch_in_turn(self, taken: _Taken) -> None:
+        """Dispatches a request of the shortcut when a tick of the loop has time for it."""
+        if self._ticks.spent():
+            if (waited_s := perf_counter() - taken.began_s) > self._options.tick_wait_s:
+                self._end_shortcut(taken, _too_busy(waited_s))
+            else:
+                self._loop.call_soon(self._dispatch_in_turn, taken)
+            return
+        asked = taken.asked
+        if type(asked) is PutState:
+            author = asked.author = taken.sender.caller.author
+            if author.program != COMMAND:
+                self._service.wrote(asked.space, taken.sender.client)
+        self._service.dispatch(asked.operation.id, asked, partial(self._answered, taken))
+
+    def _answered(self, taken: _Taken, answer: Answer) -> None:
+        if answer.status != 503:
+            self._end_shortcut(taken, answer)
+            return
+        task = self._loop.create_task(self._end_with_a_leader(taken, answer))
+        self._repeating.add(task)
+        task.add_done_callback(self._repeating.discard)
+
+    async def _end_with_a_leader(self, taken: _Taken, answer: Answer) -> None:
+        began_s = self._loop.time() - (perf_counter() - taken.began_s)
+        self._end_shortcut(taken, await self._repeat(answer, taken.asked, taken.sender.caller, None, began_s))
+
+    def _end_shortcut(self, taken: _Taken, answer: Answer) -> None:
+        self._open -= 1
+        self._budget.give_back(taken.held)
+        if self._draining:
+            self._quiet.set()
+        if answer.replayed:
+            self._metrics.add("replays")
+        answer = self._within_bounds(answer)
+        self._metrics.count_request(taken.asked.operation.id, answer.status, perf_counter() - taken.began_s)
+        taken.connection.finish(render.response_bytes(answer, closing=self._leaving), closing=self._leaving)
+
+    def _within_bounds(self, answer: Answer) -> Answer:
+        """Returns the answer, or a refusal if it is a long one and slow clients have not read earlier ones."""
+        if type(answer.body) is not bytes or len(answer.body) <= SHORT_ANSWER_BYTES_MAX:
+            return answer
+        unsent, most = self.unsent_bytes(), self._options.answers_bytes_max
+        if unsent <= most:
+            return answer
+        return problem("rate_limited", f"clients of this node have yet to read {unsent} bytes, at most {most}")
 
     def _route(self, request: web.BaseRequest, path: str, caller: Caller) -> Route:
         try:
@@ -284,7 +379,6 @@ class Api:
             if (refusal := check(asked)) is not None:
                 raise ProblemError.of(refusal)
         passage = None
-        # A path that answers without coming here must first ask `service.fleet.is_home(space)`.
         if not self._service.fleet.is_alone():
             passage = await self._fleet.admit(request, asked, f"{path}?{raw_query}".removesuffix("?"))
             asked = asked if passage is None else passage.asked
@@ -298,12 +392,7 @@ class Api:
                 return await self._events(request, caller, asked, {} if passage is None else passage.headers)
             if asked.wait is not None and parse_wait_ms(asked.wait) > POLL_MS_MAX:
                 asked.wait = f"{POLL_MS_MAX}ms"
-        # A command of `lastgood` ends with its answer, so it can't spoil the space later.
-        if (
-            isinstance(asked, PostTx | PutData | PutState)
-            and not caller.forwarded
-            and program_of(request) != "lastgood"
-        ):
+        if isinstance(asked, PostTx | PutData | PutState) and not caller.forwarded and program_of(request) != COMMAND:
             self._service.wrote(asked.space, client_of(request, stream=False))
         answer = await self._ask(asked, caller, request.headers.get("traceparent"))
         if ONLY_WAITS in request:
@@ -323,7 +412,7 @@ class Api:
                     return await render.send_stream(request, answer, answer.body)
             finally:
                 await answer.body.aclose()
-        response = respond(answer, path, raw_query)
+        response = respond(self._within_bounds(answer), path, raw_query)
         if operation.content == "bytes" and answer.status in (200, 206) and answer.body is None:
             response.content_type = BYTES_TYPE
         if "sha-256" in request.headers.get("Want-Content-Digest", ""):
@@ -376,10 +465,14 @@ class Api:
         Clients of plain HTTP often don't retry, so a request that meets a handover or an election waits for its end.
         """
         began_s = self._loop.time()
-        while True:
+        return await self._repeat(await self._ask_once(asked, caller, parent), asked, caller, parent, began_s)
+
+    async def _repeat(
+        self, answer: Answer, asked: Request, caller: Caller, parent: str | None, began_s: float
+    ) -> Answer:
+        while answer.status == 503 and await self._service.is_worth_repeating(answer, self._loop.time() - began_s):
             answer = await self._ask_once(asked, caller, parent)
-            if answer.status != 503 or not await self._service.is_worth_repeating(answer, self._loop.time() - began_s):
-                return answer
+        return answer
 
     async def _ask_once(self, asked: Request, caller: Caller, parent: str | None) -> Answer:
         answered: asyncio.Future[Answer] = self._loop.create_future()
@@ -495,6 +588,10 @@ class Api:
         return socket
 
 
+def _too_busy(waited_s: float) -> Answer:
+    return problem("rate_limited", f"this node was busy for {waited_s:.1f} s before it came to this")
+
+
 def client_of(request: web.BaseRequest, *, stream: bool) -> Client:
     peer = request.transport.get_extra_info("peername") if stream and request.transport is not None else None
     return Client(agent_of(request), request.remote or "", peer[1] if peer else 0)
@@ -587,6 +684,7 @@ async def serve(
     hosts = HostRule([*allowed_hosts, *([] if wildcard else [host])])
     api = Api(service, metrics, hosts, access or Access(metrics), options, outbox or Outbox())
     server = ConnectionServer(api.handle, metrics, options.connections, greeting=tls is not None)
+    api.unsent_bytes = server.unsent_bytes
     listener = await listen_on(
         server,
         host or None,

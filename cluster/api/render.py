@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 from base64 import b64encode
 from collections.abc import AsyncIterator
+from email.utils import formatdate
+from functools import lru_cache
 from hashlib import sha256
+from http import HTTPStatus
+from time import time
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode
 
@@ -75,6 +79,30 @@ def respond(answer: Answer, path: str = "", raw_query: str = "") -> web.Response
         return web.Response(status=answer.status, body=body, headers=headers)
     headers["Content-Type"] = MEDIA_TYPE if answer.status >= 400 and is_problem(body) else JSON_TYPE
     return web.Response(status=answer.status, body=_encode(body), headers=headers)
+
+
+def response_bytes(answer: Answer, *, closing: bool) -> bytes:
+    """Makes the whole response that `respond` would make for the load or save of a state. `closing`: it is the last one
+    on its connection."""
+    headers, body = base_headers(answer), answer.body
+    if body is None:
+        body = b""
+    elif not isinstance(body, bytes):
+        headers["Content-Type"] = MEDIA_TYPE if answer.status >= 400 and is_problem(body) else JSON_TYPE
+        body = _encode(body)
+    if answer.status != 304:
+        headers["Content-Length"] = str(len(body))
+    if closing:
+        headers["Connection"] = "close"
+    lines = "\r\n".join(map(": ".join, headers.items()))
+    return b"".join((_first_lines(answer.status, int(time())), lines.encode(), b"\r\n\r\n", body))
+
+
+@lru_cache(maxsize=16)
+def _first_lines(status: int, wall_s: int) -> bytes:
+    headers = {**ON_ALL, "Date": formatdate(wall_s, usegmt=True)}
+    lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", *map(": ".join, headers.items()), ""]
+    return "\r\n".join(lines).encode()
 
 
 async def tell_digest(response: web.Response) -> None:
