@@ -1,6 +1,6 @@
-"""`python -m benchmarks [NAME …]`: runs benchmarks one after the other; `… transfer` those of transfers,
-`… hotupdate` those of hot updates, `… memento` those of mementos, `… spaces` those of very many spaces,
-`… service` the same on three nodes, `… soak` an hour under load."""
+"""`python -m benchmarks [NAME …]`: runs benchmarks one after the other; `… rooms` the main job beside etcd,
+`… transfer` those of transfers, `… hotupdate` those of hot updates, `… memento` those of mementos, `… spaces` those of
+very many spaces, `… service` the same on three nodes, `… soak` an hour under load."""
 
 from __future__ import annotations
 
@@ -27,7 +27,15 @@ SUITES = (
     ),
     *("idle", "join", "keys", "security", "overload", "parts", "bare", "etcd"),
 )
-ASKED_FOR = ("transfer", "hotupdate", "memento", "service", "soak", "spaces")  # alone, with options of their own
+ASKED_FOR = (
+    "rooms",
+    "transfer",
+    "hotupdate",
+    "memento",
+    "service",
+    "soak",
+    "spaces",
+)  # alone, with options of their own
 
 
 def main() -> int:

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from benchmarks.harness import processor_s_of
 from lastgood_server.tools.local import free_ports
 
 NODES: Final = 3
@@ -52,6 +53,10 @@ class EtcdNodes:
         process = self._processes.pop(at)
         process.kill()
         process.wait(timeout=20)
+
+    def processor_s(self) -> float:
+        """Processor time of all nodes since their start."""
+        return sum(processor_s_of(process.pid) for process in self._processes.values())
 
     def leader(self) -> int:
         """Number of the leader, once there is one. Raises TimeoutError."""

@@ -148,7 +148,11 @@ def resident_mib(node: LocalNode | None = None) -> float:
 
 def processor_s(node: LocalNode) -> float:
     """Processor time of the node since its start, in hundredths; threads that have ended count too."""
-    stat = Path(f"/proc/{node.pid}/stat").read_text().rpartition(")")[2].split()
+    return processor_s_of(node.pid or 0)
+
+
+def processor_s_of(pid: int) -> float:
+    stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
 
 
