@@ -23,13 +23,16 @@ from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.archive.worker import Archive
-from lastgood_server.node.log.commands import CreateSpaceOp, Tx, encode_command
+from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, Tx, encode_command
+from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 HOUR_MS: Final = 3_600_000
+ROOM_SAVES: Final = 2_560  # a second, of all rooms together
+ENTRY_SAVES: Final = 64
 Writes = list[tuple[int, bytes]]
 
 
@@ -101,38 +104,79 @@ def run(report: Report, folder: str | None, *, full: bool) -> None:
         for waits_s in ([1] * (many if full else max(180, many // 10)), LONGEST_WAY):
             with scratch(folder) as root:
                 asyncio.run(_play(report, root, name, saves(), waits_s))
+    for rooms in (5_000, 50_000) if full else (5_000,):
+        with scratch(folder) as root:
+            asyncio.run(_many_rooms(report, root, rooms))
     for archive_bytes in (0, 10 << 30):
         asyncio.run(_on_nodes(report, folder, archive_bytes))
 
 
-async def _play(report: Report, root: str, name: str, saves: Iterator[Writes], waits_s: list[int]) -> None:
-    disk = RealDisk()
-    disk.makedirs(f"{root}/undo")
-    now_ms = 497_000 * HOUR_MS
-    machine = StateMachine(
-        heaps=HeapSet(disk, root), undo=UndoLog.open(disk, f"{root}/undo", UndoConfig()), submit=lambda task: task(),
-        monotonic_ms=lambda: 0.0,
-    )  # fmt: skip
-    disks = SimpleNamespace(own=SimpleNamespace(total_bytes=1 << 50, needed_bytes=0, free_bytes=1 << 50))
-    archivist = Archivist(
-        member="n1", machine=machine, archive=Archive(disk, f"{root}/archive"), bytes_max=None, disks=disks,
-        threads=Inline(), post=lambda work: work(), now=lambda: 0.0, wall_ms=lambda: now_ms, work_s=lambda: 0.0,
-    )  # fmt: skip
+class Node:
+    """A state machine and its archive, with a clock that goes on by hand."""
 
-    def apply(index: int, operation: Any) -> None:
-        machine.apply(index, 1, encode_command([operation], stamp_ms=now_ms, wall_ms=now_ms))
-        machine.poll()
+    def __init__(self, root: str) -> None:
+        disk = RealDisk()
+        disk.makedirs(f"{root}/undo")
+        self.now_ms = 497_000 * HOUR_MS
+        self.machine = StateMachine(
+            heaps=HeapSet(disk, root), undo=UndoLog.open(disk, f"{root}/undo", UndoConfig()),
+            submit=lambda task: task(), monotonic_ms=lambda: 0.0,
+        )  # fmt: skip
+        disks = SimpleNamespace(own=SimpleNamespace(total_bytes=1 << 50, needed_bytes=0, free_bytes=1 << 50))
+        self.archivist = Archivist(
+            member="n1", machine=self.machine, archive=Archive(disk, f"{root}/archive"), bytes_max=None, disks=disks,
+            threads=Inline(), post=lambda work: work(), now=lambda: 0.0, wall_ms=lambda: self.now_ms,
+            work_s=lambda: 0.0,
+        )  # fmt: skip
 
-    apply(1, CreateSpaceOp("room", policy={"undo_bytes": 0}))
-    spent, undo_bytes, window = 0.0, 0, machine.registry.by_name["room"].window
-    second_ms, many = now_ms + 1_000 * sum(waits_s[:2]), len(waits_s)
-    for index, wait_s in enumerate(waits_s, 2):
-        now_ms += 1_000 * wait_s
-        apply(index, Tx("room", [(at, memoryview(block)) for at, block in next(saves)]))
-        undo_bytes += window.entry(len(window) - 1).counted
+    def apply(self, *operations: Any) -> None:
+        command = encode_command(operations, stamp_ms=self.now_ms, wall_ms=self.now_ms)
+        self.machine.apply(self.machine.applied_index + 1, 1, command)
+        self.machine.poll()
+
+    async def tick(self) -> float:
+        """Returns the processor time that it took."""
         started = time.process_time()
-        await archivist.tick()
-        spent += time.process_time() - started
+        await self.archivist.tick()
+        return time.process_time() - started
+
+
+async def _many_rooms(report: Report, root: str, rooms: int) -> None:
+    """Rooms of 1 KB are saved at random, with one number changed: the second minute is measured."""
+    node, rng = Node(root), random.Random(1)
+    names, state = [f"room-{number}" for number in range(rooms)], rng.randbytes(1_000)
+    node.apply(RaiseLevel(Build(LEVEL, "")))
+    for name in names:
+        node.apply(CreateSpaceOp(name), Tx(name, [(0, memoryview(state))]))
+    node.now_ms += 50_000
+    applying = ticking = 0.0
+    for second in range(-15, 60):
+        if not second:
+            applying = ticking = 0.0
+        for _ in range(ROOM_SAVES // ENTRY_SAVES):
+            node.now_ms += 1_000 * ENTRY_SAVES // ROOM_SAVES
+            saved = memoryview(rng.randbytes(12) + state[12:])
+            saves = [Tx(name, [(0, saved)], size=len(saved)) for name in rng.sample(names, ENTRY_SAVES)]
+            started = time.process_time()
+            node.apply(*saves)
+            applying += time.process_time() - started
+        ticking += await node.tick()
+    node.archivist.stop()
+    report.add(f"archive_{rooms}_rooms_us_a_save", [ticking / 60 / ROOM_SAVES * 1e6], "µs")
+    report.add(f"apply_{rooms}_rooms_us_a_save", [applying / 60 / ROOM_SAVES * 1e6], "µs")
+
+
+async def _play(report: Report, root: str, name: str, saves: Iterator[Writes], waits_s: list[int]) -> None:
+    node = Node(root)
+    archivist = node.archivist
+    node.apply(CreateSpaceOp("room", policy={"undo_bytes": 0}))
+    spent, undo_bytes, window = 0.0, 0, node.machine.registry.by_name["room"].window
+    second_ms, many = node.now_ms + 1_000 * sum(waits_s[:2]), len(waits_s)
+    for wait_s in waits_s:
+        node.now_ms += 1_000 * wait_s
+        node.apply(Tx("room", [(at, memoryview(block)) for at, block in next(saves)]))
+        undo_bytes += window.entry(len(window) - 1).counted
+        spent += await node.tick()
     times = []
     for _ in range(20 if waits_s is LONGEST_WAY else 0):
         started = time.process_time()

@@ -29,7 +29,7 @@ from lastgood_server.cluster.security.tokens import headers as pass_headers
 from lastgood_server.cluster.telemetry.tracing import Tracer
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.archive.deltas import StateRef
-from lastgood_server.node.archive.worker import Past
+from lastgood_server.node.archive.rebuild import Past
 from lastgood_server.node.reads.pinned import PinnedVersion
 
 if TYPE_CHECKING:
@@ -373,7 +373,7 @@ class PeerHistory:
             answer = await self._call(peer.id, "getMoment", requests.GetMoment(space=space, at=at, consistency="stale"))
             body: Any = answer.body
             if answer.status == 200 and body["size"] <= SIZE_MAX:
-                past = await self._fetch(peer.id, space, body, live)
+                past = await self._fetch(peer.id, space, at, body, live)
                 if past is not None:
                     return past
             elif is_problem(body) and body["code"] == "outside_window":
@@ -402,18 +402,20 @@ class PeerHistory:
                 found.append(tuple(there[name] for name in Reach.__struct_fields__))
         return Reach(*(min(filter(None, since), default=None) for since in zip(*found, strict=True)))
 
-    async def _fetch(self, peer: str, space: str, then: Mapping[str, Any], live: PinnedVersion) -> Past | None:
-        """Copies the version `then` (its size, LVC and epoch) from a node. Returns None if that node has dropped it."""
+    async def _fetch(
+        self, peer: str, space: str, when: str, then: Mapping[str, Any], live: PinnedVersion
+    ) -> Past | None:
+        """Copies the version `then` (its size, LVC and epoch) from a node. Returns None if that node has dropped it, or
+        the name leads to another space there."""
+        when = f"lvc:{then['lvc']}" if live.space == space else when  # only the time leads to a deleted space
         size, pages = live.heap.page_size, dict[int, bytes]()
         for start in range(0, max(then["size"], live.size), PIECE_BYTES):
             wanted = max(0, min(PIECE_BYTES, then["size"] - start))
             piece = b""
             if wanted:
-                args = requests.GetData(
-                    space=space, offset=start, length=wanted, at_lvc=then["lvc"], consistency="stale"
-                )
+                args = requests.GetData(space=space, offset=start, length=wanted, at=when, consistency="stale")
                 found = await self._ask(peer, "getData", args)
-                if found is None or len(found["data"]) != wanted:
+                if found is None or (found["uid"], found["lvc"], len(found["data"])) != (live.uid, then["lvc"], wanted):
                     return None
                 piece = found["data"]
             for at in range(0, min(PIECE_BYTES, max(then["size"], live.size) - start), size):

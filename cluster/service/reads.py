@@ -141,15 +141,16 @@ class Reads:
         live = await self._find_version(
             consistency, lambda: unwrap(pin_live(registry, self.key_at(space, moment), for_long=True))
         )
-        space = live.space
         try:
-            return await self._pin_here(space, moment, live)
+            return await self._pin_here(live.space, moment, live)
         except ProblemError as refused:
-            archivist = self._host.archivist
-            if consistency == "stale" or archivist is None or not _is_outside(refused.answer):
+            archivist, found = self._host.archivist, self._host.machine.registry.look_up(live.uid)
+            if consistency == "stale" or archivist is None or found is None or not _is_outside(refused.answer):
+                raise
+            if found.name != live.space and moment.at_ms is None:  # other nodes find a deleted space only by a time
                 raise
             return unwrap(
-                await archivist.take(await self._host.peer_history.find(space, at or "live", live, refused.answer))
+                await archivist.take(await self._host.peer_history.find(found.name, at or "live", live, refused.answer))
             )
 
     async def pin_at_time(self, space: str, at_ms: int) -> PinnedVersion:
@@ -179,7 +180,8 @@ class Reads:
             before = before_lvc(refused)
             if before is None:
                 raise
-        return await self.pin(space, f"lvc:{before}", consistency)
+        moment = conditions.moment_of(await with_time(self._host, at))
+        return await self.pin(self.key_at(space, moment), f"lvc:{before}", consistency)
 
     async def log_elsewhere(self, args: requests.LogState, lvc: int) -> answers.FieldLog | None:
         """Returns older values of a field, before that LVC, from a node that goes further back."""

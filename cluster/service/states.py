@@ -261,7 +261,7 @@ class States:
                 values.append(FieldValue(*made, _raw(json), newer.tx_id, *author))
             if not backs:
                 oldest, older = FieldValue(pinned.lvc, None, _raw(traced.last)), None
-                if pinned.lvc and args.consistency != "stale":
+                if pinned.lvc and pinned.space == args.space and args.consistency != "stale":  # not a deleted one
                     older = await reads.log_elsewhere(args, pinned.lvc)
                 if older is not None:
                     values = _joined([*values, oldest], older.values)
@@ -272,7 +272,7 @@ class States:
             following = backs[traced.done - 1].lvc
             if len(values) >= args.limit or asyncio.get_running_loop().time() > until_s:
                 break
-            pinned = await reads.pin_or_before(args.space, f"lvc:{following}", "stale")
+            pinned = await reads.pin_or_before(pinned.space, f"lvc:{following}", "stale")
         reply(Answer(200, msgspec.json.encode(FieldLog(values, following)), JSON_HEADERS, about=about))
 
     async def _trace(

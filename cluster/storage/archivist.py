@@ -9,30 +9,35 @@ have different moments. With much to do, it runs less often.
 from __future__ import annotations
 
 import asyncio
+from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any, Final, TypeVar
 
 from msgspec import UNSET
 
 from lastgood_server.cluster.storage.disk_space import DiskWatch
+from lastgood_server.cluster.storage.known_states import LARGE_LEAVES, KnownStates, copied
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.threads import Post, Threads, drained, in_thread
-from lastgood_server.node.archive.deltas import StateRef, checksum_of
+from lastgood_server.node.archive.deltas import Pair, StateRef
+from lastgood_server.node.archive.rebuild import Past, Rebuild
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.archive.store import FOREVER_MS, LEVELS, Place
-from lastgood_server.node.archive.worker import LEAST_BYTES, Archive, Pair, Past
+from lastgood_server.node.archive.worker import LEAST_BYTES, Archive, Loss, Room
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads import at_time as pasts
-from lastgood_server.node.reads.long_reads import STEPS_BYTES_MAX, STEPS_MAX, few_back
+from lastgood_server.node.reads.long_reads import STEPS_BYTES_MAX, STEPS_MAX, few_back, finished
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.state.space_cache import Deleted
 from lastgood_server.node.tables.lineage import JUMP
+from lastgood_server.node.tables.log_clock import shown
 from lastgood_server.node.undo.window import UndoWindow
 from lastgood_server.node.writes.catalogue import is_receiving, unknown_space
 
@@ -43,14 +48,17 @@ LOOK_MS: Final = 1_000
 FAILED_S: Final = 10.0  # pause after an error
 BUSY_S: Final = 0.002
 PAIRS_AT_ONCE: Final = 64  # given to the thread
+SMALL_PAIRS: Final = 4  # count as one
 SPACES_A_TICK: Final = 16  # for each an undo record may have to be read from the disk
 LARGE_BYTES: Final = 1 << 20
 # After its work the thread pauses for this many times as long, because the event loop needs the GIL.
 REST: Final = 20
 MANY: Final = 128  # with more changed spaces than this since the last tick, the undo window soon overflows
 REST_MANY: Final = 3  # the shorter pause in that case: otherwise the history of all spaces would have gaps
-KNOWN_MAX: Final = 8_192  # spaces whose last recorded state stays in memory; for others the undo window has it
-KNOWN_MS: Final = 300_000  # and for how long if they don't change, because it keeps their page tables in memory
+REST_S_MAX: Final = 1.0
+MERGE_TICKS: Final = 16  # a tick does one part in so many of the due merges, so that it does not miss the next second
+COMPARED_AT_ONCE: Final = 1_024  # spaces whose LVC is compared with the recorded one
+ANCHORED_A_TICK: Final = 64  # spaces that an older release recorded last, and that get an anchor
 PINNED_MAX: Final = 4  # older states that were rebuilt lately, because a long read comes in pieces
 PINNED_S: Final = 20.0
 DISK_SHARE: Final = 0.05  # share of the disk, if no size is configured
@@ -69,6 +77,11 @@ def _present_lvc(window: UndoWindow, lvc: int) -> int:
     state where the window begins."""
     began = window.from_lvc
     return began if began > lvc and (began - lvc) % JUMP == 0 else lvc
+
+
+def _is_in(window: UndoWindow, lvc: int) -> bool:
+    """Tells whether the undo window goes back to that version."""
+    return _present_lvc(window, lvc) >= window.from_lvc
 
 
 class Archivist:
@@ -95,15 +108,19 @@ class Archivist:
         self._bytes_max, self._post, self._now, self._wall_ms = bytes_max, post, now, wall_ms
         self._work_s = work_s
         self._registry = machine.registry
-        self._known: OrderedDict[int, StateRef] = OrderedDict()  # last recorded states, newest last
+        self._known = KnownStates(self._registry)
         self._pinned: OrderedDict[tuple[int, int], tuple[PinnedVersion, float]] = OrderedDict()
         self._at_ms = 0  # of the log's clock, in the last tick
         self._index = machine.applied_index  # in the last tick
-        self._beginnings = 0
+        self._beginnings = self._losses = 0  # of the archive, as far as they are logged
         self._rest = REST
         self._whole_ms = FOREVER_MS  # every space that has changed since then is recorded, or is yet to be
         self._recording: set[int] = set()  # uids of the spaces that this tick records; under load it takes minutes
         self._before_ms = 0  # their changes came after this time
+        self._may_have_missed = True  # changes that `take_changes` does not tell: before a start, or in a copied state
+        self._sure_ms = 0  # every state that was recorded last was current until then, at least; 0 if unknown
+        self._is_sure = False  # whether the last tick was told all changes until its time
+        self._unanchored = array("Q")  # uids
         self._pool = threads.pool(1, name="archive")
         machine.take_changes()  # counts changes from here on
 
@@ -120,12 +137,12 @@ class Archivist:
             return work(), self._work_s() - started
 
         found, took_s = await self._do(timed)
-        await asyncio.sleep(self._rest * took_s)
+        await asyncio.sleep(min(self._rest * took_s, REST_S_MAX))
         return found
 
     def stop(self) -> None:
         """Writes everything that is known, and closes the archive. Blocks until the thread has ended."""
-        self._pool.submit(self._archive.flush)
+        self._pool.submit(partial(self._archive.flush, self._sure_ms))
         self._pool.submit(self._archive.close)
         self._pool.shutdown()
         self._known.clear()
@@ -153,24 +170,39 @@ class Archivist:
     async def tick(self) -> None:
         """Records the changes since the last tick, and tidies the archive."""
         room = self._room()
-        while await self._do_gently(partial(self._archive.tidy, self._at_ms, room)):
+        while await self._do_gently(partial(self._archive.tidy, self._at_ms, room, self._sure_ms)):
             pass
+        for _ in range(-(-self._archive.merges_due // MERGE_TICKS)):
+            await self._do_gently(partial(self._archive.merge, self._at_ms))
         if self._archive.beginnings != self._beginnings:
             self._beginnings = self._archive.beginnings
             self._forget_known()
-            log.warning("archive.begins_anew", room=room, losses=self._archive.losses)
+            log.warning("archive.begins_anew", room=room.nbytes)
         await self._look()
+        await self._quiet()
+        self._log_losses()
         for key, (_, until_s) in list(self._pinned.items()):
             if until_s < self._now():
                 del self._pinned[key]
 
-    def _room(self) -> int:
+    def _log_losses(self) -> None:
+        """Logs the last loss since the last tick, and how many there were."""
+        losses, loss = self._archive.losses, self._archive.last_loss
+        if loss is not None and losses != self._losses:
+            space = self._registry.look_up(loss.uid)
+            since, until = (shown(at_ms) if at_ms else None for at_ms in (loss.since_ms, loss.until_ms))
+            facts = {"reason": loss.reason, "space": space and space.name, "since": since, "until": until}
+            log.warning("archive.history_lost", **facts, losses=losses - self._losses)
+            self._losses = losses
+
+    def _room(self) -> Room:
         """Bytes that the archive may take now. When the disk fills up, the archive shrinks first."""
         disk = self._disks.own
         share = min(int(disk.total_bytes * DISK_SHARE), BYTES_MAX)
         wanted = share if self._bytes_max is None else self._bytes_max
         spared = max(2 * disk.needed_bytes, min(int(disk.total_bytes * FREE_SHARE), FREE_BYTES))
-        return min(wanted, self._archive.nbytes + disk.free_bytes - spared)
+        free = disk.free_bytes - spared
+        return Room(min(wanted, self._archive.nbytes + free), free)
 
     def _lack(self) -> str:
         return "disk space" if self._bytes_max is None or self._bytes_max >= LEAST_BYTES else "archive_bytes"
@@ -179,25 +211,59 @@ class Archivist:
         await self._quiet()
         if not self._machine.wall_ms:  # the state was just loaded, and the next entry tells the time
             return
+        missed = await self._missed() if self._may_have_missed and self._archive.is_open else set()
         before_ms = self._before_ms = self._recorded_ms
         self._at_ms = self._machine.wall_ms  # the log's clock can go back too, if it was wrong
         before_index, self._index = self._index, self._machine.applied_index
-        changes = self._recording = self._machine.take_changes()
+        changes = self._recording = self._machine.take_changes() | missed | set(self._unanchored[-ANCHORED_A_TICK:])
+        del self._unanchored[-ANCHORED_A_TICK:]
+        self._sure_ms = before_ms if self._is_sure else self._sure_ms
+        # A bulk rollback has ended the states of spaces that are yet to follow it.
+        self._is_sure = not (self._may_have_missed or self._registry.bulk.pending)
         self._rest = REST if len(changes) <= MANY else REST_MANY
         self._whole_ms = min(self._whole_ms, self._at_ms) if self._archive.is_open else FOREVER_MS
         pairs: list[Pair] = []
-        for number, uid in enumerate(changes if self._archive.is_open else (), 1):
-            await self._pause(number)
-            # Packed spaces have no unfinished leaves.
-            while (space := self._registry.spaces.objects.get(uid)) is not None and space.table.finish_some():
-                await asyncio.sleep(0)
-                await self._quiet()
-            pairs += self._pairs(uid, before_ms)
-            if len(pairs) >= PAIRS_AT_ONCE:
+        others = 0
+        for uid in changes if self._archive.is_open else ():
+            if (pair := self._known.after_small_saves(uid)) is not None:
+                pairs.append(pair)
+            else:
+                others += 1
+                await self._pause(others)
+                # Packed spaces have no unfinished leaves.
+                while (space := self._registry.spaces.objects.get(uid)) is not None and space.table.finish_some():
+                    await asyncio.sleep(0)
+                    await self._quiet()
+                pairs += self._pairs(uid, before_ms)
+            if len(pairs) + (SMALL_PAIRS - 1) * others >= SMALL_PAIRS * PAIRS_AT_ONCE:
                 await self._record(pairs, before_index, before_ms)
-                pairs = []
+                await self._quiet()
+                pairs, others = [], 0
         await self._record(pairs, before_index, before_ms)
         self._recording = set()
+        self._sure_ms = self._at_ms if self._is_sure else self._sure_ms
+        if changes:
+            self._known.expire(self._at_ms)
+
+    async def _missed(self) -> set[int]:
+        """Returns the spaces whose present state is not the one recorded last, and the large ones, whose state must be
+        known before they change."""
+        self._may_have_missed, self._unanchored = False, array("Q")
+        self._sure_ms = await self._do(partial(self._archive.flush, self._sure_ms))
+        found, uid = set(), 0
+        while rows := await self._do_gently(partial(self._archive.spaces, uid, COMPARED_AT_ONCE)):
+            await self._quiet()
+            spaces = self._registry.spaces
+            for uid, lvc, is_of_older_release in rows:
+                packed = spaces.packed(uid)
+                space = spaces.objects.get(uid) if packed is None else packed.row
+                if space is not None and space.lvc != lvc:
+                    found.add(uid)
+                elif space is not None and is_of_older_release:
+                    self._unanchored.append(uid)
+        await self._quiet()
+        objects = self._registry.spaces.objects
+        return found | {uid for uid, space in objects.items() if len(space.table.leaves) > LARGE_LEAVES}
 
     @property
     def _recorded_ms(self) -> int:
@@ -220,28 +286,26 @@ class Archivist:
         while self._machine.busy:
             await asyncio.sleep(BUSY_S)
         if self._machine.registry is not self._registry:
-            self._registry = self._machine.registry
             self._forget_known()
+            self._registry = self._machine.registry
+            self._known = KnownStates(self._registry)
             self.forget()
 
     def _forget_known(self) -> None:
         """Drops all known states, because changes may have been missed."""
         self._known.clear()
-        self._whole_ms = FOREVER_MS
+        self._whole_ms, self._may_have_missed, self._is_sure = FOREVER_MS, True, False
 
     def _pairs(self, uid: int, before_ms: int) -> list[Pair]:
         registry = self._registry
         space, older = registry.look_up(uid), self._known.get(uid)
         if space is None or is_receiving(space.name):
-            self._known.pop(uid, None)
+            self._known.pop(uid)
             return []
         if older is not None and older.lvc == space.lvc:
             return []
-        newer = self._known[uid] = self._signed(space, pasts.present(registry, space, self._machine.wall_ms))
-        self._known.move_to_end(uid)
-        old_ms = min(self._at_ms, newer.at_ms) - KNOWN_MS
-        while len(self._known) > KNOWN_MAX or next(iter(self._known.values())).at_ms < old_ms:
-            self._known.popitem(last=False)
+        newer = self._signed(space, pasts.present(registry, space, self._machine.wall_ms))
+        self._known.put(newer if older is None else copied(newer))
         if older is None:
             return [Pair(newer, None, 0)]
         until_ms = self._until_ms(space, older, before_ms)
@@ -275,20 +339,33 @@ class Archivist:
         return until_ms
 
     async def _record(self, pairs: list[Pair], before_index: int, before_ms: int) -> None:
-        if not pairs:
-            return
-        bridges: list[Pair] = []
-        apart = await self._do_gently(partial(self._archive.record, pairs))
-        for number, (newer, recorded) in enumerate(apart, 1):
+        """Records the pairs. For a state whose predecessor was not known, it first asks the archive for that."""
+        unknown = [newer for newer, older, _ in pairs if older is None]
+        pairs = [pair for pair in pairs if pair.older is not None]
+        places = await self._do_gently(partial(self._archive.meet, unknown)) if unknown else []
+        for number, (newer, recorded) in enumerate(zip(unknown, places, strict=True), 1):
             await self._pause(number)
-            bridge = await self._bridge(newer, recorded, before_index, before_ms)
-            if bridge is not None:
-                bridges.append(bridge)
-            if bridge is not None and newer.size > LARGE_BYTES:  # it takes as much memory until it is written
-                await self._do_gently(partial(self._archive.record, bridges))
-                bridges = []
-        if bridges:
-            await self._do_gently(partial(self._archive.record, bridges))
+            pairs += await self._resumed(newer, recorded, before_index, before_ms)
+            if newer.size > LARGE_BYTES:  # the older state takes as much disk space until it is written
+                await self._do_gently(partial(self._archive.record, pairs))
+                pairs = []
+        if pairs:
+            await self._do_gently(partial(self._archive.record, pairs))
+
+    async def _resumed(self, newer: StateRef, recorded: Place | None, before_index: int, before_ms: int) -> list[Pair]:
+        """Returns the pairs with which the archive goes on from the state that it recorded last, or begins a chain."""
+        if recorded is not None and recorded.lvc > newer.lvc:  # the node replays its journal
+            self._known.pop(newer.uid)
+            return []
+        is_recorded = recorded is not None and recorded.lvc == newer.lvc
+        if recorded is not None and self._known.get(newer.uid) is newer:  # a space that changes again is worth a copy
+            self._known.put(copied(newer._replace(at_ms=recorded.made_ms) if is_recorded else newer))
+        if recorded is not None and is_recorded:
+            return [Pair(newer._replace(at_ms=recorded.made_ms), None, 0)]
+        bridge = await self._bridge(newer, recorded, before_index, before_ms)
+        if bridge is None or bridge.older is None:
+            return [Pair(newer, None, self._sure_ms)]
+        return [Pair(bridge.older, None, self._sure_ms), bridge]
 
     async def _bridge(self, newer: StateRef, recorded: Place | None, before_index: int, before_ms: int) -> Pair | None:
         """Finds the state before `newer` if it is not in memory, because the node has just started or the space has not
@@ -298,14 +375,10 @@ class Archivist:
         if space is None:
             return None
         window = registry.window_of(newer.uid)
-        if recorded is not None and recorded.lvc == newer.lvc:
-            if self._known.get(newer.uid) is newer:
-                self._known[newer.uid] = newer._replace(at_ms=recorded.made_ms)
-            return None
         if recorded is not None and (left := pasts.left_at(space, recorded.lvc)) is not None:
             before = pasts.of_snapshot(registry.by_uid[newer.uid], left)._replace(at_ms=recorded.made_ms)
             return Pair(newer, before, self._until_ms(space, before, left.created_ms - 1))
-        if recorded is None or _present_lvc(window, recorded.lvc) < window.from_lvc:  # a new chain of deltas begins
+        if recorded is None or not _is_in(window, recorded.lvc):  # a new chain of deltas begins
             lvc = pasts.lvc_at_index(space, window, before_index)
             if lvc is None or lvc >= newer.lvc or space.created_ms > newer.at_ms - 2 * LOOK_MS:
                 return None
@@ -402,25 +475,31 @@ class Archivist:
         known = self._pinned.get((space.uid, lvc))
         if known is None:
             for base in (await self._base(space), *pasts.snapshots_from(space, lvc)):
-                if base is not None and (pinned := await self._rebuilt(base, lvc)) is not None:
+                if base is not None and (pinned := await self._rebuilt(Rebuild(base, lvc, from_anchor=False))):
                     return pinned
-            return None
+            await self._drained(lambda: chain(finished(self._registry, name), [True]))
+            space = self._registry.by_name.get(name)
+            if space is None:
+                return unknown_space(name)
+            return await self._rebuilt(Rebuild(pasts.present(self._registry, space, 0), lvc, from_anchor=True))
         self._keep_pinned(known[0])
         return known[0]
 
-    async def _rebuilt(self, base: StateRef, lvc: int) -> PinnedVersion | Refusal | None:
-        """Rebuilds a state from that one, and checks all of it."""
-        past = await self._do(partial(self._archive.go_back, base, lvc))
-        if past is None:
-            return None
-        pinned: PinnedVersion | Refusal = await self._drained(lambda: pasts.pin(self._registry, past))
-        if isinstance(pinned, Refusal):
+    async def _rebuilt(self, rebuild: Rebuild) -> PinnedVersion | Refusal | None:
+        """Rebuilds a state, and checks all of it."""
+        while (past := await self._do(partial(self._archive.step, rebuild))) is not None:
+            pinned: PinnedVersion | Refusal = await self._drained(partial(pasts.pin, self._registry, past))
+            if isinstance(pinned, Refusal):
+                return pinned
+            rebuild.base = past.base._replace(size=past.size, leaves=pinned.leaves, copy=None)
+            if rebuild.checksum is None:
+                continue
+            if rebuild.checksum and rebuild.checksum != await self._do(rebuild.base.checksum):
+                await self._do(partial(self._archive.lose, Loss("damaged", pinned.uid)))
+                return None
+            self._keep_pinned(pinned)
             return pinned
-        if past.checksum not in (0, await self._do(partial(checksum_of, pinned.heap, pinned.leaves, pinned.size))):
-            log.error("archive.wrong_checksum", space=base.name, lvc=lvc)
-            return None
-        self._keep_pinned(pinned)
-        return pinned
+        return None
 
     async def beside(self, name: str, lvc: int) -> tuple[Place | None, Place | None]:
         """Nearest states before and after that LVC that this node can read."""
@@ -501,8 +580,11 @@ class Archivist:
             changes = pasts.made_ms(self._registry, space.window, space.window.first_lvc)
         recorded = await self._do(partial(self._archive.newest, space.uid))
         found = [changes]
+        # Until the next tick, the file does not know of a gap behind its newest state.
+        if recorded is None or not (self._known.get(space.uid) or _is_in(space.window, recorded.lvc)):
+            return found * (1 + len(LEVELS))
         for since in await self._do(partial(self._archive.reach, space.uid)):
-            known = [at_ms for at_ms in (found[-1], since, recorded and recorded.made_ms) if at_ms is not None]
+            known = [at_ms for at_ms in (found[-1], since, recorded.made_ms) if at_ms is not None]
             found.append(min(known, default=None))
         return found + found[-1:] * (1 + len(LEVELS) - len(found))
 
@@ -516,4 +598,5 @@ class Archivist:
 
     def sample(self, metrics: Metrics) -> None:
         metrics.set("archive_bytes", self._archive.nbytes)
+        metrics.add("archive_losses", self._archive.losses - metrics.counters["archive_losses"])
         metrics.set("archive_seconds", self.shortest()[0])

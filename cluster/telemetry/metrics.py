@@ -195,6 +195,7 @@ GAUGES: Final[dict[str, str]] = {
 COUNTERS: Final[dict[str, str]] = {
     "replays": "Requests answered from the idempotency table",
     "checkpoints": "Checkpoints made durable",
+    "archive_losses": "Times that this node lost older states before their time: the log event archive.history_lost",
     "journal_syncs": "Group fdatasyncs of the journal",
     "http_connections_refused": "HTTP connections refused because too many were open",
     "http_connections_dropped": "HTTP connections ended because they were too slow, or idle while others wanted in",

@@ -183,6 +183,14 @@ groups:
           description: >-
             Older states of it are kept by the minute. Run lastgood status to see which space it is, and raise
             archive_bytes or let it write less. See docs/concepts.md#how-far-back-a-space-can-go
+      - alert: LastgoodHistoryLost
+        expr: increase(lastgood_archive_losses_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has lost older states before their time"
+          description: >-
+            Other nodes may still have them. The log event archive.history_lost names the space, the time and the
+            reason. See docs/concepts.md#how-far-back-a-space-can-go
       # Nodes repair pages by themselves, so this can wait, but not be overlooked: it stays for a day.
       - alert: LastgoodDataRots
         expr: >-

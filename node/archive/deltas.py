@@ -1,45 +1,44 @@
 """Deltas from one state of a space to an older one: for each page that differs, the words that differ, XORed.
 
 Between two versions of a page most words are equal, so a delta is small, and smaller when compressed. Consecutive
-deltas merge into one, the XOR of their XORs. Each rebuilt page is compared with its checksum, and
-so is the whole state.
+deltas merge into one, the XOR of their XORs. Each rebuilt page is compared with its checksum, and so is the whole
+state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 from struct import Struct as Layout
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 from isal.isal_zlib import crc32
 
-from lastgood_server.node.pages.digest import LEAF_PAGES
+from lastgood_server.node.pages.digest import LEAF_PAGES, Buffer
 from lastgood_server.node.pages.heap import VERIFIED, Heap
-from lastgood_server.node.pages.page_table import Leaves, slot_of
+from lastgood_server.node.pages.page_table import Leaves, read_leaves, slot_of
 from lastgood_server.node.state.roots import root_of_leaves
 from lastgood_server.wal.checks import invariant
 
 U64 = npt.NDArray[np.uint64]
 I64 = npt.NDArray[np.int64]
 U32 = npt.NDArray[np.uint32]
-U16 = npt.NDArray[np.uint16]
 
 WORD_BYTES: Final = 8
 DELTA: Final = Layout(">QQQQQQQII")  # newer_lvc newer_ms lvc epoch size made_ms until_ms pages words
 invariant(DELTA.size == 64, "docs/format.md, archive", delta=DELTA.size)
-COLUMNS: Final = (np.uint64, np.int64, np.uint32, np.uint32, np.uint16)  # of a delta's differences, in their order
+ONE_PAGE: Final = Layout("<QII")  # the columns for pages, if there is one: number, CRC, words
+PADDING: Final = tuple(bytes(-2 * words % WORD_BYTES) for words in range(4))  # by the number of words, modulo 4
 NO_SLOTS: Final = np.zeros(LEAF_PAGES, np.uint32)
 
-
-PAGES_MAX: Final = 16_384  # of one delta: 64 MiB of the smallest pages are in memory then
-CHAIN_PAGES_MAX: Final = 4 * PAGES_MAX
+SMALL_BYTES: Final = 4096  # the smallest page. To copy such a state is cheaper than to freeze its page table
+PAGES_MAX: Final = 16_384  # of the smallest pages in memory at once: a larger delta comes in pieces
 COMPARED_AT_ONCE: Final = 64  # pages: little enough for the processor's cache
+JOINED_BYTES: Final = 32 << 10  # smaller differences are merged together, because each call of NumPy costs more
 
-
-class TooLarge(Exception):
-    """More pages differ than may be compared or rebuilt at once."""
+_new: Final = tuple.__new__  # twice as fast as the constructor of a named tuple
 
 
 class BrokenDelta(Exception):
@@ -47,7 +46,7 @@ class BrokenDelta(Exception):
 
 
 class StateRef(NamedTuple):
-    """A state of a space by reference, as it was at `at_ms` by the log's wall clock."""
+    """A state of a space, as it was at `at_ms` by the log's wall clock: its frozen leaves, or a copy if it is small."""
 
     uid: int
     name: str
@@ -56,25 +55,56 @@ class StateRef(NamedTuple):
     size: int
     at_ms: int
     heap: Heap
-    leaves: Leaves
+    leaves: Leaves  # none if there is a copy
     author: int = 0  # its author (node/tables/authors.py), 0 if unknown
+    copy: bytes | None = None
+
+    def page(self, number: int) -> Buffer:
+        """Returns the bytes of a page. Raises RottenSlot."""
+        if self.copy is None or number:
+            return self.heap.page(slot_of(self.leaves, number))
+        return self.copy.ljust(self.heap.page_size, b"\0")
+
+    def checksum(self) -> int:
+        """Returns the checksum of the whole state. Raises RottenSlot."""
+        if self.size <= self.heap.page_size:
+            return self.size << 32 | crc32(self.page(0))
+        return int.from_bytes(root_of_leaves(self.heap, self.leaves, self.size)[:8]) >> 1
+
+    def emptied(self) -> StateRef:
+        """Returns the state without its pages. The delta from there has the whole state."""
+        return self._replace(leaves={}, copy=None)
 
 
-def checksum_of(heap: Heap, leaves: Leaves, size: int) -> int:
-    """Returns the checksum of a whole state. Raises RottenSlot."""
-    if size <= heap.page_size:
-        return size << 32 | crc32(heap.page(slot_of(leaves, 0)))
-    return int.from_bytes(root_of_leaves(heap, leaves, size)[:8]) >> 1
+def copy_of(heap: Heap, leaves: Leaves, size: int) -> bytes:
+    """Returns the bytes of a small state. Raises RottenSlot."""
+    return read_leaves(heap, leaves, 0, size) if size else b""
+
+
+class Pair(NamedTuple):
+    """A state of a space, and the one recorded before it, which was current until `until_ms`. Without `older`, no delta
+    is known that leads to the one before."""
+
+    newer: StateRef
+    older: StateRef | None
+    until_ms: int
 
 
 class Differences(NamedTuple):
-    """Differences of pages: `words` holds, page after page, the newer words XORed with the older ones."""
+    """Differences of pages, as the columns of docs/format.md."""
 
-    words: U64
-    pages: I64
-    crcs: U32  # of each older page
-    counts: U32  # words of each page
-    places: U16  # of each word in its page
+    words: bytes  # page after page, the newer words XORed with the older ones
+    pages: bytes
+    crcs: bytes  # of each older page
+    counts: bytes  # words of each page
+    places: bytes  # of each word in its page
+
+    @property
+    def page_count(self) -> int:
+        return len(self.pages) // WORD_BYTES
+
+
+NO_DIFFERENCES: Final = Differences(b"", b"", b"", b"", b"")
 
 
 class Delta(NamedTuple):
@@ -91,30 +121,40 @@ class Delta(NamedTuple):
     differences: Differences
     checksum: int  # of the older state; 0 if an older release recorded it
 
-    @property
-    def nbytes(self) -> int:
-        return DELTA.size + sum(column.nbytes for column in self.differences)
+
+def pages_max(page_size: int) -> int:
+    """Returns how many pages of this size may be in memory at once."""
+    return max(1, PAGES_MAX * SMALL_BYTES // page_size)
 
 
-def delta_between(newer: StateRef, older: StateRef, until_ms: int) -> Delta:
-    """Makes the delta between two states. Compares only pages in different slots. Raises RottenSlot, TooLarge."""
+def delta_of(newer: StateRef, older: StateRef, until_ms: int, differences: Differences = NO_DIFFERENCES) -> Delta:
+    """Makes the delta with these differences. Raises RottenSlot."""
+    facts = older.lvc, older.epoch, older.size, older.at_ms
+    return Delta(newer.lvc, newer.at_ms, *facts, until_ms, differences, older.checksum())
+
+
+def differences_between(newer: StateRef, older: StateRef) -> Iterator[Differences]:
+    """Yields the differences in pieces of about `pages_max`, at least one. Compares only pages in different slots.
+    Raises RottenSlot."""
     heap, found, many = newer.heap, [], 0
-    places = np.array(list(moved(newer.leaves, older.leaves)), np.int64).reshape(-1, 3)
-    for start in range(0, max(1, len(places)), COMPARED_AT_ONCE):
-        pages, now, then = places[start : start + COMPARED_AT_ONCE].T
-        after, before = _contents(heap, now), _contents(heap, then)
-        found.append(_differences(pages, after ^ before, before))
-        many += len(found[-1].pages)
-        if many > PAGES_MAX:
-            raise TooLarge(f"more than {PAGES_MAX} pages differ")
-    columns = found[0] if len(found) == 1 else Differences(*map(np.concatenate, zip(*found, strict=True)))
-    checksum = checksum_of(heap, older.leaves, older.size)
-    return Delta(newer.lvc, newer.at_ms, older.lvc, older.epoch, older.size, older.at_ms, until_ms, columns, checksum)
+    places, most = moved(newer.leaves, older.leaves), pages_max(heap.page_size)
+    if newer.copy is not None or older.copy is not None:
+        after, before = (np.frombuffer(state.page(0), np.uint64).reshape(1, -1) for state in (newer, older))
+        found.append(_differences(np.zeros(1, np.int64), after ^ before, before))
+        places = (place for place in places if place[0])
+    while some := list(islice(places, min(COMPARED_AT_ONCE, most))):
+        if many >= most:
+            yield _joined(found)
+            found, many = [], 0
+        pages, now, then = np.array(some, np.int64).T
+        before = _contents(heap, then)
+        found.append(_differences(pages, _contents(heap, now) ^ before, before))
+        many += found[-1].page_count
+    yield _joined(found)
 
 
-def whole(state: StateRef, until_ms: int) -> Delta:
-    """Makes a delta from an empty state. Raises RottenSlot, TooLarge."""
-    return delta_between(state._replace(leaves={}), state, until_ms)
+def _joined(pieces: Iterable[Differences]) -> Differences:
+    return Differences(*map(b"".join, zip(NO_DIFFERENCES, *pieces, strict=True)))
 
 
 def _contents(heap: Heap, slots: I64) -> U64:
@@ -128,15 +168,13 @@ def _contents(heap: Heap, slots: I64) -> U64:
 def _differences(pages: I64, rows: U64, older: U64 | U32) -> Differences:
     """Makes `Differences` from rows of XORed words, without equal pages. `older`: contents or checksums of the older
     pages."""
-    words = rows.reshape(-1)
-    places = words.nonzero()[0]
-    counts = np.bincount(places // rows.shape[1], minlength=len(rows))
-    changed = counts.nonzero()[0]
-    crcs = older[changed] if older.ndim == 1 else [crc32(older[row]) for row in changed.tolist()]
-    places_in = (places % rows.shape[1]).astype(np.uint16)
-    return Differences(
-        words[places], pages[changed], np.array(crcs, np.uint32), counts[changed].astype(np.uint32), places_in
-    )
+    differ = rows != 0
+    counts = differ.sum(1, np.uint32)
+    changed, places = counts.nonzero()[0], differ.reshape(-1).nonzero()[0]
+    crcs = older[changed] if older.ndim == 1 else np.array([crc32(older[row]) for row in changed.tolist()], np.uint32)
+    places_in = (places & (rows.shape[1] - 1)).astype(np.uint16)
+    columns = rows.reshape(-1)[places], pages[changed], crcs, counts[changed], places_in
+    return Differences(*[column.tobytes() for column in columns])
 
 
 def moved(newer: Leaves, older: Leaves) -> Iterator[tuple[int, int, int]]:
@@ -170,83 +208,130 @@ def changed_pages(heap: Heap, newer: Leaves, older: Leaves) -> list[tuple[int, b
 
 
 class Chain:
-    """A chain of consecutive deltas, newest first, merged into one."""
+    """Differences of consecutive deltas, newest first, merged into one."""
 
     def __init__(self, page_size: int) -> None:
-        self.delta: Delta | None = None  # the last one
-        self._newest: Delta | None = None
+        self._pages_max = pages_max(page_size)
         self._row_of: dict[int, int] = {}  # page -> where its XOR and its checksum are
         self._rows = np.zeros((1, page_size // WORD_BYTES), np.uint64)
         self._crcs = np.zeros(1, np.uint32)
+        self._small: list[Differences] = []  # not merged yet
+        self._small_bytes = 0
 
-    def add(self, delta: Delta) -> None:
-        """Adds the next delta, which must begin where the chain ends. Raises TooLarge."""
-        self._newest = self._newest or delta
-        self.delta = delta
-        words, pages, crcs, counts, places = delta.differences
+    def add(self, differences: Differences) -> None:
+        """Adds the differences of the next delta, or a piece of them."""
+        nbytes = len(differences.words)
+        if self._small_bytes + nbytes > JOINED_BYTES:
+            self._merge()
+        self._small.append(differences)
+        self._small_bytes += nbytes
+        if nbytes > JOINED_BYTES:
+            self._merge()
+
+    def _merge(self) -> None:
+        some, self._small, self._small_bytes = self._small, [], 0
+        if not some:
+            return
+        words, pages, crcs, counts, places = some[0] if len(some) == 1 else _joined(some)
         row_of = self._row_of
-        rows = np.array([row_of.setdefault(page, len(row_of)) for page in pages.tolist()], np.int64)
-        if len(row_of) > CHAIN_PAGES_MAX:
-            raise TooLarge(f"more than {CHAIN_PAGES_MAX} pages differ along the chain")
+        rows = np.array([row_of.setdefault(page, len(row_of)) for page in memoryview(pages).cast("Q")], np.int64)
         if len(row_of) > len(self._rows):
-            more = max(len(row_of), 2 * len(self._rows)) - len(self._rows)
-            self._rows = np.pad(self._rows, ((0, more), (0, 0)))
-            self._crcs = np.pad(self._crcs, (0, more))
-        self._rows.reshape(-1)[np.repeat(rows * self._rows.shape[1], counts) + places] ^= words
-        self._crcs[rows] = crcs
+            more = max(len(row_of), min(2 * len(self._rows), self._pages_max)) - len(self._rows)
+            self._rows = np.concatenate((self._rows, np.zeros((more, self._rows.shape[1]), np.uint64)))
+            self._crcs = np.concatenate((self._crcs, np.zeros(more, np.uint32)))
+        at = (rows * self._rows.shape[1]).repeat(np.frombuffer(counts, np.uint32)) + np.frombuffer(places, np.uint16)
+        if len(some) == 1:
+            self._rows.reshape(-1)[at] ^= np.frombuffer(words, np.uint64)
+        else:  # a word may come more than once
+            np.bitwise_xor.at(self._rows.reshape(-1), at, np.frombuffer(words, np.uint64))
+        self._crcs[rows] = np.frombuffer(crcs, np.uint32)  # the last one of a page stays
 
     @property
     def is_long(self) -> bool:
         """Tells whether the chain has so many pages that the next delta should begin another one."""
-        return len(self._row_of) >= PAGES_MAX
+        return len(self._row_of) >= self._pages_max
 
-    def as_delta(self) -> Delta:
-        """Returns the chain as one delta. It must not be empty."""
-        newest, oldest = self._newest, self.delta
-        if newest is None or oldest is None:
-            raise ValueError("a chain without a delta")
+    def differences(self) -> Differences:
+        """Returns the differences of the whole chain."""
+        self._merge()
         pages = np.array(list(self._row_of), np.int64)
-        found = _differences(pages, self._rows[: len(pages)], self._crcs)
-        return oldest._replace(newer_lvc=newest.newer_lvc, newer_ms=newest.newer_ms, differences=found)
+        return _differences(pages, self._rows[: len(pages)], self._crcs)
 
-    @property
-    def is_from_nothing(self) -> bool:
-        """Whether the chain begins with a whole state."""
-        return self._newest is not None and self._newest.newer_lvc == self._newest.lvc
-
-    def pages(self, read: Callable[[int], memoryview]) -> dict[int, bytes]:
-        """Returns the pages of the older state that differ from `read(page)`, the state at the chain's beginning.
-        Raises BrokenStep."""
+    def pages(self, read: Callable[[int], Buffer], *, checked: bool = True) -> dict[int, bytes]:
+        """Returns the pages at the chain's end that differ from `read(page)`, the state at its beginning. Raises
+        BrokenDelta. Not `checked` where deltas were added that lead the other way."""
+        self._merge()
         found = {}
         for page, row in self._row_of.items():
-            before = 0 if self.is_from_nothing else np.frombuffer(read(page), np.uint64)
-            content = (before ^ self._rows[row]).tobytes()
-            if crc32(content) != self._crcs[row]:
+            content = (np.frombuffer(read(page), np.uint64) ^ self._rows[row]).tobytes()
+            if checked and crc32(content) != self._crcs[row]:
                 raise BrokenDelta(f"page {page} has crc {crc32(content):08x}, {self._crcs[row]:08x} was recorded")
             found[page] = content
         return found
 
 
-def encode(deltas: Iterable[Delta]) -> bytes:
-    """Encodes deltas in their order."""
-    parts = []
-    for delta in deltas:
-        columns = delta.differences
-        parts.append(DELTA.pack(*delta[:7], len(columns.pages), len(columns.words)))
-        parts += [column.tobytes() for column in columns]
-        parts.append(bytes(-2 * len(columns.places) % WORD_BYTES))
-    return b"".join(parts)
+def merged(run: Sequence[Delta], page_size: int) -> Iterator[Delta]:
+    """Merges consecutive deltas, oldest first, into one; into several if many pages differ."""
+    if len(run) == 1:  # as with most spaces
+        yield run[0]
+        return
+    chain, newest = Chain(page_size), run[-1]
+    for at in range(len(run) - 1, -1, -1):
+        chain.add(run[at].differences)
+        if not at or chain.is_long:
+            yield Delta(newest.newer_lvc, newest.newer_ms, *run[at][2:7], chain.differences(), run[at].checksum)
+            chain, newest = Chain(page_size), run[at - 1]
 
 
-def decode(raw: bytes, checksums: Iterable[int]) -> Iterator[Delta]:
-    """Inverse of `encode`."""
+def encode(delta: Delta) -> bytes:
+    """Returns the bytes of a delta, without its checksum."""
+    columns = delta.differences
+    words = len(columns.words) // WORD_BYTES
+    return b"".join((DELTA.pack(*delta[:7], columns.page_count, words), *columns, PADDING[words & 3]))
+
+
+def encode_small(pairs: Sequence[tuple[StateRef, StateRef, int]]) -> list[tuple[bytes, int]]:
+    """Returns bytes and checksum of the delta of each pair of copied states. Compares all of them in one pass."""
+    newer_copies = [newer.copy or b"" for newer, _, _ in pairs]
+    older_copies = [older.copy or b"" for _, older, _ in pairs]
+    width = max(map(len, newer_copies + older_copies), default=0) // WORD_BYTES + 1
+    after, before = (
+        np.frombuffer(b"".join([copy.ljust(width * WORD_BYTES, b"\0") for copy in copies]), np.uint64)
+        for copies in (newer_copies, older_copies)
+    )
+    at = (after != before).nonzero()[0]
+    words, places = (after[at] ^ before[at]).tobytes(), (at % width).astype(np.uint16).tobytes()
+    stops = at.searchsorted(np.arange(1, len(pairs) + 1) * width).tolist()
+    found, start = [], 0
+    for (newer, older, until_ms), copy, stop in zip(pairs, older_copies, stops, strict=True):
+        count, crc = stop - start, crc32(copy.ljust(older.heap.page_size, b"\0"))
+        raw = DELTA.pack(
+            newer.lvc, newer.at_ms, older.lvc, older.epoch, older.size, older.at_ms, until_ms, count > 0, count
+        )
+        if count:
+            page = ONE_PAGE.pack(0, crc, count)
+            raw = b"".join((raw, words[8 * start : 8 * stop], page, places[2 * start : 2 * stop], PADDING[count & 3]))
+        found.append((raw, older.size << 32 | crc))
+        start = stop
+    return found
+
+
+def decode(raw: bytes, checksums: Iterable[int] = ()) -> list[Delta]:
+    """Returns the deltas whose bytes follow each other in `raw`."""
+    found: list[Delta] = []
     at, checksums = 0, iter(checksums)
     while at < len(raw):
         *facts, pages, words = DELTA.unpack_from(raw, at)
-        at += DELTA.size
-        columns: list[Any] = []
-        for kind, many in zip(COLUMNS, (words, pages, pages, pages, words), strict=True):
-            columns.append(np.frombuffer(raw, kind, many, at))
-            at += columns[-1].nbytes
-        at += -at % WORD_BYTES
-        yield Delta._make((*facts, Differences._make(columns), next(checksums, 0)))
+        at += 64
+        pages_at = at + 8 * words
+        crcs_at = pages_at + 8 * pages
+        counts_at = crcs_at + 4 * pages
+        places_at = counts_at + 4 * pages
+        stop = places_at + 2 * words
+        columns = (
+            raw[at:pages_at], raw[pages_at:crcs_at], raw[crcs_at:counts_at], raw[counts_at:places_at],
+            raw[places_at:stop],
+        )  # fmt: skip
+        found.append(_new(Delta, (*facts, _new(Differences, columns), next(checksums, 0))))
+        at = (stop + 7) & -8
+    return found

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from msgspec import UNSET
 
 from lastgood_server.node.archive.deltas import StateRef
+from lastgood_server.node.archive.rebuild import Past
 from lastgood_server.node.archive.store import Place
-from lastgood_server.node.archive.worker import Past
 from lastgood_server.node.log.results import Refusal, SnapshotInfo
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.heap import HeapFull
@@ -259,6 +259,8 @@ def pin(registry: Registry, past: Past) -> Iterator[PinnedVersion | Refusal | No
     """Makes the pages of an older state and pins it like any other version."""
     base, pages = past.base, past.pages
     heap = base.heap
+    if base.copy is not None:
+        pages = {0: bytes(base.page(0))} | pages
     full = Refusal("storage_full", f"the state of LVC {past.lvc} takes {len(pages)} pages, for which there is no room")
     if not registry.heaps.may_take(heap, len(pages)):
         yield full

@@ -31,8 +31,8 @@ def test_the_first_who_has_it_is_believed(then):
         elif op == "getMoment":
             reply(Answer(200, {"size": len(then), "lvc": 7, "epoch": 1}))
         else:
-            assert args.at_lvc == 7
-            reply(Answer(200, {"data": then[args.offset : args.offset + args.length]}))
+            assert args.at == "lvc:7"
+            reply(Answer(200, {"data": then[args.offset : args.offset + args.length], "uid": space.uid, "lvc": 7}))
 
     replica = SimpleNamespace(peers=lambda: [SimpleNamespace(id="n2"), SimpleNamespace(id="n3")])
     past = asyncio.run(PeerHistory(replica, SimpleNamespace(call=call)).find("room", "lvc:7", live, GONE))

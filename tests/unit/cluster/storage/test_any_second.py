@@ -10,7 +10,7 @@ import pytest
 
 from lastgood.api.operation import Author
 from lastgood_server.cluster.service.reads import Reads
-from lastgood_server.cluster.storage import archivist
+from lastgood_server.cluster.storage import archivist, known_states
 from lastgood_server.node.archive import deltas
 from lastgood_server.node.archive import worker as archives
 from lastgood_server.node.archive.store import Place
@@ -76,7 +76,7 @@ async def test_every_second_of_hours_is_kept(tmp_path, seed):
 
 
 async def test_every_second_of_more_spaces_than_stay_in_memory_is_kept(tmp_path, monkeypatch):
-    monkeypatch.setattr(archivist, "KNOWN_MAX", 2)
+    monkeypatch.setattr(known_states, "KNOWN_BYTES_MAX", 2 * known_states.TABLE_BYTES)
     rng, world, names = random.Random(4), World(tmp_path, undo_bytes=60_000), [f"room-{at}" for at in range(12)]
     world.rig.one(RaiseLevel(Build(LEVEL, "")))
     world.rig.machine.registry.spaces.objects_max = 3
@@ -112,7 +112,7 @@ async def test_a_state_that_is_recorded_late_counts_from_when_it_was_made(tmp_pa
 @pytest.mark.parametrize("seed", range(2))
 async def test_times_around_bulk_rollbacks_that_spaces_follow_late(tmp_path, monkeypatch, seed, known_max):
     """The pages that the rollbacks retain push all older records out of the undo log, some before they are recorded."""
-    monkeypatch.setattr(archivist, "KNOWN_MAX", known_max)
+    monkeypatch.setattr(known_states, "KNOWN_BYTES_MAX", known_max * known_states.TABLE_BYTES)
     rng, names = random.Random(seed), [f"room-{number}" for number in range(30)]
     world = World(tmp_path, undo_bytes=1 << 20, limits=StateLimits(update_spaces_max=1, undo_bytes_total=20_000))
     world.rig.one(RaiseLevel(Build(LEVEL, "")))
@@ -214,7 +214,7 @@ async def test_power_fails_while_the_archive_commits(tmp_path, seed):
         await play()
     world.change("room", *(Tx("room", [(20_000, bytes([part]) * 400_000)]) for part in range(4)))  # fills the window
     lost = [at_ms for at_ms in range(start_ms + 5_000, cut_ms + 15_000, 3_000) if not await world.check("room", at_ms)]
-    assert cut_ms - 70_000 < min(lost) <= max(lost) < cut_ms and not world.archive.losses
+    assert cut_ms - 70_000 < min(lost) <= max(lost) < cut_ms and not world.archive.beginnings
     world.archivist.stop()
 
 
@@ -333,13 +333,16 @@ async def test_an_archive_that_lags_does_not_take_a_changed_space_for_unchanged(
     world.archivist.stop()
 
 
-async def test_behind_a_gap_nothing_is_promised(tmp_path):
+async def test_behind_a_gap_nothing_is_promised_without_an_anchor(tmp_path, monkeypatch):
+    monkeypatch.setattr(archives, "ANCHOR_BYTES_FEW", -1)
+    monkeypatch.setattr(archives, "ANCHOR_BYTES_MAX", -1)
     world = World(tmp_path)
     world.create("room")
     middle_ms = 0
     for turn in range(400):
         world.write("room", 0, b"turn %d" % turn)
         if turn == 200:
+            world.write("room", 0, b"turn 200")
             middle_ms = world.wall_ms
             world.archive.close()  # without what waited, which the undo window does not have either
             world.open()
@@ -351,6 +354,7 @@ async def test_behind_a_gap_nothing_is_promised(tmp_path):
     assert first.read(0, 8) in (b"turn 199", b"turn 200", b"turn 209", b"turn 210")
     assert (await world.archivist.not_kept("room", 50)).extra["after_lvc"] == first.lvc
     assert (await world.archivist.reach("room"))[1] >= middle_ms - 2_000
+    assert world.archive.last_loss[:3] == ("gap", first.uid, 0), "all that was before"
     world.archivist.stop()
 
 

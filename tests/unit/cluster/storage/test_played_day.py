@@ -27,7 +27,8 @@ from lastgood_server.cluster.service.forward import PeerHistory
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.storage.archivist import LOOK_MS, Archivist
 from lastgood_server.node.archive.worker import Archive
-from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, Tx
+from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.cluster.storage.archiving import HOUR_MS, Inline, digest
 from tests.unit.node.rig import Rig
@@ -265,6 +266,27 @@ async def play(folder: Path, day: Day, seed: int = 24) -> None:
     costs = [row for row in refused if row[0] != "game"]
     assert not costs, "a busy space costs a quiet one nothing"
     assert refused and kept["game"]
+    for node in service.nodes:
+        node.archivist.stop()
+
+
+async def test_a_node_without_an_archive_gets_the_old_room_of_a_name_from_another(tmp_path):
+    service = Service(tmp_path, Day(quiet=0, games=0, bursts=0, burst_s=0, archive_bytes=8 << 20, moments=0))
+    service.apply(RaiseLevel(Build(LEVEL, "")))
+    for game in (b"old", b"new"):
+        service.create(["room"], 0)
+        for turn in range(9):
+            await service.go_on()
+            service.save("room", [(0, b"%s %d" % (game, turn))], b"%s %d" % (game, turn))
+        await service.go_on()
+        if game == b"old":
+            then = rfc3339(service.wall_ms - 6_000)
+            service.apply(DeleteSpaceOp("room"))
+    service.nodes[2].archivist.stop()
+    service.nodes[2] = Node(service, "n4", tmp_path)
+    for node in service.nodes:
+        pinned = await node.reads.pin("room", then, "linearizable")
+        assert pinned.read(0, pinned.size) == b"old 3"
     for node in service.nodes:
         node.archivist.stop()
 

@@ -1,16 +1,21 @@
-"""A state that the archive rebuilds is the state of then, or is refused."""
+"""A state that the archive rebuilds is the state of then, or is refused; and a gap costs only its own moments."""
 
 from __future__ import annotations
 
+import json
 import random
 import sqlite3
 from contextlib import closing
 
 import pytest
 
-from lastgood_server.node.archive import worker
+from lastgood_server.cluster.telemetry.metrics import Metrics
+from lastgood_server.node.archive import deltas, worker
+from lastgood_server.node.archive.deltas import NO_DIFFERENCES, Delta
+from lastgood_server.node.archive.store import Store
 from lastgood_server.node.log.commands import Tx
-from tests.unit.cluster.storage.archiving import World
+from lastgood_server.node.tables.log_clock import shown
+from tests.unit.cluster.storage.archiving import HOUR_MS, World
 
 
 async def pause_after_a_busy_minute(world: World) -> tuple[int, bytes]:
@@ -42,10 +47,12 @@ async def test_a_whole_state_has_the_pages_that_did_not_change(tmp_path):
 @pytest.mark.parametrize("release", ["this", "0.4.0"])
 async def test_a_whole_state_that_lacks_pages_is_not_returned(tmp_path, monkeypatch, release):
     """Rows of 0.4.0 have no checksums. Its deltas are right, so they give the state."""
-    whole = worker.whole
-    monkeypatch.setattr(
-        worker, "whole", lambda state, until_ms: whole(state._replace(leaves={}), until_ms)._replace(checksum=1)
-    )
+    add_whole = Store.add_whole
+
+    def add_without_pages(store: Store, uid: int, whole: Delta, before_ms: int) -> None:
+        add_whole(store, uid, whole._replace(differences=NO_DIFFERENCES), before_ms)
+
+    monkeypatch.setattr(Store, "add_whole", add_without_pages)
     world = World(tmp_path, undo_bytes=50_000)
     then_ms, good = await pause_after_a_busy_minute(world)
     world.archivist.stop()
@@ -56,5 +63,104 @@ async def test_a_whole_state_that_lacks_pages_is_not_returned(tmp_path, monkeypa
     world.open()
     await world.go_on()
     found = await world.at("room", then_ms)
-    assert found == good if release == "0.4.0" else found.code == "outside_window"
+    assert found == good if release == "0.4.0" else found.code == "outside_window" and world.archive.losses
+    world.archivist.stop()
+
+
+async def test_a_large_space_that_was_emptied_keeps_its_days(tmp_path, monkeypatch):
+    """More pages differ than fit into memory, and the space is too large for an anchor."""
+    monkeypatch.setattr(deltas, "PAGES_MAX", 64)
+    monkeypatch.setattr(worker, "ANCHOR_BYTES_MAX", 0)
+    world = World(tmp_path)
+    world.create("world", "other")
+    for leaf in range(6):
+        world.write("world", leaf << 20, bytes([leaf + 1]) * 150_000)
+    days = []
+    for day in range(3):
+        world.write("world", 0, b"day %d" % day)
+        await world.go_on()
+        days.append(world.wall_ms + HOUR_MS)
+        await world.go_on(86_400)
+    world.archivist.stop()
+    world.open()
+    for _ in range(2):  # it rests, which must not make the archive forget its state
+        await world.go_on(600)
+        world.write("other", 0, b"goes on")
+    world.change("world", Tx("world", [], size=0), Tx("world", [(0, b"empty")]))
+    await world.go_on()
+    assert all([await world.check("world", at_ms) for at_ms in days]) and not world.archive.losses
+    world.archivist.stop()
+
+
+async def test_a_long_gap_is_reported_and_ends_only_the_finer_promises(tmp_path, capfd):
+    world, metrics = World(tmp_path), Metrics()
+    world.create("room")
+    start_ms = world.wall_ms
+    for turn in range(40):
+        if turn == 30:
+            world.kill()
+        world.write("room", 0, b"turn %d" % turn)
+        if turn == 33:
+            world.open()
+        if 30 <= turn < 33:
+            world.rig.now_ms += 600_000
+        else:
+            await world.go_on()
+            await world.go_on(600)
+    _, second, minute, hour, day = await world.archivist.reach("room")
+    assert second == minute == world.was["room"][34][0] and hour == day < start_ms + HOUR_MS
+    world.archivist.sample(metrics)
+    assert metrics.counters["archive_losses"] == 1
+    (event,) = [json.loads(line) for line in capfd.readouterr().err.splitlines() if "archive.history_lost" in line]
+    assert (event["reason"], event["space"], event["until"]) == ("gap", "room", shown(second))
+    world.archivist.stop()
+
+
+async def test_a_chain_that_has_ended_stays_until_its_last_day_expires(tmp_path):
+    world = World(tmp_path)
+    world.create("room")
+    start_ms = world.wall_ms
+
+    async def play(turns: int) -> None:
+        for _ in range(turns):
+            for _ in range(2):
+                world.write("room", 0, b"%d" % world.wall_ms)
+                await world.go_on()
+            await world.go_on(40 * 86_400)
+
+    await play(6)
+    world.archivist.stop()
+    for _ in range(3):
+        world.write("room", 0, b"missed")
+    world.open()
+    await play(6)
+    assert await world.check("room", start_ms + 170 * 24 * HOUR_MS)
+    await play(12)
+    assert not await world.check("room", start_ms + 170 * 24 * HOUR_MS)
+    world.archivist.stop()
+    with closing(sqlite3.connect(world.path)) as sql:
+        assert sql.execute("SELECT count(*) FROM head").fetchone() == (1,)
+        counted = "SELECT bytes - (SELECT sum(length(body) + 64) FROM step) FROM space"
+        assert sql.execute(counted).fetchone() == (0,)
+
+
+async def test_an_archive_of_an_older_release_gets_anchors(tmp_path):
+    world = World(tmp_path)
+    world.create("room", "other")
+    for turn in range(5):
+        world.write("room", 0, b"turn %d" % turn)
+        await world.go_on()
+    then_ms = world.wall_ms - 3_000
+    world.archivist.stop()
+    with closing(sqlite3.connect(world.path)) as sql:
+        sql.executescript("DELETE FROM step WHERE level = 9; ALTER TABLE step DROP COLUMN checksums; DROP TABLE head")
+    world.open()
+    for _ in range(2):
+        await world.go_on()
+    world.kill()
+    for _ in range(3):
+        world.write("room", 0, b"missed")
+    world.open()
+    await world.go_on()
+    assert await world.at("room", then_ms) == b"turn 2"
     world.archivist.stop()

@@ -23,6 +23,7 @@ from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.point_in_time import BulkRollbacks, PointInTime
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.storage import archivist as archivists
+from lastgood_server.cluster.storage import known_states
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.apply import applier as apply
@@ -381,6 +382,6 @@ async def test_a_moment_means_who_had_the_name_then(seed: int, tmp_path: Path, m
 async def test_a_lagging_archive_refuses_a_moment_or_is_right(seed: int, tmp_path: Path, monkeypatch) -> None:
     rng = Random(seed)
     monkeypatch.setattr(archivists, "PAIRS_AT_ONCE", 1)
-    monkeypatch.setattr(archivists, "KNOWN_MAX", rng.choice([1, 100]))
+    monkeypatch.setattr(known_states, "KNOWN_BYTES_MAX", rng.choice([1, 1 << 20]))
     monkeypatch.setattr(apply, "FOLLOWING_AN_ENTRY", rng.choice([0, 1]))
     await PlayByArchive(tmp_path, seed, undo_bytes_total=rng.choice([300, 1_000, 5_000])).run()
