@@ -442,9 +442,11 @@ class StateMachine(StateReader):
     ) -> Iterator[list[VersionRow] | Refusal | None]:
         return self._of_present(lambda registry: slices.versions(registry, name, before=before, step=step, limit=limit))
 
-    def ordered_slices(self, contains: str, sort: str) -> Iterator[Order | None]:
+    def ordered_slices(
+        self, contains: str, sort: str, wanted: Callable[[str], bool] | None = None
+    ) -> Iterator[Order | None]:
         """Finds the names of all spaces in that order."""
-        return self._of_present(lambda registry: reads.ordered(registry, contains, sort))
+        return self._of_present(lambda registry: reads.ordered(registry, contains, sort, wanted))
 
     def glance_slices(self, names: list[str]) -> Iterator[list[Glance] | None]:
         """Makes the rows that lists show of these spaces."""

@@ -277,6 +277,8 @@ class Api:
             return False
         if type(asked) is PutState and check_put_state(asked) is not None:
             return False
+        if type(asked) is GetState and asked.at is not None and not self._service.fleet.is_alone():
+            return False  # it may name an update by the fleet's id
         if not self._budget.take(len(data)):
             return False
         self._open += 1

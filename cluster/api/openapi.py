@@ -53,6 +53,8 @@ _TOKEN: Final[dict[str, Any]] = {
 
 DESCRIPTION: Final = f"""A replicated store of snapshots. Every error is a problem document (RFC 9457) with a `code`.
 
+In a fleet, a request for another cluster is answered with 307, or with 421 where the client can't follow.
+
 Limits: JSON bodies {JSON_BYTES_MAX} bytes, data of one PUT {DATA_BYTES_MAX}, one transaction {TX_BYTES_MAX} bytes and
 {TX_RANGES_MAX} ranges. `/v1/stream` takes msgpack arrays of `[id, op, args]` (`op` is an operationId with `x-stream`,
 `args` its parameters and body members together, binary as bin) and answers arrays of `[id, status, body]`, in any

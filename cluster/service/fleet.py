@@ -70,6 +70,11 @@ class FleetView:
         place = self.place
         return self._host.caught_up if place is None else bool(place.name) and place.map.home(space) == place.name
 
+    def is_misplaced(self, space: str) -> bool:
+        """Tells whether a space of that name surely belongs in another cluster."""
+        place = self.place
+        return place is not None and place.name is not None and place.map.home(space) != place.name
+
     def has_cluster(self, name: str) -> bool:
         return (place := self.place) is not None and name in place.map.clusters
 

@@ -20,6 +20,7 @@ from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.barrier import JOB_POLL_S, Barrier, behind_barrier
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, unwrap
 from lastgood_server.cluster.service.decoding import MemoryBudget
+from lastgood_server.cluster.service.fleet import FleetView
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.members import member_of
 from lastgood_server.cluster.service.ranges import Span, live_etag, parse_page_ranges, plan_read, snapshot_etag
@@ -68,7 +69,8 @@ class Reads:
         self._slicer = Slicer(host, self._barrier, spawn)
         self._live_cache: dict[str, tuple[PinnedVersion, str, About]] = {}  # for reads in this tick of the loop
         # Order of spaces that was listed last, and until when it may be used.
-        self._order: tuple[tuple[str, str], float, Order] = ("", ""), 0, Order([], 0)
+        self._order: tuple[tuple[object, ...], float, Order] = (), 0, Order([], 0)
+        self._fleet = FleetView(host, barrier)
 
     # ------------------------------------------------------------ bytes
 
@@ -452,7 +454,8 @@ class Reads:
         return Answer(200, [conditions.space_answer(info) for info in infos[: args.limit]], next=following)
 
     def browse_spaces(self, args: requests.BrowseSpaces, reply: Reply) -> None:
-        machine, now, asked = self._host.machine, self._host.replica.now, (args.contains, args.sort)
+        machine, now, asked = self._host.machine, self._host.replica.now, (args.contains, args.sort, args.only)
+        wanted = self._fleet.is_misplaced if args.only else None
 
         def look() -> None:
             began = now()
@@ -465,7 +468,7 @@ class Reads:
             if known == asked and began < until:
                 show(order, reply)
             else:
-                self._slicer.run(lambda: machine.ordered_slices(*asked), keep, reply)
+                self._slicer.run(lambda: machine.ordered_slices(args.contains, args.sort, wanted), keep, reply)
 
         def show(order: Order, reply: Reply) -> None:
             def send(found: list[Glance], reply: Reply) -> None:

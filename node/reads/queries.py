@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from heapq import heappush, heappushpop, merge
 from itertools import chain, islice
 from typing import Final, NamedTuple
@@ -387,8 +387,10 @@ def natural(name: str) -> str:
     return _NUMBER.sub(with_length, name)
 
 
-def ordered(registry: Registry, contains: str, sort: str) -> Iterator[Order | None]:
-    """Finds names that contain that text: all of them by `name`, or those of the largest spaces (`size`), or of those
+def ordered(
+    registry: Registry, contains: str, sort: str, wanted: Callable[[str], bool] | None = None
+) -> Iterator[Order | None]:
+    """Finds `wanted` names with that text: all of them by `name`, or those of the largest spaces (`size`), or of those
     written to last (`changed`)."""
     runs: list[list[tuple[str, str]]] = []  # by name, each in order
     ranked: list[tuple[int, int, str]] = []  # the smallest first
@@ -396,7 +398,7 @@ def ordered(registry: Registry, contains: str, sort: str) -> Iterator[Order | No
     for some in _all_names(registry):
         run: list[tuple[str, str]] = []
         for name in some:
-            if contains not in name or name[:1] == ".":
+            if contains not in name or name[:1] == "." or (wanted is not None and not wanted(name)):
                 continue
             total += 1
             if sort == "name":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
@@ -27,18 +28,15 @@ def run(*words: str, code: int = 0) -> str:
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory):
-    """Three clusters: the first has three nodes, the others one."""
+    """Three clusters of one node."""
     root = tmp_path_factory.mktemp("fleet")
     with ExitStack() as stack:  # one after the other: ports count as free until their node runs
-        yield {
-            name: stack.enter_context(LocalCluster.create(root / name, nodes=nodes).up())
-            for name, nodes in (("a", 3), ("b", 1), ("c", 1))
-        }
+        yield {name: stack.enter_context(LocalCluster.create(root / name, nodes=1).up()) for name in "abc"}
 
 
 @pytest.fixture(scope="module")
 def fleet(clusters):
-    """The same clusters as a fleet. One node of each was named."""
+    """The same clusters as a fleet."""
     run("fleet", "create", *(f"{name}={cluster.endpoints[-1]}" for name, cluster in clusters.items()))
     return clusters
 
@@ -58,7 +56,8 @@ def test_a_cluster_with_spaces_of_another_is_refused(clusters, saved):
         run("backup", "run", saved, "--prefix", "", "--endpoints", clusters["b"].endpoints[0])
         space.delete()
         assert "has the deleted space" in run("fleet", "create", *words[:2], code=1)  # a rollback would restore it
-        assert "named twice" in run("fleet", "create", *words[:2], f"c={clusters['a'].endpoints[1]}", code=1)
+        alias = clusters["a"].endpoints[0].replace("127.0.0.1", "localhost")
+        assert "named twice" in run("fleet", "create", *words[:2], f"c={alias}", code=1)
         assert "letters a to z" in run("fleet", "create", "x1=localhost", "b=localhost:1", code=2)
 
 
@@ -446,8 +445,52 @@ def test_streams_that_broke_off_are_found_in_the_cluster_of_their_space(fleet, t
     assert json.loads(run("receive", "--pending", "--json", *endpoints)) == []
 
 
-async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path):
-    """A rollback reaches it when it comes back. Snapshots and updates name it and change nothing."""
+async def test_a_step_that_nobody_can_do_blocks_nothing(fleet):
+    async with lastgood.connect(fleet["a"].endpoints) as store:
+        await written(store, b"good")
+        await store.snapshot_many(prefix="room-", label="valid")
+        for how in ({"label": "v" * 200, "deadline_s": 60}, {"label": "v2", "deadline_s": 0}):
+            with pytest.raises(lastgood.BadRequest, match=r"label|deadline_s"):
+                await store.updates.open(prefix="room-", **how)
+        assert [one.key for one in (await store.kv.list("fleet/l")).entries] == []
+        unchecked = {"kind": "open", "args": {"prefix": "room-", "label": "v2", "deadline_s": 0}, "number": 1}
+        left = {
+            "later/b/1": json.dumps(unchecked),
+            "later/c/2": "?",
+            "update/999": '{"ids": {"a": 999, "b": 1, "c": 1}}',
+        }
+        await store.kv.txn([lastgood.KeyStep("set", f"fleet/{key}", text.encode()) for key, text in left.items()])
+        await written(store, b"baad")
+        await store.rollback("room-", to="@valid")
+        assert await states(store) == {b"good"}
+        async with asyncio.timeout(60):
+            while len(aside := (await store.kv.list("fleet/aside/")).entries) < len(left):
+                await asyncio.sleep(0.1)
+        told = await asyncio.to_thread(run, "status", "--endpoints", fleet["a"].endpoints[0])
+        for text in ("step 1 (open) can't be done", "holds no step", "how update 999 has ended", aside[0].key):
+            assert text in told
+        await store.kv.txn([lastgood.KeyStep("delete", one.key) for one in aside])
+
+
+async def test_what_is_written_down_is_not_called_unsent(fleet, monkeypatch):
+    async def unreachable(*_):
+        raise lastgood.Unavailable("no node answers")
+
+    async with lastgood.connect(fleet["a"].endpoints) as store:
+        await written(store, b"good")
+        await store.snapshot_many(prefix="room-", label="sent")
+        await written(store, b"baad")
+        with monkeypatch.context() as patched, pytest.raises(lastgood.UnknownOutcome, match="is written down"):
+            patched.setattr("lastgood.fleet.steps.Steps._do", unreachable)
+            patched.setattr("lastgood.fleet.steps.Held.free", unreachable)
+            await store.rollback("room-", to="@sent")
+        async with asyncio.timeout(60):
+            while await states(store) != {b"good"} or await store.kv.get("fleet/lock"):
+                await asyncio.sleep(0.1)
+
+
+async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path, caplog):
+    """A rollback reaches it when it comes back, or is set aside. Snapshots and updates name it and change nothing."""
     monkeypatch.setattr("lastgood.fleet.steps.ABANDONED_S", 0.7)  # the lock is held for longer
     monkeypatch.setattr("lastgood.fleet.steps.KEEP_S", 0.1)
     async with lastgood.connect(fleet["a"].endpoints, unreachable_s=1) as store:
@@ -456,6 +499,12 @@ async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path):
         await written(store, b"baad")
         saving = "backup", "run", tmp_path, "--prefix", "room-2", "--full", "--keep-last", "1"
         await asyncio.to_thread(run, *saving, "--endpoints", fleet["a"].endpoints[0])
+        sheds = [await store.space(f"shed-{number}", create=True) for number in range(9)]
+        await store.snapshot_many(prefix="shed-", label="shed")
+        await next(shed for shed in sheds if shed.store.name == "c").delete_snapshot("shed")
+        watching = store.watch("room-")
+        for _ in ROOMS:
+            await anext(watching)
         await asyncio.to_thread(fleet["c"].stop)
         with pytest.raises(lastgood.Unavailable, match="cluster c is down"):
             await store.snapshot_many(prefix="room-", label="cut")
@@ -476,6 +525,15 @@ async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path):
         # `restore --all` needs the backups of the last complete run.
         assert "deleted" not in await asyncio.to_thread(run, *saving, *quick, code=3)
         done = await store.rollback("room-", to="@cut")
+        assert list(done.missing) == ["c"] and "lists lack the spaces of cluster c" in caplog.text
+        told = [one.what for one in await store.history(limit=2)]
+        assert told[0] == "cluster c is down" and told[1].startswith("cluster c still has to do step")
+        assert list((await store.rollback("shed-", to="@shed")).missing) == ["c"]
+        seen = [await anext(watching) for _ in there]
+        await (await store.space(there[0])).write(9, b"last")
+        seen.append(await anext(watching))
+        assert {one.name for one in seen} == set(there) and "deleted" not in {one.state for one in seen}
+        await watching.aclose()
         await asyncio.to_thread(fleet["c"].start)
         await asyncio.to_thread(fleet["c"].wait_ready)
         async with asyncio.timeout(60):
@@ -483,3 +541,6 @@ async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path):
                 await asyncio.sleep(0.1)
         await store.rollback(to=done.undo)
         assert await states(store) == {b"baad"}
+        for command in ("status", "history"):
+            told = await asyncio.to_thread(run, command, "--endpoints", fleet["a"].endpoints[0])
+            assert re.search(r"cluster c did not do step \d+ \(rollback, prefix shed-, to @shed\).*@shed", told), told

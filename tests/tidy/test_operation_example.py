@@ -16,4 +16,4 @@ def test_the_example_names_every_file_that_the_operation_is_in() -> None:
     listed = ["git", "grep", "-lE", TRACES, "--", "*.py", f":!{Path(__file__).relative_to(ROOT)}"]
     found = set(subprocess.run(listed, cwd=ROOT, capture_output=True, text=True, check=False).stdout.split())
     assert named == found
-    assert len(named) <= 5
+    assert len(named) <= 6

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import os
 import re
 import shlex
@@ -102,6 +103,10 @@ def wrong_usage(*kinds: type[Exception], what: str = "") -> Iterator[None]:
         raise click.UsageError(f"{what}{getattr(error, 'strerror', None) or error}") from None
 
 
+# Commands name the clusters that gave no answer at their end, so the SDK need not warn.
+logging.getLogger("lastgood.fleet").addHandler(logging.NullHandler())
+
+
 @dataclass(frozen=True)
 class Client:
     """The cluster to use, and how to print."""
@@ -143,10 +148,17 @@ class Client:
                 fleet = await store.fleet() if self.cluster else None
                 if self.cluster and fleet is None:
                     raise lastgood.NotFound("--cluster is of a fleet, and this cluster belongs to none")
-                done = await work(store if fleet is None or self.cluster is None else fleet.only(self.cluster))
+                one = None if fleet is None or self.cluster is None else fleet.only(self.cluster)
+                if one is not None:
+                    one.misplaced = set()
+                done = await work(one or store)
                 if store.stream.fleet and (fleet := await store.fleet()) is not None:
-                    for name, why in fleet.down.items():
+                    down = fleet.ever_down | fleet.down
+                    for name, why in down.items():
                         click.echo(readable(f"cluster {name} gave no answer: {why}"), err=True)
+                    if isinstance(done, lastgood.SpacesRolledBack) and done.missing:
+                        for name in sorted(done.missing.keys() - down.keys()):
+                            click.echo(readable(f"the spaces of cluster {name} stay: {done.missing[name]}"), err=True)
                 return done
 
         try:

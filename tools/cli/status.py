@@ -37,6 +37,8 @@ def status(client: Client) -> None:
     """
     clusters: dict[str, lastgood.ClusterStatus] = {}
     open_steps: list[str] = []
+    down: dict[str, str] = {}
+    misplaced: dict[str, lastgood.SpacesFound] = {}
 
     async def ask(store: lastgood.Store) -> lastgood.ClusterStatus:
         found = await store.cluster()
@@ -44,11 +46,13 @@ def status(client: Client) -> None:
             clusters.update(await fleet.all(lambda one: one.cluster()))
             with suppress(lastgood.Unavailable, lastgood.NoAnswer, lastgood.NoLeader):  # of the first cluster
                 open_steps.extend(await fleet.steps.open_steps())
+            down.update({name: why for name, why in fleet.down.items() if name not in clusters})
+            misplaced.update(await fleet.misplaced())
         return found
 
     cluster = client.run(ask)
     if clusters:
-        _show_fleet(client, clusters, open_steps)
+        _show_fleet(client, clusters, open_steps, down, misplaced)
         return
 
     def human() -> None:
@@ -62,7 +66,13 @@ def status(client: Client) -> None:
     client.out.document(cluster, human)
 
 
-def _show_fleet(client: Client, clusters: dict[str, lastgood.ClusterStatus], open_steps: list[str]) -> None:
+def _show_fleet(
+    client: Client,
+    clusters: dict[str, lastgood.ClusterStatus],
+    open_steps: list[str],
+    down: dict[str, str],
+    misplaced: dict[str, lastgood.SpacesFound],
+) -> None:
     """Shows all clusters of a fleet as one."""
 
     def human() -> None:
@@ -73,8 +83,15 @@ def _show_fleet(client: Client, clusters: dict[str, lastgood.ClusterStatus], ope
                 client.out.say(f"cluster {name}: {warning}")
         for step in open_steps:
             client.out.say(step)
+        for name, found in misplaced.items():
+            more = f" and {found.count - len(found.spaces):,} more" if found.count > len(found.spaces) else ""
+            client.out.say(
+                f"cluster {name} has spaces that belong in another one, where programs look for them: "
+                f"{', '.join(names[name])}{more}. With --cluster {name} commands read or delete them"
+            )
 
-    client.out.document({"clusters": clusters, "open": open_steps}, human)
+    names = {name: [one.name for one in found.spaces] for name, found in misplaced.items()}
+    client.out.document({"clusters": clusters, "open": open_steps, "down": down, "misplaced": names}, human)
 
 
 def _row(node: lastgood.NodeStatus) -> dict[str, Any]:

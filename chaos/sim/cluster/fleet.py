@@ -23,6 +23,7 @@ from lastgood import requests
 from lastgood.api.operation import FLEET_KEYS
 from lastgood.errors import NoAnswer, Unavailable, UnknownOutcome, from_problem
 from lastgood.fleet import Fleet, new_map, steps
+from lastgood.fleet.aside import ASIDE
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.clock import NodeClock
 from lastgood_server.chaos.sim.cluster.judge import judge_nodes, unsettled
@@ -260,7 +261,7 @@ class FleetRun:
         while not self.settled:
             with suppress(lastgood.LastgoodError):
                 found = await client.fleet.first.kv.list("fleet/")
-                self.left = [entry.key for entry in found.entries if entry.key != steps.DONE]
+                self.left = [entry.key for entry in found.entries if entry.key != steps.DONE and ASIDE not in entry.key]
                 self.settled = not self.left
             await asyncio.sleep(0.1)
 

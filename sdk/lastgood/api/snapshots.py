@@ -380,6 +380,7 @@ class SpacesRolledBack(Struct, frozen=True):
     spaces: The first 10,000 of those that went back.
     without: Selected spaces that stay unchanged because they have no known good state, with the reason or the members.
     prefixes: Of a dry run to a `@label` without a prefix: all that have this label, newest first. The first goes back.
+    missing: From the SDK in a fleet: the clusters whose spaces have not gone back, with the reason. Absent if all have.
 
     >>> cut = await store.snapshot_many(prefix=room.name, label="good")
     >>> written = await room.write(0, b"bad")
@@ -405,6 +406,7 @@ class SpacesRolledBack(Struct, frozen=True):
     spaces: list[SpaceMended] | UnsetType = UNSET
     without: list[str] | UnsetType = UNSET
     prefixes: list[str] | UnsetType = UNSET
+    missing: dict[str, str] | UnsetType = UNSET
 
 
 @operation(

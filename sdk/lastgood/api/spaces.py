@@ -214,12 +214,14 @@ class BrowseSpaces(Question, kw_only=True):
     contains: Return only spaces whose names have this in them.
     sort: By `name`; or the largest first (`size`), or the most recently changed first (`changed`).
     from: Place of the first one.
+    only: `misplaced`: in a fleet, only spaces of this cluster that belong in another one.
     """
 
     contains: str = ""
     sort: Literal["name", "size", "changed"] = "name"
     from_: Natural = msgspec.field(name="from", default=0)
     limit: Limit = 100
+    only: Literal["misplaced"] | None = None
 
 
 class DeletedSpace(Struct, frozen=True):

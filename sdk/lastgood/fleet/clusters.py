@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
-from datetime import datetime, timedelta
+from contextlib import aclosing, suppress
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -21,13 +23,24 @@ from lastgood.answers import (
     SpacesFound,
     SpacesRolledBack,
     SpacesWatched,
+    SpaceVersion,
     Update,
     UpdateHolder,
 )
 from lastgood.api.operation import FLEET_KEYS, FLEET_MAP
 from lastgood.connection.calls import PAGE, if_there, listed
 from lastgood.connection.endpoints import Endpoints, parse_endpoints
-from lastgood.errors import BadRequest, Conflict, NoAnswer, NoLeader, NotFound, Refused, Unavailable, UpdateInProgress
+from lastgood.errors import (
+    BadRequest,
+    Conflict,
+    Installing,
+    NoAnswer,
+    NoLeader,
+    NotFound,
+    Refused,
+    Unavailable,
+    UpdateInProgress,
+)
 from lastgood.fleet import history
 from lastgood.fleet.ids import UNDO, UPDATE_MOMENT, own_label, place_of, undo_in, update_in, whole_of, with_update
 from lastgood.fleet.map import Map, read_map
@@ -38,6 +51,8 @@ from lastgood.updates import Updates
 
 DOWN: Final = (Unavailable, NoAnswer, NoLeader)
 PLACES_MAX: Final = 1_000
+log = logging.getLogger("lastgood.fleet")
+T = TypeVar("T")
 _WITH_IDS: Final = (
     *OF_AN_UPDATE,
     requests.OpenUpdate,
@@ -83,13 +98,22 @@ class Member(Store):
         )
         self._fleet = self._whole = fleet  # `_whole` stays while the client closes: guards may still end
         self.name = name
+        # None, unless it also serves the spaces that it has though they belong elsewhere: then those that were found.
+        self.misplaced: set[str] | None = None
 
     def ask(self, args: requests.Request, *, size: int = 1024, timeout_s: float | None = None) -> asyncio.Future[Any]:
         space = getattr(args, "space", None)
         store = self if space is None else self.beside(space)
+        if store is not self and self.misplaced is not None:
+            return asyncio.ensure_future(self._ask_here_first(args, self.misplaced, size=size, timeout_s=timeout_s))
         if isinstance(args, _WITH_IDS):
             return asyncio.ensure_future(store._ask_by_ids(args, size=size, timeout_s=timeout_s))
         return store.stream.ask(args, size=size, timeout_s=timeout_s)
+
+    async def _ask_here_first(self, args: Any, misplaced: set[str], **how: Any) -> Any:
+        if await if_there(self.stream.ask(requests.GetSpace(space=args.space))) is not None:
+            misplaced.add(args.space)
+        return await self.beside(args.space).ask(args, **how)
 
     async def _ask_by_ids(self, args: Any, **how: Any) -> Any:
         member = "update" if isinstance(args, requests.PostRollbacks) else "id" if hasattr(args, "id") else "before"
@@ -122,7 +146,9 @@ class Member(Store):
         return own_label(self.name, label)
 
     def beside(self, space: str) -> Member:
-        return self if space.startswith(".") or self._fleet is None else self._fleet.home(space)
+        if space.startswith(".") or self._fleet is None or space in (self.misplaced or ()):
+            return self
+        return self._fleet.home(space)
 
     async def fleet(self) -> None:
         """Returns None: prefixes and keys mean those of this cluster."""
@@ -140,6 +166,8 @@ class Fleet:
         self.members = {name: Member(store, self, name, parse_endpoints(urls)) for name, urls in found.clusters.items()}
         self.first = self.members[found.first]
         self.down: dict[str, str] = {}  # clusters that did not answer when all were asked last, with the reason
+        self.ever_down: dict[str, str] = {}  # clusters that any list has lacked
+        self._lacked: dict[str, str] = {}  # those that the last one has lacked
         self._places: dict[int, dict[str, int]] = {}  # `index` of each cluster, by the `index` that a caller has
         self.steps = Steps(self)
         self._following: asyncio.Task[None] | None = None
@@ -189,7 +217,13 @@ class Fleet:
             return await self.first.stream.ask(args, **how)
         merge = _LISTS.get(type(args))
         if merge is not None:
-            return await merge(self, args)
+            found = await merge(self, args)
+            for name, why in self.down.items():
+                if name not in self._lacked:
+                    log.warning("lists lack the spaces of cluster %s, which is down: %s", name, why)
+            self._lacked = dict(self.down)
+            self.ever_down |= self.down
+            return found
         if isinstance(args, OF_AN_UPDATE):
             return await self._ask_update(args, **how)
         if isinstance(args, requests.PostRollbacks):
@@ -208,6 +242,8 @@ class Fleet:
                 raise BadRequest(f"each cluster of the fleet may have its own {args.to}: name one with --cluster")
         if (args.at or "").startswith(UPDATE_MOMENT):
             args = replace(args, at=UNSET, update=str(args.at).removeprefix(UPDATE_MOMENT))
+        elif args.to and args.to.startswith(UPDATE_MOMENT):
+            args = replace(args, to=None, update=args.to.removeprefix(UPDATE_MOMENT))
         # With where, only and so on, each space goes back to its own update of that label.
         if args.update is not UNSET and (str(args.update).isdigit() or not chooses(args)):
             member, update = await self._update_named(args.update)
@@ -404,7 +440,15 @@ class Fleet:
 
     async def _history(self, args: requests.ListHistory) -> list[Happening]:
         found = await self.all(lambda one: history.parts_of(one, args, partial(self._shown, one)))
-        return history.merged(found, self.map.copied)[: args.limit]
+        entries = []
+        if self.first.name in found:
+            entries = (
+                await self.first.stream.ask(requests.ListKeys(prefix=FLEET_KEYS, consistency=args.consistency))
+            ).entries
+        down = {name: self.down.get(name, "") for name in self.members if name not in found}
+        now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        rows = history.troubles(entries, down, now) + history.merged(found, self.map.copied)
+        return sorted(rows, key=attrgetter("at"), reverse=True)[: args.limit]
 
     async def _updates(self, args: requests.ListUpdates) -> list[Update]:
         upto: tuple[str, int] | None = None
@@ -461,34 +505,64 @@ class Fleet:
         if space is None and after is not None:
             raise BadRequest("each cluster of a fleet numbers its own events: name one (--cluster) to begin after one")
         members = list(self.members.values()) if space is None else [self.home(space)]
-        coming = asyncio.Queue[Event | Exception](PLACES_MAX)
 
-        async def feed(member: Member) -> None:
+        async def feed(member: Member) -> AsyncIterator[Event]:
             while True:
                 try:
                     async for event in member.events(space=space, types=types, after=after):
-                        await coming.put(event)
-                except Exception as error:
-                    if not isinstance(error, DOWN) or len(members) == 1:
-                        await coming.put(error)
-                        return
+                        yield event
+                except DOWN as error:
+                    if len(members) == 1:
+                        raise
                     self.down[member.name] = str(error)
 
-        feeds = [asyncio.ensure_future(feed(member)) for member in members]
-        try:
-            while not isinstance(event := await coming.get(), Exception):
+        async with aclosing(_as_they_come(map(feed, members), PLACES_MAX)) as events:
+            async for event in events:
                 yield event
-            raise event
-        finally:
-            for task in feeds:
-                task.cancel()
-            await asyncio.wait(feeds)
+
+    def watch(self, prefix: str) -> AsyncGenerator[SpaceVersion, None]:
+        """Watches each cluster by itself, so that no space counts as deleted because a list lacks its cluster. See
+        `Store.watch`."""
+        return _as_they_come((member.watch(prefix) for member in self.members.values()), 1)
+
+    async def misplaced(self) -> dict[str, SpacesFound]:
+        """Returns by cluster its first spaces that belong in another one. Clients that know no fleets make such."""
+
+        async def look(member: Member) -> SpacesFound:
+            asked = requests.BrowseSpaces(only="misplaced", limit=10, consistency="stale")
+            with suppress(BadRequest, Installing):  # a node of 0.4.0 can't tell, nor one without a state
+                return cast(SpacesFound, await member.stream.ask(asked))
+            return SpacesFound(0, [])
+
+        up = [member for name, member in self.members.items() if name not in self.down]
+        return {name: found for name, found in (await self.all(look, up)).items() if found.count}
 
     def _note(self, places: dict[str, int]) -> int:
         number = max(self._places, default=0) + 1
         self._places[number] = places
         self._places.pop(number - PLACES_MAX, None)
         return number
+
+
+async def _as_they_come(sources: Iterable[AsyncIterator[T]], waiting_max: int) -> AsyncGenerator[T, None]:
+    """Yields the items of endless sources. Raises the first error of any."""
+    coming = asyncio.Queue[T | Exception](waiting_max)
+
+    async def feed(source: AsyncIterator[T]) -> None:
+        try:
+            async for item in source:
+                await coming.put(item)
+        except Exception as error:
+            await coming.put(error)
+
+    feeds = [asyncio.ensure_future(feed(source)) for source in sources]
+    try:
+        while not isinstance(item := await coming.get(), Exception):
+            yield item
+        raise item
+    finally:
+        for task in feeds:
+            task.cancel()
 
 
 async def _head(items: AsyncIterator[Any], many: int) -> list[Any]:

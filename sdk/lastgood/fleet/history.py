@@ -10,11 +10,13 @@ import msgspec
 from msgspec.structs import replace
 
 from lastgood import requests
-from lastgood.answers import Happening, Update
+from lastgood.answers import Happening, KeyEntry, Update
 from lastgood.api.events import NAMED, rollback_text
 from lastgood.api.operation import FLEET_KEYS
 from lastgood.connection.calls import PAGE, listed
+from lastgood.fleet.aside import records_in
 from lastgood.fleet.ids import UNDO, undo_in
+from lastgood.fleet.steps import pending_in
 from lastgood.store import Store
 
 _EVENTS: Final = msgspec.msgpack.Decoder(list[dict[str, Any]]).decode
@@ -52,6 +54,16 @@ async def parts_of(cluster: Store, args: requests.ListHistory, shown: Callable[[
 
     # A rollback below the fleet's own prefix has no spaces: it only gives new epochs after a rollback of keys.
     return [one for one in map(part, rows) if one.facts.get("prefix") != FLEET_KEYS]
+
+
+def troubles(entries: list[KeyEntry], down: dict[str, str], now: str) -> list[Happening]:
+    """Returns entries for what no cluster's history has: clusters that are down, and the steps among the fleet's keys
+    that are pending or were set aside."""
+    rows = [Happening(now, now, "node", f"cluster {name} is down", "trouble", reason=why) for name, why in down.items()]
+    rows += [Happening(now, now, "node", what, "open") for what in pending_in(entries)]
+    return rows + [
+        Happening(one.at, one.at, "node", one.what, "trouble", reason=one.why) for one in records_in(entries).values()
+    ]
 
 
 def merged(found: dict[str, list[Part]], copied: int) -> list[Happening]:

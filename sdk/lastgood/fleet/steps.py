@@ -2,7 +2,8 @@
 
 A client first records the step in the fleet's lock, a key of the first cluster. Then each cluster executes the step as
 one log entry and stores the step's number (DONE), so that a repeat changes nothing. Any client that finds the lock
-unchanged for ABANDONED_S finishes the step and frees the lock. A cluster's pending steps are stored below LATER.
+unchanged for ABANDONED_S finishes the step and frees the lock. A cluster's pending steps are stored below LATER. One
+that it can never do is set aside (`aside.py`).
 
 A fleet update consists of one update in each cluster, and ends by two-phase commit. The first cluster's update decides:
 it has the holder and the deadline. Before it is confirmed, the other clusters must promise to wait (`_vote`). Any
@@ -23,7 +24,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import asynccontextmanager, contextmanager, suppress
 from math import inf
 from random import random
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET, Struct
@@ -34,18 +35,23 @@ from lastgood.answers import Cut, KeyEntry, KeysRolledBack, SpacesRolledBack, Up
 from lastgood.api.operation import FLEET_KEYS, FLEET_STEP
 from lastgood.connection.calls import PAGE, if_there, listed
 from lastgood.errors import (
+    BadRequest,
     Conflict,
+    Forbidden,
     LastgoodError,
     NoAnswer,
     NoLeader,
     NotFound,
     Refused,
     TooLarge,
+    Unauthorized,
     Unavailable,
     UnknownOutcome,
     UpdateInProgress,
+    WrongCluster,
 )
-from lastgood.fleet.ids import UPDATES, whole_of
+from lastgood.fleet.aside import decoded, records_in, set_aside
+from lastgood.fleet.ids import UPDATE_MOMENT, UPDATES, whole_of
 from lastgood.requests import KeyStep
 from lastgood.routes.rules import hash_of
 from lastgood.routes.state import ROUTES, moved_spaces
@@ -68,12 +74,10 @@ LONG_S: Final = 1_800.0
 OPEN: Final = (Unavailable, NoAnswer, NoLeader, UnknownOutcome)
 """Errors after which a cluster may still have to do a step."""
 _FENCE: Final = "fleet-fence"
-_NONE: Final = "no space begins with"
-_NONE_THEN: Final = "there was no space then"
-_NOTHING: Final = re.compile(
-    f"{_NONE}|has what the condition names|were deleted since|of many spaces are known|over spaces below"
+_NOTHING_IN_0_4: Final = re.compile(
+    "no space begins with|has what the condition names|were deleted since|of many spaces are known|over spaces below"
 )
-"""Refusals which say that a cluster has no space that a step is about."""
+"""How nodes of 0.4.0, and the entries of its feature level, say what later ones say by the member `known`."""
 OF_FIRST: Final = (
     requests.ListKeys,
     requests.PostKeys,
@@ -115,6 +119,28 @@ class Step(Struct, omit_defaults=True):
     def request(self) -> Any:
         return msgspec.json.decode(self.args, type=_KINDS[self.kind])
 
+    @property
+    def flaw(self) -> str | None:
+        """Why no cluster can do the step; None if its request is valid."""
+        try:
+            self.request()
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            return str(error)
+        except KeyError:
+            return f"this release knows no step {self.kind!r}"
+        return None
+
+    @property
+    def text(self) -> str:
+        """The step in words."""
+        if self.flaw is not None:
+            return f"step {self.number} ({self.kind})"
+        args = self.request()
+        words = {"keys": "rollback of keys", "open": "update", "extend": "extension of an update"}
+        named = {name: getattr(args, name, None) for name in ("label", "prefix", "where", "only", "update", "to", "at")}
+        told = [words.get(self.kind, self.kind), *(f"{name} {value}" for name, value in named.items() if value)]
+        return f"step {self.number} ({', '.join(told)})"
+
 
 _KINDS: Final[dict[str, type[Any]]] = {
     "rollback": requests.PostRollbacks,
@@ -132,6 +158,18 @@ class OpenUpdate(Struct):
     prefix: str | None = None
     spaces: list[str] | None = None
     keys: str | None = None
+
+
+class Nothing(NamedTuple):
+    """Outcome of a step in a cluster that has no space that the step is about. `why`: in the cluster's words.
+
+    has_spaces: It has spaces with these names, but they never had the moment, or what the condition names.
+    is_told: The answer of a rollback names the cluster.
+    """
+
+    why: str
+    has_spaces: bool = False
+    is_told: bool = False
 
 
 class Taken(Conflict):
@@ -199,16 +237,27 @@ class Steps:
 
     @asynccontextmanager
     async def _lock(self, kind: str, args: Args) -> AsyncIterator[Held]:
-        """Takes the lock. It is freed at the end of the block, unless that failed after the step was decided."""
+        """Takes the lock. It is freed at the end of the block, unless that failed after the step was decided.
+
+        Raises BadRequest for a request that nodes would not take, before anything is written.
+        """
+        step = Step(kind, msgspec.Raw(msgspec.json.encode(args)))
+        if (flaw := step.flaw) is not None:
+            raise BadRequest(flaw)
+        if isinstance(args, requests.CreateSnapshots) and args.spaces and len(set(args.spaces)) < len(args.spaces):
+            raise BadRequest("spaces names one space twice")  # only its own cluster would refuse
         with needing(self._first):
-            held = await self._take(Step(kind, msgspec.Raw(msgspec.json.encode(args))))
+            held = await self._take(step)
         try:
             with held.kept():
                 yield held
-        except BaseException:
+        except BaseException as error:
             if held.step.clusters is None:
                 with suppress(LastgoodError):
                     await held.free()
+            elif kind != "open" and isinstance(error, LastgoodError) and _is_late(error):  # an opening is given up
+                told = f"{held.step.text} is written down, and the next client that reaches the clusters does it"
+                raise UnknownOutcome(f"{told}: {error}") from error
             raise
 
     async def _take(self, step: Step) -> Held:
@@ -226,7 +275,9 @@ class Steps:
 
     async def finish(self, entry: KeyEntry) -> None:
         """Finishes the step of a client that has left the lock."""
-        held = Held(self._first, msgspec.json.decode(entry.value, type=Step), entry.modify_index)
+        if (step := await self._step_in(entry)) is None:
+            return
+        held = Held(self._first, step, entry.modify_index)
         with suppress(Taken):
             if held.step.kind == "open" and held.step.clusters:
                 await held.write()  # or its author could still begin to use the update
@@ -236,6 +287,20 @@ class Steps:
                 await self._keys_then_fence(held)
             else:
                 await held.free(*self._later(held.step, await self._each(held.step, self._do)))
+
+    async def _step_in(self, entry: KeyEntry) -> Step | None:
+        """Returns the step in the lock or in a key below LATER. Sets one aside that nobody can do, and returns None."""
+        step = decoded(entry, Step)
+        if (flaw := "it holds no step" if step is None else step.flaw) is None:
+            return step
+        await self._set_key_aside(entry, f"{entry.key if step is None else step.text} can't be done", flaw)
+        return None
+
+    async def _set_key_aside(self, entry: KeyEntry, what: str, why: object) -> None:
+        name = f"{entry.modify_index}-{entry.key.removeprefix(FLEET_KEYS)[:64].replace('/', '-')}"
+        unchanged = KeyStep("check-index", entry.key, index=entry.modify_index)
+        with suppress(Conflict):  # another client was faster
+            await set_aside(self._first, name, what, why, unchanged, KeyStep("delete", entry.key))
 
     async def _each(self, step: Step, do: Callable[[Member, Step], Awaitable[Any]]) -> dict[str, Any]:
         """Runs `do` for each cluster of the step. Returns the answer or error of each."""
@@ -260,7 +325,7 @@ class Steps:
         args = held.step.request()
         others = self._others
         step = replace(held.step, args=msgspec.Raw(msgspec.json.encode(replace(args, steps=[]))), clusters=others)
-        asked = replace(await self._for(self._first, args), idempotency_key=f"{FLEET_STEP}{step.number}")
+        asked = replace(await self._for(self._first, args) or args, idempotency_key=f"{FLEET_STEP}{step.number}")
         done = await held.free(*(_noted(name, step) for name in others), *also, within=asked)
         return {self._first.name: done, **await self._each_noted(step)}
 
@@ -276,7 +341,8 @@ class Steps:
     async def catch_up(self, member: Member, before: float = inf) -> None:
         """Runs a cluster's pending steps with numbers below `before`, in order."""
         for entry in (await self._first.kv.list(f"{LATER}{member.name}/")).entries:
-            step = msgspec.json.decode(entry.value, type=Step)
+            if (step := await self._step_in(entry)) is None:
+                continue
             if step.number >= before:
                 return
             try:
@@ -284,7 +350,7 @@ class Steps:
             except Refused as error:
                 if _is_late(error):
                     raise
-                # No retry can succeed: the state to go back to is missing.
+                # No retry can succeed, and `_try` has set it aside.
             await self._first.kv.delete(entry.key)
 
     async def _do(self, member: Member, step: Step) -> Any:
@@ -293,7 +359,7 @@ class Steps:
         until = loop.time() + GUARDS_S
         while True:
             known = await member.kv.get(DONE)
-            last, index = (0, 0) if known is None else (int(known.value.split()[0]), known.modify_index)
+            last, index = _last_step(known), 0 if known is None else known.modify_index
             if last >= step.number:
                 return None
             try:
@@ -311,33 +377,73 @@ class Steps:
     async def _try(self, member: Member, step: Step, done: KeyStep) -> Any:
         """Makes one attempt at a step. All clients that make the same attempt use the same idempotency key."""
         args, key = step.request(), f"{FLEET_STEP}{step.number}-{done.index}"
-        if step.kind == "keys":
-            return await _fence(member, step.moved, key, done)
         together = step.kind == "extend" or (step.kind == "rollback" and not chooses(args))
         found: Any = None
         try:
-            asked = replace(await self._for(member, args), idempotency_key=key)
-            found = await member.stream.ask(replace(asked, steps=[done]) if together else asked, timeout_s=LONG_S)
+            if step.kind == "keys":
+                await _fence(member, step.moved, key)
+            elif (part := await self._for(member, args)) is None:
+                found = Nothing(f"no space begins with {args.prefix!r} among these names")
+            else:
+                asked = replace(part, idempotency_key=key)
+                found = await member.stream.ask(replace(asked, steps=[done]) if together else asked, timeout_s=LONG_S)
         except Refused as error:
             if _is_late(error) or "failed" in error.extra:
                 raise
-            if step.kind == "extend":  # the first cluster has done it, so only going back is the same in all
-                with suppress(Conflict, NotFound):
-                    await self._first.own.abort(args.id, f"cluster {member.name}: {error}"[:1_000])
-            found = error
+            found = await self._nothing_for(member, args, error) or error
+        if isinstance(found, Refused):
+            await self._note_refusal(member, step, found)
         if step.kind == "rollback" and not getattr(found, "undo", None):
             # An empty snapshot with the undo's label: a cluster that lacks the label has lost it.
             empty = requests.CreateSnapshots(prefix=FLEET_KEYS, label=_undo(step)[1:], idempotency_key=f"{key}-none")
             await member.stream.ask(empty)
-        if not together or isinstance(found, Refused):
+        if not together or isinstance(found, Refused | Nothing):
             with suppress(Conflict):  # another client was faster
                 await member.kv.txn([done])
         if isinstance(found, Refused):
             raise found
         return found
 
+    async def _note_refusal(self, member: Member, step: Step, error: Refused) -> None:
+        """Deals with a cluster's final refusal of a decided step. That comes before DONE, after which nobody asks."""
+        if step.kind == "extend":  # the first cluster has done it, so only going back is the same in all
+            with suppress(Conflict, NotFound):
+                await self._first.own.abort(step.request().id, f"cluster {member.name}: {error}"[:1_000])
+        elif step.kind == "snapshot" and isinstance(error, BadRequest):
+            return  # all clusters refuse it
+        elif _last_step(await member.kv.get(DONE)) < step.number:  # or another client has done it meanwhile
+            what = f"cluster {member.name} did not do {step.text}"
+            await set_aside(self._first, f"{step.number}-{member.name}", what, error.detail)
+
+    async def _nothing_for(self, member: Member, args: Any, error: Refused) -> Nothing | None:
+        """Finds out whether a refusal only says that the cluster has no space that a step is about."""
+        if not isinstance(error, NotFound):
+            return None
+        if isinstance(args, requests.CreateSnapshots):
+            return None if args.prefix is None else Nothing(error.detail)
+        if not isinstance(args, requests.PostRollbacks) or args.fence is not None:
+            return None
+        if not error.extra.get("known", _NOTHING_IN_0_4.search(error.detail)):
+            return None
+        moment = args.to or args.at or ""
+        of_update = args.update is not UNSET or moment.startswith(UPDATE_MOMENT)
+        if args.names is not UNSET:
+            there = await asyncio.gather(*map(if_there, map(member.space_info, self._here(member, args.names))))
+            if None in there:
+                return None
+        elif args.prefix is None:  # a label of the fleet is in all clusters, also in those without spaces
+            return Nothing(error.detail) if of_update or chooses(args) else None
+        elif not await member.stream.ask(requests.ListSpaces(prefix=args.prefix, limit=1)):
+            return Nothing(error.detail)
+        if chooses(args):  # spaces that never had the label or update stay, and one cluster would name them too
+            return Nothing(error.detail, has_spaces=True, is_told=of_update or moment.startswith("@"))
+        # The label of updates over named spaces means only the spaces that had one.
+        is_label = of_update and not isinstance(args.update, int)
+        return Nothing(error.detail, has_spaces=True, is_told="known" not in error.extra) if is_label else None
+
     async def _for(self, member: Member, args: Any) -> Any:
-        """Returns the part of a request that concerns one cluster. Raises NotFound if there is none."""
+        """Returns the part of a request that concerns one cluster, None if there is none. Raises NotFound if the
+        cluster has forgotten its part of an update."""
         if isinstance(args, requests.ExtendUpdate):
             args = replace(args, spaces=self._here(member, args.spaces))
             if member is self._first:
@@ -348,8 +454,9 @@ class Steps:
         names = args.names if isinstance(args, requests.PostRollbacks) else args.spaces
         if names is None or names is UNSET:
             return replace(args)
-        if not (here := self._here(member, names)):
-            raise NotFound(f"{_NONE} these names")
+        here = self._here(member, names)
+        if not any(name.startswith(args.prefix or "") for name in here):
+            return None
         return replace(args, **{"names" if isinstance(args, requests.PostRollbacks) else "spaces": here})
 
     def _here(self, member: Member, names: list[str] | None) -> list[str]:
@@ -368,18 +475,19 @@ class Steps:
             why = "; ".join(f"cluster {name} is down: {self._fleet.down.get(name)}" for name in down)
             raise Unavailable(f"{why}. Nothing has happened; --cluster does it in one cluster")
         if prefix is not None and not any(answered.values()):
-            raise NotFound(f"{_NONE} {prefix!r}")
+            raise NotFound(f"no space begins with {prefix!r}")
 
     # ------------------------------------------------------------ rollbacks and snapshots
 
     async def rollback(self, args: requests.PostRollbacks) -> SpacesRolledBack:
         if args.dry_run:
-            return _sum_up((await self._look(args))[0])
+            return _sum_up(*await self._look(args))
         async with self._lock("rollback", args) as held:
-            looked, down = await self._look(args)
+            looked, missing = await self._look(args)
+            down = missing.keys() & self._fleet.down.keys()
             if chooses(args) and not down and not any(one.changed for one in looked.values()):
                 await held.free()
-                return replace(_sum_up(looked), dry_run=False)
+                return replace(_sum_up(looked, missing), dry_run=False)
             if args.steps:
                 found = await self._first_then_others(held)
             else:
@@ -390,36 +498,51 @@ class Steps:
         for name, one in found.items():
             if isinstance(one, SpacesRolledBack):
                 looked[name] = one  # for the others, which another client may have asked, the dry run's numbers stay
+                missing.pop(name, None)
             elif isinstance(one, LastgoodError) and _is_late(one):
-                self._fleet.down[name] = f"it goes back as soon as it can ({one})"
+                missing[name] = self._fleet.down[name] = f"it goes back as soon as it can ({one})"
             elif isinstance(one, Refused):
-                if not _NOTHING.search(one.detail):
-                    raise _named(name, one, f". The others went back; `lastgood rollback {_undo(held.step)}` undoes it")
-            elif one is not None:
+                raise _named(name, one, f". The others went back; `lastgood rollback {_undo(held.step)}` undoes it")
+            elif isinstance(one, BaseException):
                 raise one
-        return replace(_sum_up(looked), undo=_undo(held.step), dry_run=False)
+            elif one is not None and one.is_told:
+                missing[name] = one.why
+        return replace(_sum_up(looked, missing), undo=_undo(held.step), dry_run=False)
 
-    async def _look(self, args: requests.PostRollbacks) -> tuple[dict[str, SpacesRolledBack], list[str]]:
-        """Runs a dry run in each cluster. Returns the results, and the names of the clusters that are down. Raises any
-        cluster's refusal; nothing has changed then."""
-        nothing: dict[str, Refused] = {}
+    async def _look(self, args: requests.PostRollbacks) -> tuple[dict[str, SpacesRolledBack], dict[str, str]]:
+        """Runs a dry run in each cluster. Returns the results, and the clusters whose spaces they lack, with the
+        reason. Raises any cluster's refusal; nothing has changed then."""
+        nothing: dict[str, Nothing] = {}
 
-        async def look(member: Member, key: str | None = None) -> Any:
+        async def dry_run(member: Member) -> SpacesRolledBack | None:
+            if chooses(args) and args.prefix is None and args.names is UNSET and args.to is not None:
+                await member.stream.ask(requests.PostRollbacks(to=args.to, dry_run=True))  # has it lost the label?
+            if (part := await self._for(member, args)) is None:
+                nothing[member.name] = Nothing(f"no space begins with {args.prefix!r} among these names")
+                return None
+            asked = replace(part, dry_run=True, steps=[], idempotency_key=None)
+            found: SpacesRolledBack | None = None
+            try:
+                found = await self._fleet.ask_one(member, replace(asked), timeout_s=LONG_S)
+            except NotFound as error:
+                if not chooses(args):  # as part of a step, a rollback to a time may delete all spaces of a cluster
+                    as_step = replace(asked, idempotency_key=FLEET_STEP)
+                    found = await if_there(self._fleet.ask_one(member, as_step, timeout_s=LONG_S))
+                if found is not None:
+                    nothing[member.name] = Nothing(error.detail, has_spaces=True)
+                elif (none := await self._nothing_for(member, args, error)) is not None:
+                    nothing[member.name] = none
+                else:
+                    raise
+            return found
+
+        async def look(member: Member) -> Any:
             await self.catch_up(member)
             try:
-                if chooses(args) and args.prefix is None and args.names is UNSET and args.to is not None:
-                    await member.stream.ask(requests.PostRollbacks(to=args.to, dry_run=True))  # has it lost the label?
-                asked = replace(await self._for(member, args), dry_run=True, steps=[], idempotency_key=key)
-                return await self._fleet.ask_one(member, asked, timeout_s=LONG_S)
+                return await dry_run(member)
             except Refused as error:
                 if isinstance(error, OPEN):
                     raise
-                if _NONE_THEN in error.detail:
-                    nothing[member.name] = error
-                    return await look(member, FLEET_STEP)
-                if args.fence is None and _NOTHING.search(error.detail):
-                    nothing[member.name] = error
-                    return None
                 return _named(member.name, error)
 
         answered = await self._fleet.all(look)
@@ -427,12 +550,11 @@ class Steps:
             if isinstance(error, Refused):
                 raise error
         if nothing.keys() == answered.keys():
-            why = min((one.detail for one in nothing.values()), key=lambda detail: _NONE in detail)
-            raise self._fleet.not_found(
-                re.sub("^none of [0-9]+ spaces", "no space", why)
-            )  # the number is that of one cluster
-        found = {name: one for name, one in answered.items() if one is not None}
-        return found, [name for name in self._fleet.members if name not in answered]
+            why = max(nothing.values(), key=lambda one: one.has_spaces).why
+            raise self._fleet.not_found(re.sub("^none of [0-9]+ spaces", "no space", why))  # that counts one cluster's
+        missing = {name: one.why for name, one in sorted(nothing.items()) if one.is_told}
+        missing |= {name: f"it is down ({self._fleet.down[name]})" for name in self._fleet.members.keys() - answered}
+        return {name: one for name, one in answered.items() if one is not None}, missing
 
     async def roll_back_keys(self, args: requests.PostKeysRollback) -> KeysRolledBack:
         """Rolls back keys that routes may be among. Spaces that move with them get new epochs in all clusters."""
@@ -494,15 +616,16 @@ class Steps:
             await self._need_all(args.spaces, args.prefix)
             await held.write(clusters=list(self._fleet.members))
             found = await self._each(held.step, self._do)
-            found = {name: one for name, one in found.items() if _NONE not in getattr(one, "detail", "")}
+            found = {name: one for name, one in found.items() if not isinstance(one, Nothing)}
             with suppress(Taken):
                 await held.free(*self._later(held.step, found))
-        for error in found.values():
-            if isinstance(error, BaseException) and not _is_late(error):
-                raise error
+        for name, error in found.items():
+            if isinstance(error, Refused) and not _is_late(error):
+                raise error if isinstance(error, BadRequest) else _named(name, error)
         cuts = [one for one in found.values() if isinstance(one, Cut)]
         if len(cuts) < len(found) or not cuts:
-            raise UnknownOutcome("not all clusters have answered; other clients take the snapshots there")
+            late = ", ".join(name for name, one in found.items() if not isinstance(one, Cut)) or "none"
+            raise UnknownOutcome(f"no answer of cluster {late}; other clients take the snapshots there")
         if any(cut.spaces for cut in cuts):
             count = sum(cut.spaces or len(cut.snapshots) for cut in cuts)
             return replace(cuts[0], index=held.step.number, snapshots=[], spaces=count)
@@ -516,7 +639,7 @@ class Steps:
             args = replace(args, holder=UpdateHolder(self._first.holder, args.holder.lost_s))
         for other in await self.records() if args.keys else ():  # also while a cluster is down: it can be aborted then
             own = other.ids[self._first.name]
-            if other.keys == args.keys and (await self._first.own.get(own)).state == "open":
+            if other.keys == args.keys and (update := await self._deciding(other)) and update.state == "open":
                 raise UpdateInProgress(f"update {own} is open over the keys below {args.keys!r}", extra={"update": own})
         async with self._lock("open", args) as held:
             await self._need_all(args.spaces, args.prefix)
@@ -594,7 +717,7 @@ class Steps:
         if (record := await self.record(update)) is not None:
             return await member.own.get(record.ids[member.name])
         if (found := await newest(member, lambda one: whole_of(one.keys) == update)) is None:
-            raise NotFound(f"there is no part of update {update}, or it ended long ago")
+            raise NotFound(f"there is no part of update {update}, or it ended long ago", extra={"known": False})
         return found
 
     async def parts(self, first: Update) -> dict[str, Update]:
@@ -647,12 +770,31 @@ class Steps:
     async def record(self, update: int) -> OpenUpdate | None:
         """Returns the ids of an update that is open in several clusters, by its id in the first one."""
         entry = await self._first.kv.get(f"{UPDATES}{update}")
-        return None if entry is None else msgspec.json.decode(entry.value, type=OpenUpdate)
+        return None if entry is None else self._record_in(entry)
 
     async def records(self) -> list[OpenUpdate]:
         """Returns all updates that are open in several clusters."""
         entries = (await self._first.kv.list(UPDATES)).entries
-        return [msgspec.json.decode(entry.value, type=OpenUpdate) for entry in entries]
+        return [record for record in map(self._record_in, entries) if record is not None]
+
+    def _record_in(self, entry: KeyEntry) -> OpenUpdate | None:
+        record = decoded(entry, OpenUpdate)
+        return record if record is not None and record.ids.keys() == self._fleet.members.keys() else None
+
+    async def _deciding(self, record: OpenUpdate | None) -> Update | None:
+        """Returns the first cluster's update of a record, None if that cluster has forgotten it."""
+        return None if record is None else await if_there(self._first.own.get(record.ids[self._first.name]))
+
+    async def _follow_update(self, entry: KeyEntry) -> None:
+        """Tells the clusters how the update in a key below UPDATES has ended. If that is lost, sets the key aside."""
+        if (record := self._record_in(entry)) is None:
+            await self._set_key_aside(entry, f"{entry.key} can't be done", "it holds no update")
+        elif (update := await self._deciding(record)) is None:
+            what = f"not all clusters were told how update {record.ids[self._first.name]} has ended"
+            why = f"cluster {self._first.name} has forgotten it; `lastgood update list` shows the parts that are open"
+            await self._set_key_aside(entry, what, why)
+        elif update.state != "open":
+            await self.tell(record, update)
 
     async def end(self, args: requests.ConfirmUpdate | requests.AbortUpdate) -> Update:
         """Confirms or aborts an update in all clusters. Raises Conflict if it has ended the other way."""
@@ -701,8 +843,17 @@ class Steps:
 
         others = {name: update for name, update in record.ids.items() if name != self._first.name}
         found = await asyncio.gather(*(end(*one) for one in others.items()), return_exceptions=True)
-        if not any(map(_is_late, found)):
-            await self._first.kv.delete(f"{UPDATES}{record.ids[self._first.name]}")
+        whole = record.ids[self._first.name]
+        with suppress(*OPEN):  # the update has ended all the same, and the next client does the rest
+            for name, one in zip(others, found, strict=True):
+                if _is_late(one):
+                    self._fleet.down[name] = f"update {whole} ends there as soon as it can ({one})"
+                elif not isinstance(one, Update) or (one.state == "confirmed") != (ended.state == "confirmed"):
+                    what = f"update {whole} is {ended.state}, but cluster {name} did not follow"
+                    why = f"it is {one.state} there" if isinstance(one, Update) else one
+                    await set_aside(self._first, f"update-{whole}-{name}", what, why)
+            if not any(map(_is_late, found)):
+                await self._first.kv.delete(f"{UPDATES}{whole}")
         return {name: one for name, one in zip(others, found, strict=True) if isinstance(one, Update)}
 
     async def settle(self, space: str) -> None:
@@ -711,7 +862,8 @@ class Steps:
             below = record.prefix is not None and space.startswith(record.prefix)
             if not below and space not in (record.spaces or ()):
                 continue
-            update = await self._first.own.get(record.ids[self._first.name])
+            if (update := await self._deciding(record)) is None:
+                continue
             asked = requests.ListSpaces(prefix=record.prefix, limit=1)
             if update.state == "open" and record.prefix is not None and (there := await self._first.stream.ask(asked)):
                 await self._first.stream.ask(requests.GetSpace(space=there[0].name, holder=self._first.holder))
@@ -722,40 +874,42 @@ class Steps:
     async def settle_route(self, member: Member, keys: str) -> None:
         """Brings a cluster's spaces up to date with the first cluster's changes of the route with these keys."""
         for entry in (await self._first.kv.list(FLEET_KEYS)).entries:
-            if entry.key == LOCK and member is not self._first and msgspec.json.decode(entry.value, type=Step).moved:
+            if entry.key == LOCK and member is not self._first and (step := decoded(entry, Step)) and step.moved:
                 await self.finish(entry)
                 await self.settle_route(member, keys)
             elif entry.key.startswith(f"{LATER}{member.name}/"):
                 await self.catch_up(member)
-            elif entry.key.startswith(UPDATES):
-                record = msgspec.json.decode(entry.value, type=OpenUpdate)
-                if record.keys == keys:
-                    update = await self._first.own.get(record.ids[self._first.name])
-                    if update.state in ("aborted", "expired"):
-                        await member.own.abort(record.ids[member.name], update.reason)
+            elif entry.key.startswith(UPDATES) and (record := self._record_in(entry)) and record.keys == keys:
+                update = await self._deciding(record)
+                if update is not None and update.state in ("aborted", "expired"):
+                    await member.own.abort(record.ids[member.name], update.reason)
 
     # ------------------------------------------------------------ steps of others
 
     async def open_steps(self) -> list[str]:
-        """Describes the unfinished steps. If all clusters are up, first gives `follow` some time to finish them."""
+        """Describes the unfinished steps, and those that were set aside. If all clusters are up, first gives `follow`
+        some time to finish them."""
         for _ in range(50):
-            work, updates = [], []
-            for entry in (await self._first.kv.list(FLEET_KEYS)).entries:
+            entries = (await self._first.kv.list(FLEET_KEYS)).entries
+            work, updates = pending_in(entries), list[str]()
+            for entry in entries:
                 if entry.key == LOCK:
-                    work.append(f"a step is under way: {msgspec.json.decode(entry.value, type=Step).kind}")
-                elif entry.key.startswith(LATER):
-                    step = msgspec.json.decode(entry.value, type=Step)
-                    work.append(f"cluster {entry.key[len(LATER)]} still has to do step {step.number}: {step.kind}")
+                    work.append(f"a step is under way: {getattr(decoded(entry, Step), 'kind', 'unknown')}")
                 elif entry.key.startswith(UPDATES):
-                    update = await self._first.own.get(int(entry.key.removeprefix(UPDATES)))
-                    if update.state == "open":
+                    if (update := await self._deciding(self._record_in(entry))) is None:
+                        work.append(f"how {entry.key} has ended is not known")
+                    elif update.state == "open":
                         updates.append(f"update {update.id} is open over all clusters")
                     else:
                         work.append(f"update {update.id} is {update.state}, which not all clusters know yet")
             if not work or self._fleet.down:
                 break
             await asyncio.sleep(0.1)
-        return work + updates
+        aside = [
+            f"{one.what}: {one.why}. When that is dealt with: lastgood kv delete {key}"
+            for key, one in records_in(entries).items()
+        ]
+        return work + updates + aside
 
     async def follow(self) -> None:
         """Finishes the steps of dead clients, for as long as this client is open."""
@@ -764,7 +918,7 @@ class Steps:
             try:
                 found = await self._first.kv.list(FLEET_KEYS, index=index, wait=300 if index else None)
                 index = found.index
-                work = [entry for entry in found.entries if entry.key.startswith((LOCK, LATER, UPDATES))]
+                work = [one for one in found.entries if one.key == LOCK or one.key.startswith((LATER, UPDATES))]
                 for entry in work:
                     if entry.key == LOCK:
                         if seen[0] != entry.modify_index:
@@ -772,12 +926,11 @@ class Steps:
                         elif loop.time() - seen[1] > ABANDONED_S:
                             await self.finish(entry)
                     elif entry.key.startswith(UPDATES):
-                        record = msgspec.json.decode(entry.value, type=OpenUpdate)
-                        update = await self._first.own.get(record.ids[self._first.name])
-                        if update.state != "open":
-                            await self.tell(record, update)
-                for name in {entry.key.removeprefix(LATER).partition("/")[0] for entry in work if LATER in entry.key}:
-                    await self.catch_up(self._fleet.members[name])
+                        await self._follow_update(entry)
+                for name, member in self._fleet.members.items():
+                    if any(entry.key.startswith(f"{LATER}{name}/") for entry in work):
+                        with suppress(LastgoodError):  # one that is down must not hold up the others
+                            await self.catch_up(member)
                 index = None if work else index  # a dead client changes no key
             except LastgoodError:
                 index = None
@@ -794,7 +947,7 @@ def needing(member: Member) -> Iterator[None]:
         raise Unavailable(f"cluster {member.name} is down: {error}") from None
 
 
-async def _fence(member: Member, prefixes: Iterable[str], key: str, done: KeyStep) -> None:
+async def _fence(member: Member, prefixes: Iterable[str], key: str) -> None:
     """Gives new epochs to a cluster's spaces below these prefixes, by a rollback to a snapshot of no spaces."""
     await member.stream.ask(requests.CreateSnapshots(prefix=FLEET_KEYS, label=_FENCE, idempotency_key=f"{key}-none"))
     for number, prefix in enumerate(prefixes):
@@ -802,14 +955,25 @@ async def _fence(member: Member, prefixes: Iterable[str], key: str, done: KeySte
             prefix=FLEET_KEYS, to=f"@{_FENCE}", fence=prefix, idempotency_key=f"{key}-{number}"
         )
         await member.stream.ask(asked)
-    with suppress(Conflict):  # another client was faster
-        await member.kv.txn([done])
+
+
+def _last_step(done: KeyEntry | None) -> int:
+    """Returns the number of the last step that a cluster has done, from its key DONE."""
+    return 0 if done is None else int(done.value.split()[0])
+
+
+def pending_in(entries: Iterable[KeyEntry]) -> list[str]:
+    """Describes the steps among these keys that a cluster still has to do."""
+    found = [
+        (one.key[len(LATER) :].partition("/")[0], decoded(one, Step)) for one in entries if one.key.startswith(LATER)
+    ]
+    return [f"cluster {name} still has to do {step.text}" for name, step in found if step is not None]
 
 
 def _is_late(found: Any) -> bool:
-    """Tells whether a cluster still has to do a step: it did not answer, or can't do it yet."""
+    """Tells whether a cluster still has to do a step: it did not answer, can't do it yet, or not for this client."""
     if isinstance(found, Refused):
-        return found.retryable or isinstance(found, UpdateInProgress)
+        return found.retryable or isinstance(found, UpdateInProgress | Unauthorized | Forbidden | WrongCluster)
     return isinstance(found, BaseException)
 
 
@@ -869,7 +1033,7 @@ def joined(first: Update, parts: Iterable[Update]) -> Update:
     return replace(first, space=None, snapshot=None, rollback=None, notice=notice, **sums)
 
 
-def _sum_up(found: dict[str, SpacesRolledBack]) -> SpacesRolledBack:
+def _sum_up(found: dict[str, SpacesRolledBack], missing: dict[str, str]) -> SpacesRolledBack:
     """Returns one answer for all clusters."""
     parts = list(found.values())
     sums: dict[str, Any] = {}
@@ -884,4 +1048,4 @@ def _sum_up(found: dict[str, SpacesRolledBack]) -> SpacesRolledBack:
     if sums["without"]:
         sums["without"].sort(key=lambda told: told.partition(":")[0])
     times = [one.took_ms for one in parts if one.took_ms is not None]
-    return replace(parts[0], took_ms=max(times, default=None), **sums)
+    return replace(parts[0], took_ms=max(times, default=None), missing=dict(sorted(missing.items())) or UNSET, **sums)

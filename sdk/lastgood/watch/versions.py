@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
 from lastgood.api.spaces import SpacesWatched, SpaceVersion, WatchSpaces
@@ -38,6 +39,8 @@ async def watch(store: Store, space: str | None, prefix: str | None) -> AsyncGen
     index: int | None = None
     while True:
         try:
+            if space is None and (fleet := await store.fleet()) is not None:
+                break
             found = await watched(store, space, prefix, index, None)
             changed = found.spaces
             if changed is None:  # the node can't say which: list all, as new as the answer
@@ -58,4 +61,7 @@ async def watch(store: Store, space: str | None, prefix: str | None) -> AsyncGen
             known[one.name] = one
             if one.state == "deleted" and space is None:
                 del known[one.name]
+            yield one
+    async with aclosing(fleet.watch(prefix or "")) as versions:
+        async for one in versions:
             yield one

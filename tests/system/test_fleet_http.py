@@ -1,0 +1,347 @@
+"""Plain HTTP at the nodes of a fleet: each request is served as by one cluster, redirected, or refused."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection, HTTPResponse
+from itertools import count
+
+import pytest
+from click.testing import CliRunner
+
+import lastgood
+from lastgood import requests
+from lastgood.api import OPERATIONS
+from lastgood.fleet import new_map
+from lastgood_server.tools.cli.edge import Job, Link
+from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.local import LocalCluster
+from tests.system.contract_client import Client, Reply, b64
+
+pytestmark = pytest.mark.cluster
+HOME = new_map({"a": "7801", "b": "7802"}).home
+NUMBERS = count()
+MISSING = "lastgood-missing-clusters"
+
+
+def run(*words: str) -> str:
+    done = CliRunner().invoke(cli, words)
+    assert done.exit_code == 0, done.output
+    return done.output
+
+
+class FleetClient(Client):
+    def check(self, method: str, target: str, reply: Reply) -> None:
+        if reply.status not in (307, 421):  # OpenAPI tells of these once, for all operations
+            super().check(method, target, reply)
+
+
+class Fleet:
+    """Two clusters. `b` has two nodes, which are asked in turn, so that one passes changes on."""
+
+    def __init__(self, clusters: dict[str, LocalCluster]) -> None:
+        self.urls = {name: cluster.endpoints for name, cluster in clusters.items()}
+        self._clients = {
+            name: FleetClient(dict(zip(one.ids, one.endpoints, strict=True))) for name, one in clusters.items()
+        }
+
+    def ask(self, at: str, method: str, target: str, body: object = None, **headers: str) -> Reply:
+        """The answer of one cluster."""
+        return self._clients[at].ask(method, target, body, **headers)
+
+    def good(self, at: str, method: str, target: str, body: object = None, **headers: str):
+        """The body of a request that must succeed, after one redirect at most."""
+        reply = self.ask(at, method, target, body, **headers)
+        if reply.status == 307:
+            reply = self.ask(self.behind(reply, target), method, target, body, **headers)
+        assert reply.status < 300, reply
+        return reply.body
+
+    def behind(self, redirect: Reply, target: str) -> str:
+        """The cluster that a redirect leads to."""
+        (name,) = (
+            name for name, urls in self.urls.items() if redirect.headers["location"].removesuffix(target) in urls
+        )
+        return name
+
+    def room(self, home: str) -> str:
+        """A new space with a state and the snapshot `@v1`."""
+        name = name_in(home)
+        self.good(home, "PUT", f"/v1/spaces/{name}")
+        self.good(home, "PUT", f"/v1/spaces/{name}/state", {"gold": 17})
+        self.good(home, "POST", f"/v1/spaces/{name}/snapshots", {"label": "v1"})
+        return name
+
+
+def name_in(home: str) -> str:
+    return next(name for number in NUMBERS if HOME(name := f"room-{number}") == home)
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    root = tmp_path_factory.mktemp("fleet")
+    with ExitStack() as stack:  # one after the other: ports count as free until their node runs
+        clusters = {
+            name: stack.enter_context(LocalCluster.create(root / name, nodes=nodes).up())
+            for name, nodes in (("a", 1), ("b", 2))
+        }
+        run("fleet", "create", *(f"{name}={cluster.endpoints[-1]}" for name, cluster in clusters.items()))
+        yield Fleet(clusters)
+
+
+OPEN = {"label": "v2", "deadline_s": 600, "holder": {"id": "h", "lost_s": 600}}
+TOLD = {"purpose": "send", "direction": "out", "total_bytes": 9, "done_bytes": 4}
+SET = {"steps": [{"verb": "set", "key": "motd", "value": b64(b"1")}]}
+
+# For each operation what a fleet does with it, and the query or the body of a request. {space} is in cluster b.
+# Served by the cluster of the space or update; others redirect.
+OF_HOME = {
+    **dict.fromkeys(("putSpace", "getSpace", "deleteSpace", "restoreSpace", "takeOver", "getData", "getReach")),
+    **dict.fromkeys(("getPages", "getWal", "listVersions", "getState", "createSnapshot", "listSnapshots")),
+    **dict.fromkeys(("getSnapshot", "deleteSnapshot", "pinSnapshot", "unpinSnapshot", "getSnapshotData")),
+    **dict.fromkeys(("getDigests", "diffSnapshots", "listSpaceUpdates", "getUpdate", "listUpdateSpaces")),
+    **dict.fromkeys(("getSpaceUpdate", "holdUpdate", "holdSpaceUpdate", "confirmUpdate", "confirmSpaceUpdate")),
+    **dict.fromkeys(("abortUpdate", "abortSpaceUpdate")),
+    "patchSpace": {"policy": {"labelled": 9}},
+    "putData": ("offset=0", b"x"),
+    "postTx": {"size": 1},
+    "takeTurn": {"holder": "h", "wait_s": 0},
+    "getMoment": "at=lvc:1",
+    "putState": {"gold": 18},
+    "diffState": "from=lvc:1",
+    "logState": "path=/gold",
+    "postSql": {"query": "select 1"},
+    "readPages": "ranges=0",
+    "postRollback": {"to": "@v1"},
+    "postAdopt": {"from": {"space": "{other}", "snapshot": "@v1"}},
+    "openUpdate": OPEN,
+    "extendUpdate": {"deadline_s": 900},
+    "watchSpaces": "space={space}",
+    "getEvents": "space={space}",
+    "createSnapshots": {"spaces": ["{space}"]},
+    "openUpdates": {"spaces": ["{space}"], **OPEN},
+    "postRollbacks": {"names": ["{space}"], "to": "@v1"},
+}
+# Served by the first cluster; others redirect.
+OF_FIRST = {
+    **dict.fromkeys(("getKv", "deleteKv", "getRoute")),
+    "listKeys": "prefix=m",
+    "postKeys": SET,
+    "listKeyChanges": "prefix=m",
+    "postKeysRollback": {"prefix": "motd", "index": 1},
+    "putKv": b"1",
+    "putTxn": b'[{"KV": {"Verb": "get-or-empty", "Key": "a"}}]',
+}
+# Served by each cluster, which says that the others are missing.
+PARTIAL = {
+    **dict.fromkeys(("listSpaces", "browseSpaces", "listDeletedSpaces", "listUpdates", "listHistory", "getEvents")),
+    "watchSpaces": "prefix=room-",
+}
+# Refused by each cluster, with this command.
+REFUSED = {
+    "createSnapshots": ({"prefix": "room-", "label": "v3"}, "snapshot create --prefix room- --label v3"),
+    "openUpdates": (
+        {"prefix": "r", "label": "v", "deadline_s": 9.5},
+        "update open --prefix r --label v --deadline-s 9.5",
+    ),
+    "postRollbacks": ({"prefix": "room-", "where": "gold < 0"}, "rollback --prefix room- --where 'gold < 0'"),
+    "getChanges": ("prefix=room-&since=1m%20ago", "changed --prefix room- --since '1m ago'"),
+}
+# About the node or the cluster that was asked: the status is that of a cluster without a fleet.
+OF_ITSELF = {
+    **dict.fromkeys(("getLivez", "getReadyz", "getMetrics", "getOpenapi", "getToken", "getCluster"), (None, 200)),
+    **dict.fromkeys(("getTime", "getLeader", "listSamples", "listTransfers", "getVerify"), (None, 200)),
+    **dict.fromkeys(("getMember", "safeToRestart", "removeMember", "deleteCopy"), (None, 404)),
+    "addMember": ({"id": "n1", "raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}, 409),
+    "updateMember": ({"raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}, 404),
+    "moveLeader": ({"id": "none"}, 404),
+    "postSession": (None, 201),
+    "postVerify": (None, 202),
+    "tellTransfer": (TOLD, 200),
+    "stream": (None, 400),  # without an upgrade
+}
+
+
+def request_of(op: str, given: object, **values: object) -> tuple[str, str, object]:
+    """Method, target and body."""
+    operation = next(one for one in OPERATIONS if one.id == op)
+    query, body = given if isinstance(given, tuple) else (given, None) if isinstance(given, str) else ("", given)
+    values = {"snapshot": "@v1", "a": "@v1", "b": "live", "key": "motd", "service": "shop", "id": "none"} | values
+
+    def filled(text: str) -> str:
+        return re.sub(r"{(\w+)}", lambda found: str(values[found[1]]), text)
+
+    body = json.loads(filled(json.dumps(body))) if isinstance(body, dict) else body
+    return operation.method, filled(f"{operation.path}?{query}".removesuffix("?")), body
+
+
+def test_every_operation_is_decided():
+    """For a new one, decide in cluster/api/fleet.py, and add it to a table above."""
+    assert {*OF_HOME, *OF_FIRST, *PARTIAL, *REFUSED, *OF_ITSELF} == {operation.id for operation in OPERATIONS}
+
+
+@pytest.mark.parametrize("op", OF_HOME)
+def test_a_request_for_a_space_is_redirected_to_its_cluster(fleet, op):
+    values = {"space": (space := fleet.room("b"))}
+    if op == "postAdopt":
+        values["other"] = fleet.room("b")
+    elif op == "postSql":
+        fleet.good("b", "POST", f"/v1/spaces/{space}/tx", {"size": 0})
+    elif op == "restoreSpace":
+        fleet.good("b", "DELETE", f"/v1/spaces/{space}")
+    elif "Update" in op and not op.startswith("open"):
+        values["id"] = fleet.good("a", "POST", f"/v1/spaces/{space}/updates", OPEN)["id"]
+    method, target, body = request_of(op, OF_HOME[op], **values)
+    assert fleet.behind(redirect := fleet.ask("a", method, target, body), target) == "b" and redirect.status == 307
+    reply = fleet.ask("b", method, target, body)
+    assert reply.status < 300 and MISSING not in reply.headers, reply
+
+
+@pytest.mark.parametrize("op", OF_FIRST)
+def test_a_request_for_keys_is_redirected_to_the_first_cluster(fleet, op):
+    fleet.good("a", "POST", "/v1/keys", SET)
+    if op == "getRoute":
+        with lastgood.sync.connect(fleet.urls["a"]) as store:
+            store.routes.start("shop", "v1")
+    method, target, body = request_of(op, OF_FIRST[op])
+    assert fleet.behind(redirect := fleet.ask("b", method, target, body), target) == "a" and redirect.status == 307
+    assert fleet.ask("a", method, target, body).status == 200
+
+
+@pytest.mark.parametrize("op", PARTIAL)
+def test_a_list_says_which_cluster_it_lacks(fleet, op):
+    for at, other in ("ab", "ba"):
+        reply = fleet.ask(at, *request_of(op, PARTIAL[op]))
+        name, _, url = reply.headers[MISSING].partition("=")
+        assert (reply.status, name) == (200, other) and url in fleet.urls[other]
+
+
+@pytest.mark.parametrize("op", REFUSED)
+def test_a_request_over_many_spaces_is_refused_with_its_command(fleet, op):
+    given, command = REFUSED[op]
+    for at in "ab":
+        reply = fleet.ask(at, *request_of(op, given))
+        assert reply.code == "bad_request" and f"`lastgood {command}`" in reply.body["detail"]
+
+
+@pytest.mark.parametrize("op", OF_ITSELF)
+def test_a_request_about_the_cluster_stays_there(fleet, op):
+    given, status = OF_ITSELF[op]
+    for at in "ab":
+        method, target, body = request_of(op, given, space="room-none")
+        reply = fleet.ask(at, method, target, body)
+        assert reply.status == status and MISSING not in reply.headers, reply
+
+
+def test_a_request_may_mean_one_cluster(fleet):
+    rooms = {home: fleet.room(home) for home in "ab"}
+    cut = fleet.good("a", "POST", "/v1/snapshots", {"prefix": "room-", "label": "b-alone"}, Lastgood_Cluster="b")
+    assert {HOME(one["space"]) for one in cut["snapshots"]} == {"b"}
+    assert fleet.ask("a", "PUT", f"/v1/spaces/{rooms['b']}", Lastgood_Cluster="a").status == 421
+    assert fleet.ask("a", "GET", "/v1/spaces", Lastgood_Cluster="c").status == 421
+    both = {"spaces": list(rooms.values())}
+    assert "several clusters" in fleet.ask("a", "POST", "/v1/snapshots", both).body["detail"]
+    fork = {"from": {"space": rooms["a"], "snapshot": "@v1"}}
+    assert "two clusters" in fleet.ask("b", "PUT", f"/v1/spaces/{name_in('b')}", fork).body["detail"]
+
+
+def test_updates_and_undos_have_the_names_that_the_sdk_gives_them(fleet):
+    space = f"/v1/spaces/{(room := fleet.room('b'))}"
+    ids = []
+    for gold in (18, 19):  # by the leader, and by the follower
+        ids.append(update := fleet.good("a", "POST", f"{space}/updates", OPEN)["id"])
+        busy = fleet.ask("b", "POST", f"{space}/updates", OPEN).body
+        assert update > 2 * 10**9 and busy["update"] == update and f"update {update} " in busy["detail"]
+        fleet.good("a", "PUT", f"{space}/state", {"gold": gold})
+        assert fleet.good("a", "POST", f"/v1/updates/{update}/confirm")["id"] == update
+    assert f"before={ids[1]}" in fleet.ask("b", "GET", f"{space}/updates?limit=1").headers["link"]
+    assert [one["id"] for one in fleet.good("a", "GET", f"{space}/updates?before={ids[1]}")] == ids[:1]
+    assert fleet.good("a", "GET", f"{space}/state?at=update:{ids[1]}") == {"gold": 18}
+    undo = fleet.good("a", "POST", "/v1/rollbacks", {"update": ids[0]})["undo"]
+    assert undo.startswith("@before-rollback-b") and fleet.good("a", "GET", f"{space}/state") == {"gold": 17}
+    assert fleet.good("b", "GET", "/v1/history?limit=1")[0]["undo"] == undo
+    assert fleet.ask("a", "POST", "/v1/rollbacks", {"to": undo.replace("-b", "-")}).code == "bad_request"
+    fleet.good("a", "POST", "/v1/rollbacks", {"to": undo})
+    with lastgood.sync.connect(fleet.urls["a"]) as store:
+        assert store.space(room).load() == {"gold": 19}
+    assert json.loads(run("update", "show", str(ids[0]), "--json", "--endpoints", fleet.urls["a"][0]))["space"] == room
+
+
+async def test_an_update_over_all_clusters_is_ended_by_none_alone(fleet):
+    rooms = {home: fleet.room(home) for home in "ab"}
+    async with lastgood.connect(fleet.urls["a"]) as store:
+        update = (await store.updates.open(list(rooms.values()), label="all", deadline_s=600)).id
+        for how in ("confirm", "abort"):
+            for at, target in (("a", "/v1"), *((home, f"/v1/spaces/{room}") for home, room in rooms.items())):
+                reply = fleet.ask(at, "POST", f"{target}/updates/{update}/{how}")
+                assert f"`lastgood update {how} {update}`" in reply.body["detail"]
+        assert MISSING in fleet.ask("a", "GET", f"/v1/updates/{update}").headers
+        assert (await store.updates.confirm(update)).state == "confirmed"
+        assert f"--update {update}`" in fleet.ask("a", "POST", "/v1/rollbacks", {"update": update}).body["detail"]
+
+
+def test_a_route_with_spaces_does_not_go_back_in_one_cluster(fleet):
+    with lastgood.sync.connect(fleet.urls["a"]) as store:
+        store.space("game-1", create=True)
+        good = store.routes.start("game", "v1").index
+        store.release("game", "v2", prefix="game-", weights=[100], every_s=0)
+        released = store.kv.list("route/").index
+        store.kv.put("route/game/note", b"moves nothing")
+    assert fleet.good("b", "POST", "/v1/keys/rollback", {"prefix": "route/game/", "index": released})["keys"] == 1
+    reply = fleet.ask("a", "POST", "/v1/keys/rollback", {"prefix": "route/game/", "index": good})
+    assert f"`lastgood kv rollback route/game/ --to {good}`" in reply.body["detail"]
+
+
+def test_no_token_and_no_console_is_sent_to_another_host(fleet):
+    target, token = f"/v1/spaces/{fleet.room('b')}", {"Authorization": "Bearer secret"}
+    assert len({fleet.ask("a", "GET", target, **token).headers["location"] for _ in "12"}) == 2  # each node in turn
+    for headers in (token | {"Host": "localhost"}, {"User_Agent": "Mozilla/5.0 Gecko"}):
+        reply = fleet.ask("a", "GET", target, **headers)
+        assert (reply.status, reply.body["cluster"], sorted(reply.body["nodes"])) == (421, "b", sorted(fleet.urls["b"]))
+        assert "location" not in reply.headers
+
+
+def test_a_connection_that_stays_open_takes_no_short_cut_past_the_fleet(fleet):
+    own, other = (f"/v1/spaces/{fleet.room(home)}" for home in "ba")
+    update = fleet.good("b", "POST", f"{own}/updates", OPEN)["id"]
+    with closing(HTTPConnection(fleet.urls["b"][0].removeprefix("http://"))) as connection:
+
+        def status(method: str, target: str) -> int:
+            body = b"1" if method == "PUT" else b""  # in one piece with the head
+            head = f"{method} {target} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+            head += f"Content-Length: {len(body)}\r\n" if body else ""
+            connection.send(f"{head}\r\n".encode() + body)
+            answer = HTTPResponse(connection.sock)
+            answer.begin()
+            answer.read()
+            return answer.status
+
+        for method in ("PUT", "GET"):
+            assert [status(method, f"{space}/state") for space in (own, own, other)] == [200, 200, 307]
+        assert status("GET", f"{own}/state?at=update:{update}") == 200
+
+
+def test_a_watcher_follows_its_space(fleet):
+    link = Link(Job(room := fleet.room("b"), [], fleet.urls["a"], None, None, 20, 1, False, False))
+    assert link.ask("")["name"] == room
+    link.close()
+
+
+async def test_a_second_space_stays_readable_and_is_named(fleet):
+    space = f"/v1/spaces/{(room := fleet.room('b'))}"
+    async with lastgood.connect(fleet.urls["a"]) as store:  # as an SDK that knows no fleets
+        await store.stream.ask(requests.PutSpace(space=room))
+        await store.stream.ask(requests.PutData(space=room, offset=0, data=b"second"))
+        assert (await store.door.ask(requests.GetData(space=room))).body == b"second"
+    for headers in ({"Lastgood_Cluster": "a"}, {"User_Agent": "Python/3.12 aiohttp/3.12.1"}):
+        assert fleet.ask("a", "GET", f"{space}/data", **headers).body == b"second"
+    assert fleet.good("a", "GET", f"{space}/state") == {"gold": 17}
+    at = "--endpoints", fleet.urls["b"][0]
+    assert f"where programs look for them: {room}." in await asyncio.to_thread(run, "status", *at)
+    assert await asyncio.to_thread(run, "read", room, "--cluster", "a", *at) == "second"
+    await asyncio.to_thread(run, "space", "delete", room, "--cluster", "a", *at)
+    assert json.loads(await asyncio.to_thread(run, "status", "--json", *at))["misplaced"] == {}
+    assert fleet.good("a", "GET", f"{space}/state") == {"gold": 17}

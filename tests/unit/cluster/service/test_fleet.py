@@ -1,0 +1,62 @@
+"""What a node knows of its fleet, also while it starts."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from lastgood.api.fleet import FLEET_NAME
+from lastgood.api.operation import FLEET_MAP
+from lastgood.fleet import new_map
+from lastgood_server.cluster.answer import Answer, ProblemError
+from lastgood_server.cluster.service.fleet import FleetView
+from lastgood_server.node.tables.keys import KvBook
+
+MAP = new_map({"a": "7801", "b": "7802,7803"})
+VALUE = msgspec.json.encode(MAP)
+
+
+def node(keys: KvBook, http: str = "http://localhost:7803", *, leader_has: bytes | None = None) -> FleetView:
+    """A follower. With `leader_has`, the leader's value of the map's key, it has not caught up."""
+    entry = {"key": FLEET_MAP, "value": leader_has, "flags": 0, "create_index": 1, "modify_index": 1}
+    host = SimpleNamespace(
+        machine=SimpleNamespace(registry=SimpleNamespace(kv=keys)),
+        addresses=SimpleNamespace(me=SimpleNamespace(http="http://new:7801"), others=[SimpleNamespace(http=http)]),
+        caught_up=leader_has is None,
+        config=SimpleNamespace(id="n2"),
+        replica=SimpleNamespace(leader="n1"),
+        forwarder=SimpleNamespace(call=lambda *asked: asked[-1](Answer(200, {"index": 1, "entries": [entry]}))),
+    )
+    return FleetView(host, None)
+
+
+def test_a_cluster_finds_itself_by_its_name_or_else_by_its_addresses() -> None:
+    keys = KvBook()
+    keys.put(FLEET_MAP, VALUE, 0, 1)
+    assert node(keys).place == (MAP, "b")
+    moved = node(keys, "http://elsewhere:7803")
+    assert moved.place == (MAP, None) and not moved.is_home("room-0") and not moved.is_misplaced("room-0")
+    keys.put(FLEET_NAME, b"a", 0, 2)
+    assert [moved.is_home(f"room-{n}") for n in range(9)] == [MAP.home(f"room-{n}") == "a" for n in range(9)]
+
+
+@pytest.mark.parametrize(
+    "value", [b"", b"\xff", b"[" * 100_000, b'{"depot": "north"}', VALUE.replace(b"ab", b"ax")], ids=len
+)
+def test_a_value_that_is_no_map_makes_no_fleet(value: bytes) -> None:
+    keys = KvBook()
+    view = node(keys)
+    keys.put(FLEET_MAP, VALUE, 0, 1)
+    assert not view.is_alone() and view.map_index == 1
+    keys.put(FLEET_MAP, value, 0, 2)
+    assert view.is_alone() and view.map_index is None
+
+
+async def test_a_node_that_starts_passes_no_change_on_before_it_has_the_map() -> None:
+    view = node(KvBook(), leader_has=VALUE)
+    assert not view.is_alone() and not view.is_home("room-0")
+    with pytest.raises(ProblemError, match=r"installing: .*map of its fleet"):
+        await view.learn(reads=False)
+    await node(KvBook(), leader_has=b"a user's").learn(reads=False)
