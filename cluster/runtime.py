@@ -49,7 +49,7 @@ from lastgood_server.cluster.threads import in_thread
 from lastgood_server.cluster.transfer.host import NodeTransfers
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.node.archive.worker import Archive
-from lastgood_server.node.log.commands import AbortUpdateOp, AbsenceOp, PurgeOp, Tick
+from lastgood_server.node.log.commands import RESUMED, AbortUpdateOp, AbsenceOp, PurgeOp, Tick, encode_command
 from lastgood_server.node.log.levels import WIDE
 from lastgood_server.node.log.results import UpdateInfo
 from lastgood_server.node.machine import StateMachine
@@ -313,7 +313,7 @@ class NodeRuntime:
             in_flight_max=config.batches_in_flight_max,
             queue_age_ms_max=config.queue_age_ms_max,
         )
-        self.stamper = Stamper(self.storage.monotonic_ms)
+        self.stamper = Stamper(self.storage.monotonic_ms, stands=True)
         pipeline = WritePipeline(
             batcher=Batcher(limits),
             stamper=self.stamper,
@@ -393,10 +393,14 @@ class NodeRuntime:
         self.metrics.role = replica.role
         if replica.role == "leader":
             self.stamper.follow(self.machine.now_ms)
+            if self.stamper.stands:  # so overdue updates are rolled back before anybody reads or confirms them
+                replica.core.open_term(encode_command([Tick()], stamp_ms=RESUMED, wall_ms=self.system.wall_ms()))
         else:
             self.host.pipeline.lost_leadership()
         self.host.forwarder.follow(replica.leader, replica.hears)
         self.service.leader_waits.wake()
+        if replica.leader not in (None, self.config.id):
+            self.stamper.run()
         if replica.leader != self._reported_leader:
             self._reported_leader = replica.leader
             self.metrics.add("leader_changes")
@@ -482,6 +486,7 @@ class NodeRuntime:
             def answered(index: int | None) -> None:
                 if index is not None:
                     self.host.caught_up = True
+                    self.stamper.run()
                     self.machine.serves = False  # entries from before the start are no sign of present clients
                 done.set()
 

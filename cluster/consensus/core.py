@@ -93,6 +93,7 @@ class ConsensusCore:
         self._seen = (self.engine.role, self.engine.leader, self.engine.term)
         self._standing = self.engine.standing
         self._depth = 0
+        self._term_opened = (0, 0)  # term and index of the command of `open_term`
         self.on_role_change: Callable[[], None] | None = None
         # Whether there is disk space to apply this command.
         self.has_room: Callable[[bytes], bool] = lambda _command: True
@@ -179,7 +180,7 @@ class ConsensusCore:
 
     def has_committed_in_its_term(self) -> bool:
         commit = self.visible_commit()
-        return self.journal.term_at(commit) == self.engine.term
+        return self.journal.term_at(commit) == self.engine.term and (self.engine.term, commit) >= self._term_opened
 
     # ---------------------------------------------------------------- events
     def advance(self) -> None:
@@ -280,6 +281,14 @@ class ConsensusCore:
         self.proposals.propose(command, done)
         if self._depth == 0:
             self.proposals.drain()
+
+    def open_term(self, command: bytes) -> None:
+        """Journals a command that every write and every read of this term comes after. For a leader that was just
+        elected. Does nothing in a cluster that is not open yet."""
+        if self.membership.opened_at is not None:
+            self.proposals.propose(command, lambda outcome: None)
+            self.proposals.drain()
+            self._term_opened = self.engine.term, self.journal.log.last_index
 
     def read_index(self, done: ReadDone) -> None:
         """Calls `done(index)` once everything acknowledged before this call is applied here; `done(None)` if no node

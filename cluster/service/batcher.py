@@ -198,13 +198,21 @@ class Stamper:
     """Replicated time: the newest stamp in the log, plus the time that has passed since on this node's monotonic clock.
 
     It continues while nothing is written and while others lead, so that a change of leader does not extend deadlines.
+    It `stands` on a node that has not seen the cluster run since its start: if that node leads, its first entry tells
+    how long the cluster was off (`RESUMED`), and that time must not count twice.
     """
 
-    def __init__(self, monotonic_ms: Callable[[], float]) -> None:
+    def __init__(self, monotonic_ms: Callable[[], float], *, stands: bool = False) -> None:
         self._monotonic_ms = monotonic_ms
+        self.stands = stands
         self._seen_ms = self._base_ms = 0
         self._started_ms = monotonic_ms()
         self.last_ms = 0  # newest stamp made by this node
+
+    def run(self) -> None:
+        """Lets time pass from now on, because the cluster runs."""
+        if self.stands:
+            self.stands, self._started_ms = False, self._monotonic_ms()
 
     def follow(self, now_ms: int) -> None:
         """Follows the time of another leader. `now_ms` is the newest stamp in the applied log. Called often."""
@@ -221,5 +229,6 @@ class Stamper:
 
     def stamp(self) -> int:
         """Returns the stamp for a command made now. It is never lower than an earlier one."""
-        self.last_ms = max(self.last_ms, self._base_ms + int(self._monotonic_ms() - self._started_ms))
+        passed_ms = 0 if self.stands else int(self._monotonic_ms() - self._started_ms)
+        self.last_ms = max(self.last_ms, self._base_ms + passed_ms)
         return self.last_ms

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Any, Final, TypeAlias
 
 from msgspec import Struct
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from lastgood_server.node.apply.updates import Updater
 from lastgood_server.node.log.commands import (
+    RESUMED,
     AbortUpdateOp,
     AbsenceOp,
     AdoptOp,
@@ -61,6 +63,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import (
     AUTHORS,
     CONDITIONS,
+    DOWNTIME,
     FAIR,
     HOLDERS,
     LINEAGE,
@@ -174,13 +177,16 @@ class Applier:
         """Moves replicated time on and does what is due by now, in slices. `Updater.expire` must run next."""
         registry = self.registry
         registry.now_ms = max(registry.now_ms, command.stamp_ms)
+        resumed = command.stamp_ms == RESUMED and registry.level >= DOWNTIME
+        off_ms = registry.clock.elapsed_ms(command.wall_ms) if resumed else 0
         registry.clock.see(index, command.wall_ms, registry.counter)
-        if command.stamp_ms:
+        if command.stamp_ms > RESUMED:
             registry.jumps.see(registry.now_ms, command.wall_ms)
         self.moment = self.catalogue.moment = Moment(index, registry.now_ms, command.wall_ms, registry.level)
         if registry.bulk.pending:
             self._follow_some(command)
-        return happen(registry, self.catalogue)
+        due = happen(registry, self.catalogue)
+        return chain(self.updater.count_downtime(off_ms), due) if off_ms else due
 
     def find(self, name: str) -> SpaceState | None:
         """Returns the space of that name, ready to be changed: with all bulk operations that cover it applied."""

@@ -8,6 +8,9 @@ The log decides whether the confirmation or the deadline came first: time moves 
 that are due expire before any operation of that entry. If no other entry comes, the leader appends a tick. Going back
 swaps page tables and needs no disk space, so nothing on a node (a full disk, rotten pages, a short undo window) can
 prevent it.
+
+Replicated time stands still while the cluster is off. Only deadlines of updates count that time too: see
+`Updater.count_downtime`.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from lastgood_server.node.log.commands import (
     OpenUpdateOp,
     named,
 )
-from lastgood_server.node.log.levels import WIDE
+from lastgood_server.node.log.levels import DOWNTIME, WIDE
 from lastgood_server.node.log.results import KeptKeys, Refusal, Result, UpdateInfo, UpdatePartRecord
 from lastgood_server.node.rollback.many_spaces import ManySpaces, made_under
 from lastgood_server.node.rollback.revert import Reverter
@@ -53,6 +56,9 @@ DEADLINE_MS_MIN: Final = 10
 DEADLINE_MS_MAX: Final = 7 * 86_400_000
 NAMED_MAX: Final = 3  # spaces that a notice names
 DEADLINE_REASON: Final = "not confirmed before the deadline"
+# The `reason` of an open update that was extended by the longest deadline. That is how a cluster of a fleet promises to
+# wait for the decision of the first one (sdk/lastgood/fleet/steps.py), and no wall clock may end such a promise.
+WAITING_REASON: Final = "waits for a decision"
 
 Slices = Iterator[Result | None]
 Covered = tuple[SpaceState, UpdatePartRecord]
@@ -192,6 +198,8 @@ class Updater:
         if isinstance(info, Refusal):
             yield info
             return
+        if asked.deadline_ms == DEADLINE_MS_MAX and self.registry.level >= DOWNTIME:
+            info = msgspec.structs.replace(info, reason=WAITING_REASON)
         yield from self._extend(asked, info, None)
 
     def _extend(self, asked: ExtendUpdateOp, info: UpdateInfo, low: int | None) -> Slices:
@@ -335,6 +343,14 @@ class Updater:
             yield info
             return
         yield from self._go_back(info, "aborted", self._moment.index << 12 | position, asked.reason)
+
+    def count_downtime(self, off_ms: int) -> Iterator[None]:
+        """Brings the deadlines forward by the time in which the cluster was off, so that they stay what was shown."""
+        updates = self.registry.updates
+        for _, info in sorted(updates.open.items()):
+            if info.reason != WAITING_REASON:
+                updates.extend(msgspec.structs.replace(info, due_ms=max(self.registry.now_ms, info.due_ms - off_ms)))
+            yield None
 
     def expire(self) -> Iterator[None]:
         """Rolls back updates whose deadline has come. Runs at the beginning of each entry, before anything else."""

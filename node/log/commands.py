@@ -1,7 +1,7 @@
 """Commands: the content of Raft entries. This file owns their bytes (docs/format.md, table "command").
 
 A command is a header and a msgpack array of operations. The leader stamps the header: `stamp_ms` is replicated time
-(monotonic, decides expiry), `wall_ms` is only for display. Operations are arrays that begin with their tag.
+(monotonic, decides expiry), `wall_ms` is for display and `RESUMED`. Operations are arrays that begin with their tag.
 """
 
 from __future__ import annotations
@@ -26,6 +26,10 @@ CONFIGURES: Final = 1  # flag: the only operation is a Configure, which is in fo
 RAISES: Final = 2  # flag: the only operation is a RaiseLevel, which a build without that level must not skip
 CONFIGURE_HEAD: Final = bytes([COMMAND_VERSION, CONFIGURES, 0, 1])  # and how such headers begin
 RAISE_HEAD: Final = bytes([COMMAND_VERSION, RAISES, 0, 1])
+# The stamp of a command whose leader has not seen the cluster run since its own start. Replicated time stood still
+# since the entry before, and the two wall times tell for how long. It is a stamp and no operation, because the leader
+# does not know the cluster's level yet: at any level, a stamp from the past does not move time.
+RESUMED: Final = 1
 COMMAND_BYTES_MAX: Final = 2 * 1024 * 1024 - 4096  # a quarter of the append batch, less room for the entry's own header
 OPERATIONS_MAX: Final = 4096
 

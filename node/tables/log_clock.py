@@ -91,6 +91,10 @@ class LogClock:
         """The oldest time that is known."""
         return self._walls[0] if self._walls else EVER
 
+    def elapsed_ms(self, wall_ms: int) -> int:
+        """Returns how long after the newest entry that time is, or 0. The same on all nodes from level NAMES on."""
+        return max(0, wall_ms - self._walls[-1]) if self._walls else 0
+
     def when(self, at_ms: int) -> Then:
         """Returns the last place in the log at which the clock had reached that time."""
         walls, stop = self._walls, len(self._walls)

@@ -115,7 +115,7 @@ class UpdateBook:
         self._note(info)
 
     def extend(self, info: UpdateInfo) -> None:
-        """Replaces an open update that has more spaces at its end, or a later deadline."""
+        """Replaces an open update that has more spaces at its end, or another deadline."""
         before = self.open[info.id]
         more = info.parts[len(before.parts) :]
         self.open[info.id] = info

@@ -30,7 +30,7 @@ SETTINGS = {
     "journal_bytes_max": 262_144,
     "undo_bytes_total": 1 << 20,
 }
-WEEK_S = 604_800  # of the log's time, which stands still while nobody leads
+WEEK_S = 604_800  # an update that was extended by it does not count the time in which the cluster is off
 
 
 async def fill(endpoints: list[str]) -> dict[str, Any]:
@@ -57,7 +57,9 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
             await asyncio.gather(*(room.save({"gold": 100}) for room in rooms))
         await store.snapshot_many(prefix="room-", label="evening")
         await (await store.space("room-7")).save({"gold": 107})
-        await store.updates.open(prefix="room-", label="v2", deadline_s=WEEK_S)
+        await store.updates.extend(
+            await store.updates.open(prefix="room-", label="v2", deadline_s=60), deadline_s=WEEK_S
+        )
         for name in ("room-7", "room-8"):
             await (await store.space(name)).save({"gold": -1})
         await (await store.space("room-new", create=True)).save({"gold": 0})

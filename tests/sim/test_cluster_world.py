@@ -66,6 +66,50 @@ def ask(world: World, name: str, op: str, **args: object):  # type: ignore[no-un
     return found[0]
 
 
+def test_a_deadline_counts_a_power_cut_once_and_no_clock_of_a_running_cluster(heard: Heard) -> None:
+    with World(Scenario(), 5, heard) as world:
+        ahead_s = dict.fromkeys(world.nodes, 0)
+        for name, node in world.nodes.items():
+            node.clock.wall_ms = lambda name=name: 1_800_000_000_000 + int((world.time_s + ahead_s[name]) * 1000)
+
+        def still_open() -> list[int]:
+            while world.leader is None or not world.leader.replica.accepting_writes:
+                world.run(0.05)
+            assert (
+                ask(world, world.leader.name, "listSpaces").status == 200
+            )  # a read waits until it has applied its log
+            return list(world.leader.machine.registry.updates.open)
+
+        world.start()
+        assert still_open() == []
+        opened_s = world.time_s
+        for space, deadline_s in (("a", 4), ("b", 14)):
+            assert ask(world, world.leader.name, "putSpace", space=space).status == 201
+            assert (
+                ask(world, world.leader.name, "openUpdate", space=space, label="v2", deadline_s=deadline_s).status
+                == 201
+            )
+        first, *others = world.nodes.values()
+        for node in (first, *others):
+            node.crash(power=True)
+        first.start()  # and waits for a majority
+        world.run(5)
+        for node in others:
+            node.start()
+        assert still_open() == [2]
+
+        wrong = next(node for node in world.nodes.values() if not node.leads)
+        wrong.crash()
+        ahead_s[wrong.name] = 3_600
+        wrong.start()
+        world.run(1)
+        assert ask(world, world.leader.name, "moveLeader", id=wrong.name).status == 200
+        world.run(opened_s + 13 - world.time_s)
+        assert (world.leader, still_open()) == (wrong, [2])
+        world.run(3)
+        assert (still_open(), world.violations) == ([], [])
+
+
 def test_a_node_that_ends_itself_is_a_violation_unless_its_disk_failed(world: World, heard: Heard) -> None:
     broken = next(node for node in world.nodes.values() if not node.leads)
     broken.break_sync()

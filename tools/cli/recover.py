@@ -19,6 +19,7 @@ from lastgood_server.cluster.storage.lost_state import FolderDamaged
 from lastgood_server.cluster.storage.node_storage import NodeStorage
 from lastgood_server.cluster.system import System, real_system
 from lastgood_server.node.log.commands import (
+    RESUMED,
     Configure,
     InitCluster,
     LogOperation,
@@ -181,5 +182,5 @@ def _append(journal: RaftJournal, operations: list[LogOperation], wall_ms: int) 
     term = max(journal.term, journal.last_term) + 1
     journal.set_term(term, None)
     for operation in operations:
-        journal.append(encode_command([operation], stamp_ms=0, wall_ms=wall_ms), journal.last_index + 1, term)
+        journal.append(encode_command([operation], stamp_ms=RESUMED, wall_ms=wall_ms), journal.last_index + 1, term)
     journal.sync_now()

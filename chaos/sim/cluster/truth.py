@@ -155,6 +155,7 @@ class Truth:
         touched: Counter[str] = Counter()
         self._expected, self._deleted = {}, set()
         implied = len(self.implied)
+        self.updates.count_downtime(command)
         self.updates.expire(index, machine)
         touched.update(self._touched)
         for operation, outcome in zip(command.operations, outcomes, strict=True):

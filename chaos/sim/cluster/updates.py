@@ -13,8 +13,16 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import UNSET
 
 from lastgood.routes.rules import hash_of, limits_of
-from lastgood_server.node.log.commands import AbortUpdateOp, ConfirmUpdateOp, ExtendUpdateOp, GrowUpdateOp, OpenUpdateOp
-from lastgood_server.node.log.levels import WIDE
+from lastgood_server.node.log.commands import (
+    RESUMED,
+    AbortUpdateOp,
+    Command,
+    ConfirmUpdateOp,
+    ExtendUpdateOp,
+    GrowUpdateOp,
+    OpenUpdateOp,
+)
+from lastgood_server.node.log.levels import DOWNTIME, WIDE
 from lastgood_server.node.log.results import Refusal, UpdateInfo
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.state.space import SpaceState
@@ -26,6 +34,7 @@ if TYPE_CHECKING:
 OPEN: Final = "open"
 RULE: Final = "6 updates"
 EVERY: Final = 1 << 32  # above the hash of each name
+PROMISE_MS: Final = 7 * 86_400_000  # an extension by this is a promise to wait
 
 
 @dataclass
@@ -43,6 +52,7 @@ class UpdateTruth:
     prefix: str | None = None
     high: int = 0
     state: str = OPEN
+    promised: bool = False
 
     def covers(self, name: str) -> bool:
         return self.prefix is not None and name.startswith(self.prefix) and hash_of(name) < self.high
@@ -56,11 +66,22 @@ class UpdatesTruth:
         self.known: dict[int, UpdateTruth] = {}
         self.labels: set[str] = set()
         self.open: dict[int, UpdateTruth] = {}
+        self._wall_ms = 0  # of the entry before; within one second it never goes back
 
     def _bad(self, index: int, text: str) -> None:
         self._truth.bad(RULE, f"entry {index}: {text}")
 
     # ---------------------------------------------------------------- an entry
+
+    def count_downtime(self, command: Command) -> None:
+        """Brings deadlines forward by the time between two entries, if the cluster was off in between."""
+        off_ms = max(0, command.wall_ms - self._wall_ms)
+        if off_ms or command.wall_ms // 1000 != self._wall_ms // 1000:
+            self._wall_ms = command.wall_ms
+        if command.stamp_ms == RESUMED and self._truth.level >= DOWNTIME:
+            for update in self.open.values():
+                if not update.promised:
+                    update.due_ms = max(self._truth.now_ms, update.due_ms - off_ms)
 
     def expire(self, index: int, machine: StateMachine) -> None:
         """Rolls back the updates that are due at the start of the entry, before any of its operations."""
@@ -166,6 +187,7 @@ class UpdatesTruth:
             self._bad(index, f"update {asked.update} was extended, the log has {update}")
             return
         update.due_ms = max(update.due_ms, truth.now_ms + asked.deadline_ms)
+        update.promised |= type(asked) is ExtendUpdateOp and asked.deadline_ms == PROMISE_MS and truth.level >= DOWNTIME
         epoch = 0
         taken: list[int] = []
         share: list[SpaceTruth] = []

@@ -82,7 +82,7 @@ class Update(Struct, frozen=True):
     touched: How many of its spaces have been changed since it was opened. Absent where they were named.
     made: How many spaces below `prefix` were made since. Unless it is confirmed, they are deleted at its end.
     epoch: Epoch that its spaces have since they went back, where `spaces` is empty.
-    reason: Why it was taken back.
+    reason: Why it was taken back. While it is open, `waits for a decision` after an extension by the longest deadline.
     writers: For an aborted update, the connected clients that have written to its spaces lately. Absent if there are
         none.
 

@@ -122,6 +122,18 @@ def test_time_goes_on_from_the_log_and_never_back() -> None:
     assert stamper.stamp() == 10_201
 
 
+def test_time_stands_until_the_node_has_seen_the_cluster_run() -> None:
+    clock = [500.0]
+    stamper = Stamper(lambda: clock[0], stands=True)
+    stamper.follow(10_000)
+    clock[0] += 60_000
+    assert stamper.stamp() == 10_000
+    for _ in range(2):
+        stamper.run()
+        clock[0] += 70
+    assert stamper.stamp() == 10_140
+
+
 def test_a_change_of_leader_gives_no_deadline_time_anew() -> None:
     clock = [500.0]
     stamper = Stamper(lambda: clock[0])

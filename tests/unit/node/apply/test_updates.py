@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from lastgood_server.node.apply.updates import DEADLINE_MS_MAX
 from lastgood_server.node.log.commands import (
+    RESUMED,
     AbortUpdateOp,
     AdoptOp,
     ConfirmUpdateOp,
@@ -26,7 +28,7 @@ from lastgood_server.node.log.commands import (
     WithCaller,
     encode_command,
 )
-from lastgood_server.node.log.levels import RELEASES, WIDE, Build
+from lastgood_server.node.log.levels import DOWNTIME, RELEASES, WIDE, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import NoResult, Refusal, Replayed, TxDone, UpdateInfo
 from lastgood_server.node.machine import SlicedEntry
@@ -79,6 +81,39 @@ def test_a_window_takes_a_snapshot_and_writes_go_on(rig: Rig) -> None:
     assert rig.one(TakeSnapshotsOp(["room-1"])).snapshots[0].id == 2
     assert rig.bytes_of("room-1") == b"new  room-1"
     assert rig.machine.next_due_ms() == rig.now_ms + DEADLINE_MS
+
+
+def resume(rig: Rig, off_ms: int) -> None:
+    """The first entry after the cluster was off."""
+    rig.ahead_ms += off_ms
+    rig.apply_raw(encode_command([Tick()], stamp_ms=RESUMED, wall_ms=rig.now_ms + rig.ahead_ms))
+
+
+@pytest.mark.parametrize(("level", "counts"), [(DOWNTIME - 1, False), (DOWNTIME, True)])
+def test_only_deadlines_count_the_time_in_which_the_cluster_was_off(rig: Rig, level: int, counts: bool) -> None:
+    rig.one(RaiseLevel(Build(level, "")))
+    soon, later = opened(rig, "room-1"), opened(rig, "room-2", deadline_ms=60_000)
+    rig.one(TakeSnapshotsOp(["other"], label="brief", ttl_ms=DEADLINE_MS))
+    write(rig, "room-1", b"bad!")
+    resume(rig, -3_600_000)  # a clock that is behind gives no more time
+    resume(rig, 20_000)
+    assert rig.bytes_of("room-1") == (b"good room-1" if counts else b"bad! room-1")
+    assert isinstance(rig.one(ConfirmUpdateOp(soon.id)), Refusal) == counts
+    assert rig.machine.update(later.id, None).due_ms == rig.now_ms + (40_000 if counts else 60_000)
+    assert rig.machine.snapshot("other", "@brief").label == "brief"
+
+
+def test_no_wall_clock_ends_a_promise_or_an_update_in_a_running_cluster(rig: Rig) -> None:
+    rig.one(RaiseLevel(Build(DOWNTIME, "")))
+    promised, longest = opened(rig, "room-1"), opened(rig, "room-2", deadline_ms=DEADLINE_MS_MAX)
+    rig.one(ExtendUpdateOp(promised.id, DEADLINE_MS_MAX, []))
+    rig.ahead_ms += 2 * DEADLINE_MS_MAX
+    rig.apply_raw(encode_command([Tick()], stamp_ms=0, wall_ms=rig.now_ms + rig.ahead_ms))  # of another leader
+    assert state(rig, longest.id) == "open"
+    resume(rig, 2 * DEADLINE_MS_MAX)
+    assert state(rig, longest.id) == "expired"
+    confirmed = rig.one(ConfirmUpdateOp(promised.id))
+    assert (confirmed.state, confirmed.reason) == ("confirmed", None)
 
 
 def test_confirmed_stays(rig: Rig) -> None:
