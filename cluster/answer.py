@@ -239,7 +239,7 @@ class ReportHolders(Request, kw_only=True):
 
 class ReportWriters(Request, kw_only=True):
     """Report of a node about its clients that write to spaces, each with the seconds since then, and about clients that
-    have left. See `cluster/service/holders.py`."""
+    have left. See `cluster/service/recent_writers.py`."""
 
     node: MemberId
     wrote: list[tuple[str, Client, float]]

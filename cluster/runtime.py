@@ -29,13 +29,15 @@ from lastgood_server.cluster.security.reload import HandshakeWatch, NodeSecurity
 from lastgood_server.cluster.service.batcher import Batcher, BatchLimits, Stamper
 from lastgood_server.cluster.service.feed import EventFeed
 from lastgood_server.cluster.service.forward import LARGE_SILENCE_S, Forwarder, PeerHistory, StreamSocket
-from lastgood_server.cluster.service.holders import HolderConnections, Holders, WriteLeases, Writers
+from lastgood_server.cluster.service.holders import HolderConnections, Holders
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.pace import Outbox
 from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.service.reachability import Reachability
+from lastgood_server.cluster.service.recent_writers import Writers
 from lastgood_server.cluster.service.relay import Relay
 from lastgood_server.cluster.service.service import NodeService
+from lastgood_server.cluster.service.write_leases import WriteLeases
 from lastgood_server.cluster.storage.archivist import ARCHIVE, Archivist
 from lastgood_server.cluster.storage.disk_space import DiskWatch
 from lastgood_server.cluster.storage.folder_lock import begin_run, end_run

@@ -4,8 +4,6 @@ of a holder that was silent for too long.
 A holder is reported alive by the node that it is connected to, or by itself. A sender sends its next report only after
 the leader has answered the previous one. So a new report is fresh: it proves that the holder was alive after that
 answer, and after every question asked before it.
-
-This file also has the write leases of spaces, and the list of clients that write to each space.
 """
 
 from __future__ import annotations
@@ -13,12 +11,8 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import termios
-from bisect import insort
-from collections import OrderedDict
-from collections.abc import Callable, Container, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import islice
 from struct import Struct as Layout
 from typing import Any, Final, NamedTuple
 
@@ -26,17 +20,13 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 
 from lastgood import requests
-from lastgood.answers import Turn, Writer
 from lastgood_server.cluster.answer import (
     Answer,
-    Client,
     Dispatch,
     ProblemError,
     Reply,
     ReportHolders,
-    ReportWriters,
     problem,
-    rfc3339,
 )
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import about_of, space_answer, unwrap, update_answer
@@ -238,138 +228,7 @@ def _given_bytes(sock: Any) -> int | None:
 
 
 # ------------------------------------------------------------------
-# Write leases of spaces: queues that the leader keeps outside the log, so that writers can wait.
-#
-# A lease only orders the clients that ask for one. The conditions of a transaction (epoch, LVC, versions of pages)
-# still decide whether it is committed, also for clients without a lease. A lease ends with the next version of the
-# space, from any writer.
-
-# A waiting client gets an answer after this time at most, and asks again: so the leader knows that it still waits.
-ANSWER_S: Final = 0.3
-LOST_S: Final = 0.8  # a client that was silent for so long loses its place
-PLACES_MAX: Final = 1_000  # for one space
-SPACES_MAX: Final = 10_000
-
-LeaseAnswer = Callable[[bool | None], None]
-"""Whether the lease is granted; None when this node leads no more."""
-
-
-@dataclass(eq=False)
-class _Place:
-    """Client in the queue for a lease. The first one may have the lease."""
-
-    holder: str
-    since_s: float  # when it began to wait
-    heard_s: float  # its last request
-    until_s: float  # when `answer` is due, with or without the lease
-    answer: LeaseAnswer | None
-    version: object = None  # version of the space when this client got the lease; None before
-
-
-class WriteLeases:
-    """Write leases of all spaces. Loop thread only; times are monotonic seconds."""
-
-    def __init__(self, version: Callable[[str], object]) -> None:
-        """`version`: returns a value that differs after each change of that space, and is never None."""
-        self._version = version
-        self._queues: dict[str, list[_Place]] = {}
-        self._term: int | None = None
-        self._since_s = 0.0  # start of this term
-        self._checked_s = 0.0
-
-    def ask(self, space: str, holder: str, waited_s: float, wait_s: float, answer: LeaseAnswer, now_s: float) -> bool:
-        """Asks for the lease. Calls `answer(True)` when this client has it, `answer(False)` when it should ask again.
-        `waited_s`: how long it has waited, so that a new leader gives it its old place. Returns False if the queue is
-        full."""
-        queue = self._queues.get(space, [])
-        place = next((one for one in queue if one.holder == holder), None)
-        if place is None:
-            if len(queue) >= PLACES_MAX or (not queue and len(self._queues) >= SPACES_MAX):
-                return False
-            place = _Place(holder, now_s - waited_s, now_s, now_s, None)
-            writes = bool(queue) and queue[0].version is not None
-            insort(queue, place, lo=int(writes), key=lambda one: one.since_s)
-            self._queues[space] = queue
-        if place.answer is not None:
-            place.answer(False)
-        place.heard_s, place.until_s, place.answer = now_s, now_s + min(wait_s, ANSWER_S), answer
-        self.changed(space, now_s)
-        return True
-
-    def take_if_free(self, space: str, holder: str, now_s: float) -> bool:
-        """Gives the lease to a client that asks with its commit. Returns False if others have it or wait for it."""
-        queue = self._queues.get(space)
-        if queue is not None:
-            return queue[0].holder == holder and queue[0].version is not None  # the request came again
-        if self._may_be_claimed(now_s) or len(self._queues) >= SPACES_MAX:
-            return False
-        self._queues[space] = [_Place(holder, now_s, now_s, now_s, None, self._version(space))]
-        return True
-
-    def extend(self, space: str, holder: str, now_s: float) -> bool:
-        """Extends the lease of a client that still writes. A new leader knows no leases, so the first client that
-        claims one keeps it. Returns False if this client has none."""
-        queue = self._queues.get(space, [])
-        if self._may_be_claimed(now_s) and not (queue and queue[0].version is not None):
-            place = _Place(holder, now_s, now_s, now_s, None, self._version(space))
-            self._queues[space] = queue = [place, *queue]
-        if not queue or queue[0].holder != holder or queue[0].version is None:
-            return False
-        queue[0].heard_s = now_s
-        return True
-
-    def end(self, space: str, holder: str, now_s: float) -> None:
-        """Removes a client that neither writes nor waits any more."""
-        left = [one for one in self._queues.get(space, []) if one.holder != holder]
-        if space in self._queues:
-            self._queues[space] = left
-            self.changed(space, now_s)
-
-    def wanted(self, space: str) -> bool:
-        """True if a client has the lease or waits for it."""
-        return space in self._queues
-
-    def changed(self, space: str, now_s: float) -> None:
-        """Ends the lease if the space has a new version, and gives it to the next client."""
-        queue = self._queues.get(space)
-        if queue is None:
-            return
-        if queue and queue[0].version is not None and queue[0].version != self._version(space):
-            del queue[0]
-        if queue and queue[0].answer is not None and (queue[0].version is not None or not self._may_be_claimed(now_s)):
-            answer, queue[0].answer, queue[0].version = queue[0].answer, None, self._version(space)
-            answer(True)
-        if not queue:
-            del self._queues[space]
-
-    def _may_be_claimed(self, now_s: float) -> bool:
-        """True while a client may still use a lease of the previous leader that it has not claimed here yet."""
-        return now_s - self._since_s < LOST_S
-
-    def check(self, term: int | None, now_s: float) -> None:
-        """Removes silent clients and answers waiting ones. Called every CHECK_S. `term`: in which this node leads and
-        accepts writes, else None."""
-        late_s, self._checked_s = now_s - self._checked_s - CHECK_S, now_s
-        if term != self._term:
-            waiting = [one for queue in self._queues.values() for one in queue]
-            self._term, self._since_s, self._queues = term, now_s, {}
-            for place in waiting:
-                if place.answer is not None:
-                    place.answer(None)
-        for space, queue in list(self._queues.items()):
-            if late_s > PAUSE_S:  # this node was too busy to read requests
-                for place in queue:
-                    place.heard_s += late_s
-            queue[:] = [one for one in queue if one.answer is not None or now_s - one.heard_s < LOST_S]
-            for place in [one for one in queue if one.answer is not None and one.until_s <= now_s]:
-                answer, place.answer, place.heard_s = place.answer, None, now_s
-                if answer is not None:
-                    answer(False)
-            self.changed(space, now_s)
-
-
-# ------------------------------------------------------------------
-# Operations on holders of updates and on write leases, on the leader.
+# Operations on holders of updates, on the leader.
 
 
 class Holding:
@@ -400,30 +259,6 @@ class Holding:
 
     hold_space_update = hold_update
 
-    def take_turn(self, args: requests.TakeTurn, reply: Reply) -> None:
-        leases, replica = self._host.write_leases, self._host.replica
-        now_s, term, last_index = replica.now(), replica.term, replica.last_index
-
-        def answer(taken: bool | None) -> None:
-            if taken is None:
-                reply(problem("no_leader", "the leadership moved while somebody waited for the lease to write"))
-                return
-            # An entry that this leader has proposed since then is committed: so a majority has confirmed it since then.
-            confirmed = replica.role == "leader" and replica.term == term and replica.applied_index > last_index
-            self._barrier.run("stale" if confirmed or not taken else "linearizable", lambda: send(taken), reply)
-
-        def send(taken: bool) -> None:
-            info = unwrap(self._host.machine.space(args.space))
-            reply(Answer(200, Turn(taken, info.lvc, info.epoch, info.uid, info.size), about=about_of(self._host, info)))
-
-        if args.state == "ended":
-            leases.end(args.space, args.holder, now_s)
-            answer(False)
-        elif args.state == "writing":
-            answer(leases.extend(args.space, args.holder, now_s))
-        elif not leases.ask(args.space, args.holder, args.waited_s, args.wait_s, answer, now_s):
-            reply(problem("rate_limited", f"{PLACES_MAX} wait to write to space {args.space!r}, that is the limit"))
-
     def settled_space(self, args: requests.GetSpace, reply: Reply, alive: int = 0) -> None:
         """Replies with the space, but first makes sure that the holder of its open update is alive: if not, the leader
         aborts that update. `alive`: an update whose holder was just reported alive."""
@@ -445,110 +280,3 @@ class Holding:
                 reply(problem("no_leader", "the leadership moved before the holder of the space's update was heard of"))
 
         self._barrier.run("linearizable", look, reply)
-
-
-# ------------------------------------------------------------------
-# Remembers which clients write to each space, because after a rollback they may bring the bad state back.
-#
-# Each node reports its own clients to the leader, which names them in the answer to a rollback. Nothing of this goes
-# through the log, so a new leader gets all reports again.
-
-AGAIN_S: Final = 5.0  # a client that continues to write is recorded again after this time
-LATELY_S: Final = 600.0  # a client is named if it has written within this time
-UNSEEN_S: Final = 60.0  # the same for a client without a stream: nothing shows whether it still runs
-CLIENTS_MAX: Final = 16  # for each space
-REPORTED_MAX: Final = 1_000  # in one report
-
-
-class Writers:
-    """Clients that write to each space: those of this node, and on the leader all. Loop thread only."""
-
-    def __init__(self, node_id: str, now: Callable[[], float], wall_ms: Callable[[], int]) -> None:
-        self._node_id = node_id
-        self._now = now
-        self._wall_ms = wall_ms
-        # Time of each client's last write, by both clocks, so that repeated requests get the same answer.
-        self._spaces: OrderedDict[str, dict[Client, tuple[float, int]]] = OrderedDict()
-        self._streams: dict[Client, str] = {}  # streams of these clients, and the node of each
-        self._leader: tuple[str | None, int] | None = None  # the leader that gets the reports, and its term
-        self._unreported: dict[tuple[str, Client], None] = {}
-        self._left: list[Client] = []
-        self._reporting = False
-
-    def wrote(self, space: str, client: Client) -> None:
-        """Records that a client of this node has written. Called for each write."""
-        now_s, clients = self._now(), self._spaces.get(space)
-        if clients is None or client not in clients or now_s - clients[client][0] >= AGAIN_S:
-            self._record(space, client, now_s, self._node_id)
-            self._unreported[space, client] = None
-
-    def _record(self, space: str, client: Client, at_s: float, node: str) -> None:
-        clients = self._spaces.setdefault(space, {})
-        clients[client] = at_s, self._wall_ms() - round((self._now() - at_s) * 1000)
-        self._spaces.move_to_end(space)
-        if client.port:
-            self._streams[client] = node
-        if len(clients) > CLIENTS_MAX:
-            del clients[min(clients, key=clients.__getitem__)]
-        if len(self._spaces) > SPACES_MAX:
-            self._spaces.popitem(last=False)
-
-    def left(self, client: Client) -> None:
-        """Records that the stream of a client has ended."""
-        if self._streams.pop(client, None) is not None:
-            self._left.append(client)
-
-    def report_new(self, leader: str | None, term: int, dispatch: Dispatch) -> None:
-        """Reports new clients to the leader. Called several times a second."""
-        if (leader, term) != self._leader:
-            self._leader, self._left = (leader, term), []
-            if leader != self._node_id:  # otherwise other nodes may have reported theirs already
-                self._streams = {client: node for client, node in self._streams.items() if node == self._node_id}
-            self._unreported = dict.fromkeys((space, one) for space, clients in self._spaces.items() for one in clients)
-        if leader in (None, self._node_id):
-            self._unreported, self._left = {}, []
-        if self._reporting or not (self._unreported or self._left):
-            return
-        now_s, wrote = self._now(), []
-        for space, client in list(islice(self._unreported, REPORTED_MAX)):
-            del self._unreported[space, client]
-            at = self._spaces.get(space, {}).get(client)
-            if at is not None and (client in self._streams or not client.port):
-                wrote.append((space, client, now_s - at[0]))
-        left, self._left, self._reporting = self._left, [], True
-
-        def answered(answer: Answer) -> None:
-            self._reporting = False
-            if answer.status >= 500:  # it is not known what arrived, so everything is reported again
-                self._leader = None
-
-        dispatch("reportWriters", ReportWriters(node=self._node_id, wrote=wrote, left=left), answered)
-
-    def hear(self, report: ReportWriters) -> None:
-        """Handles the report of another node, on the leader."""
-        now_s = self._now()
-        for space, client, ago_s in report.wrote:
-            self._record(space, client, now_s - ago_s, report.node)
-        for client in report.left:
-            self._streams.pop(client, None)
-
-    @property
-    def spaces(self) -> Iterable[str]:
-        """Spaces with recent writes."""
-        return self._spaces
-
-    def of(
-        self, spaces: Iterable[str], reachable: Container[str], prefix: str | None = None
-    ) -> list[Writer] | UnsetType:
-        """Clients that have lately written to one of these spaces, or to one below the prefix, and are still connected.
-        `reachable`: the other nodes that can be reached."""
-        now_s, found = self._now(), dict[tuple[str, str], tuple[float, int]]()
-        for space in spaces if prefix is None else [name for name in self._spaces if name.startswith(prefix)]:
-            for client, at in self._spaces.get(space, {}).items():
-                node = self._streams.get(client)
-                there = node == self._node_id or node in reachable if client.port else now_s - at[0] < UNSEEN_S
-                if there and now_s - at[0] < LATELY_S:
-                    who = client.agent, client.address
-                    found[who] = max(at, found.get(who, at))
-        newest_first = sorted(found.items(), key=lambda one: one[1], reverse=True)
-        return [Writer(agent, address, rfc3339(at[1]) or "") for (agent, address), at in newest_first] or UNSET

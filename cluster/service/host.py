@@ -13,9 +13,11 @@ if TYPE_CHECKING:
     from lastgood_server.cluster.repair.repairs import NodeRepairs
     from lastgood_server.cluster.service.feed import EventFeed
     from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
-    from lastgood_server.cluster.service.holders import HolderConnections, Holders, WriteLeases, Writers
+    from lastgood_server.cluster.service.holders import HolderConnections, Holders
     from lastgood_server.cluster.service.pipeline import WritePipeline
     from lastgood_server.cluster.service.reachability import Reachability
+    from lastgood_server.cluster.service.recent_writers import Writers
+    from lastgood_server.cluster.service.write_leases import WriteLeases
     from lastgood_server.cluster.storage.archivist import Archivist
     from lastgood_server.cluster.storage.disk_space import DiskWatch
     from lastgood_server.cluster.storage.lost_state import LostState

@@ -37,6 +37,7 @@ from lastgood_server.cluster.service.states import States
 from lastgood_server.cluster.service.timeline import time_ago
 from lastgood_server.cluster.service.views import Samples, Views
 from lastgood_server.cluster.service.watches import Watches
+from lastgood_server.cluster.service.write_leases import Leasing
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.node.log.commands import StagePart, Tx
@@ -91,6 +92,7 @@ class NodeService:
             "reportHolders": self._holding.report_holders,
             "reportWriters": self._writes.report_writers,
             **_handlers(self._writes, self._point_in_time, self._selective, self._holding, MemberChanges(host)),
+            **_handlers(Leasing(host, barrier)),
         }
         self._states = States(host, barrier, self._gate, self._reads, self.dispatch, self._start)
         self._samples = Samples(host)

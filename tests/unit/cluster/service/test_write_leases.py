@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from lastgood.requests import TakeTurn
-from lastgood_server.cluster.service.holders import ANSWER_S, CHECK_S, LOST_S, PLACES_MAX, Holding, WriteLeases
+from lastgood_server.cluster.service.holders import CHECK_S
+from lastgood_server.cluster.service.write_leases import ANSWER_S, LOST_S, PLACES_MAX, Leasing, WriteLeases
 
 
 class Leader:
@@ -142,9 +143,9 @@ def test_a_lease_that_a_commit_brings_needs_no_further_majority() -> None:
     asked: list[str] = []
     host: Any = SimpleNamespace(replica=replica, write_leases=leases, machine=SimpleNamespace(space=lambda name: info))
     barrier: Any = SimpleNamespace(run=lambda consistency, work, reply: asked.append(consistency))
-    holding = Holding(host, barrier)
+    leasing = Leasing(host, barrier)
     for holder in ("one", "two", "three", "four", "five"):
-        holding.take_turn(TakeTurn(space="a", holder=holder), lambda answer: None)
+        leasing.take_turn(TakeTurn(space="a", holder=holder), lambda answer: None)
 
     def commits(applied: int, **change: object) -> str:
         vars(replica).update(change, applied_index=applied)
