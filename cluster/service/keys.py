@@ -36,6 +36,7 @@ from lastgood_server.cluster.service.waits import Question, Waiter, Waits
 from lastgood_server.node.log.results import KeptKeys, KvRow, UpdateInfo
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.keys import KvBook
+from lastgood_server.node.tables.lineage import recoveries
 from lastgood_server.node.writes.keys import changes, has_fleet_map
 
 FOUND_BYTES_MAX: Final = 8 << 20  # of an answer with all keys below a prefix
@@ -54,13 +55,18 @@ class KeyReads:
         """`sliced`: runs a long read."""
         self._host, self._sliced = host, sliced
         self._barrier = barrier
-        self.waits = Waits(barrier, "keys", lambda question, index: self._index(question) > index, self._answer)
+        self.waits = Waits(barrier, "keys", self._has_changed, self._answer)
         host.machine.on_keys(self.waits.changed)
 
     def _index(self, question: Question) -> int:
         """Log index of the last change of these keys."""
         book = self._host.machine.registry.kv
         return book.index_of(question.text) if question.exact else book.index_below(question.text)
+
+    def _has_changed(self, question: Question, index: int) -> bool:
+        """An index from before a recovery may be that of a lost change, and so be higher than the key's."""
+        now, newest = self._index(question), self._host.machine.registry.kv.meta.newest
+        return now > index or (now < index and recoveries(index) < recoveries(newest))
 
     def list_keys(self, args: requests.ListKeys, reply: Reply) -> Waiter | None:
         exact = args.key is not None

@@ -11,6 +11,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Collection
 from functools import partial
+from math import inf
 from typing import Final, NamedTuple
 
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, parse_wait_ms, problem
@@ -19,6 +20,7 @@ from lastgood_server.cluster.service.barrier import Barrier
 WAITS_MAX: Final = 10_000
 NAMES_LOOKED_AT: Final = 1_000  # of one change; if it has more, all clients are answered
 ANSWERS_A_TICK: Final = 64  # each answer takes about 0.1 ms
+UNKNOWN: Final = -1  # an index before all others
 
 Waiter = asyncio.Future[Answer]
 
@@ -33,7 +35,8 @@ class Question(NamedTuple):
 
 class Waits:
     """Clients that wait for changes of `what`, for example "keys". `has_changed(question, index)`: whether any of these
-    names has changed since log entry `index`. `answer(question, index)` makes the answer."""
+    names has changed since `index`. `answer(question, index)` makes the answer. `newest()`: the highest index that this
+    cluster has given out, if a higher one must count as unknown."""
 
     def __init__(
         self,
@@ -41,11 +44,13 @@ class Waits:
         what: str,
         has_changed: Callable[[Question, int], bool],
         answer: Callable[[Question, int], Answer],
+        newest: Callable[[], float] = lambda: inf,
     ) -> None:
         self._barrier = barrier
         self._what = what
         self._has_changed = has_changed
         self._answer = answer
+        self._newest = newest
         self._waiting: dict[Question, dict[Waiter, int]] = {}  # question -> client -> the index that it knows
         self._lengths: Counter[int] = Counter()  # lengths of the prefixes in use
         self._changed: dict[Question, None] = {}  # to be answered in the next tick
@@ -64,7 +69,11 @@ class Waits:
         answer_once = partial(_answer_once, waiter)
 
         def check(*, last: bool = False) -> None:
-            if last or self._ended or self._has_changed(question, index):
+            if (
+                consistency != "stale" and index > self._newest()
+            ):  # of another history; for a stale read, of a later one
+                answer_once(self._answer(question, UNKNOWN))
+            elif last or self._ended or self._has_changed(question, index):
                 answer_once(self._answer(question, index))
             elif not waiter.done():
                 self._join(question, waiter, index)
@@ -127,8 +136,7 @@ class Waits:
             if question in self._waiting:
                 waiters = self._forget(question)
                 try:
-                    # Nothing has changed between the indexes that they know.
-                    answer = self._answer(question, next(iter(waiters.values())))
+                    answer = self._answer(question, min(waiters.values()))
                 except ProblemError as refused:
                     answer = refused.answer
                 self._answers.extend((waiter, answer) for waiter in waiters)

@@ -12,7 +12,9 @@ from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.waits import Question, Waiter, Waits
+from lastgood_server.node.log.levels import WATCH_JUMPS
 from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.tables.lineage import JUMP, recoveries
 
 CHANGES_KEPT: Final = 16_384  # names of spaces, each with its last change
 NAMED_MAX: Final = 1_000  # spaces in one answer
@@ -26,13 +28,20 @@ class Watches:
         self._host = host
         self._barrier = barrier
         self._changes: OrderedDict[str, int] = OrderedDict()  # name -> index of its last change, newest last
-        self._complete_from: int | None = None  # all changes after that entry are known
-        self.waits = Waits(barrier, "spaces", self._has_changed, self._answer)
+        self._complete_from: int | None = None  # all changes after that index are known
+        self.waits = Waits(barrier, "spaces", self._has_changed, self._answer, self._index)
+
+    def _index(self) -> int:
+        """Returns the index of the present state. A recovered cluster uses the log indexes of lost entries again, so
+        each recovery adds JUMP: then an index from before it is older than all known changes."""
+        machine = self._host.machine
+        jumps = recoveries(machine.registry.counter) if machine.registry.level >= WATCH_JUMPS else 0
+        return machine.applied_index + jumps * JUMP
 
     def watch_spaces(self, args: requests.WatchSpaces, reply: Reply) -> Waiter | None:
         if self._complete_from is None:
             self._host.machine.on_spaces(self._changed)
-            self._complete_from = self._host.machine.applied_index
+            self._complete_from = self._index()
         exact = args.space is not None
         question = Question((args.space if exact else args.prefix) or "", exact)
         if args.index is not None:
@@ -41,7 +50,7 @@ class Watches:
         return None
 
     def _changed(self, names: Collection[str] | None) -> None:
-        index = self._host.machine.applied_index
+        index = self._index()
         if names is None or len(names) > CHANGES_KEPT:
             self._changes.clear()
             self._complete_from = index
@@ -54,7 +63,7 @@ class Watches:
         self.waits.changed(names)
 
     def _since(self, question: Question, index: int) -> Iterator[str]:
-        """Names of spaces that match the question and have changed after entry `index`, newest first."""
+        """Names of spaces that match the question and have changed after `index`, newest first."""
         for name in reversed(self._changes):
             if self._changes[name] <= index:
                 return
@@ -68,7 +77,7 @@ class Watches:
         return not self._has_all_since(index) or next(self._since(question, index), None) is not None
 
     def _answer(self, question: Question, index: int | None) -> Answer:
-        """Versions of the spaces that have changed after entry `index`; None instead of them if that is not known, or
+        """Versions of the spaces that have changed after `index`; None instead of them if that is not known, or
         they are too many."""
         names: list[str] | None = None
         if index is not None and self._has_all_since(index):
@@ -76,7 +85,7 @@ class Watches:
         elif question.exact:
             names = [question.text]
         spaces = None if names is None or len(names) > NAMED_MAX else [self._version(name) for name in names]
-        return Answer(200, SpacesWatched(self._host.machine.applied_index, spaces))
+        return Answer(200, SpacesWatched(self._index(), spaces))
 
     def _version(self, name: str) -> SpaceVersion:
         found = self._host.machine.space(name)

@@ -46,6 +46,7 @@ KEYS_FENCE: Final = 4  # a rollback of the keys of a route gives its spaces new 
 DELETED_PARTS: Final = 4  # a rollback to before an update over named spaces restores those that were deleted since
 OWN_KEYS: Final = 4  # a rollback of keys leaves those of `lastgood apply` and of a fleet
 
+WATCH_JUMPS: Final = 5  # indexes of watches jump at a recovery, as all counters do
 DOWNTIME: Final = 5  # deadlines of updates count the time in which the cluster was off
 REAL_MAP: Final = 5  # the keys below `fleet/` are a fleet's only if `fleet/map` holds a map
 CONDITIONS: Final = 5  # a policy can refuse writes without a condition; a refused If-Match tells of a new epoch

@@ -13,6 +13,7 @@ import msgspec
 from lastgood.api.operation import Author
 from lastgood_server.node.log.levels import WAYS_BACK
 from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.tables.lineage import recoveries
 from lastgood_server.node.tables.rows import NUMBER, Names, Rows
 
 # An event's row is named by its number and its ring: 0 for `snapshot.*`, 1 for all others.
@@ -102,7 +103,8 @@ class EventBook:
     def after(
         self, seq: int, *, types: frozenset[str] | None = None, space: str | None = None, limit: int = 1000
     ) -> list[EventRecord] | Refusal:
-        """Events with a number above `seq`, in order. `gone` if one of the asked types was dropped there.
+        """Events with a number above `seq`, in order. `gone` if one of the asked types was dropped there, or if the
+        reader has seen events that were lost in a recovery.
 
         seq 0 means "from the oldest kept" and is never gone.
         """
@@ -112,6 +114,8 @@ class EventBook:
                     return Refusal(
                         "gone", f"events after {seq} are no longer kept: {type_} up to {dropped} was dropped"
                     )
+            if recoveries(seq) < recoveries(self.seq) and not self._has_reached(seq):
+                return Refusal("gone", f"event {seq} was lost when the cluster was recovered: read the state again")
         merged = self._merge(seq)
         wanted = (
             event
@@ -119,6 +123,10 @@ class EventBook:
             if (types is None or event.type in types) and (space is None or event.space == space)
         )
         return list(islice(wanted, limit))
+
+    def _has_reached(self, seq: int) -> bool:
+        """Tells whether a kept event has that number, or a higher one from before the next recovery."""
+        return any(recoveries(event.seq) == recoveries(seq) for event in self._merge(seq - 1)[:1])
 
     def _merge(self, seq: int) -> list[EventRecord]:
         """Returns all kept events above `seq`, ascending. Looks only at the newest ones of each ring."""

@@ -18,6 +18,11 @@ ANCESTORS_MAX: Final = 16
 JUMP: Final = 1 << 40
 
 
+def recoveries(number: int) -> int:
+    """Returns how many recoveries the cluster had behind it when one of its counters had that value."""
+    return number // JUMP
+
+
 class Ancestor(NamedTuple):
     """A cluster that was recovered as another one. `incarnations`: those of its members' data folders."""
 
