@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import subprocess
 import sys
 import tarfile
@@ -32,7 +33,7 @@ PATIENCE_S = 60
 STORED = Path(__file__).parents[1] / "compat" / f"level-{LEVEL}" / "data.tar.xz"  # of stopped nodes
 KILLED = """
 import os, signal, sys
-from lastgood_server.cluster.consensus import identity
+from lastgood_server.cluster import identity
 from lastgood_server.cluster.system import real_system
 from lastgood_server.tools.cli.recover import refound
 from lastgood_server.wal.journal import RaftJournal
@@ -145,8 +146,10 @@ def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
     codes = []
     for steps in count():
         copy = shutil.copytree(tmp_path / "data" / "n1" / "data", tmp_path / f"copy-{steps}")
-        if subprocess.run([sys.executable, "-c", KILLED, copy, str(steps)], timeout=PATIENCE_S).returncode == 0:
+        status = subprocess.run([sys.executable, "-c", KILLED, copy, str(steps)], timeout=PATIENCE_S).returncode
+        if status == 0:
             break
+        assert status == -signal.SIGKILL
         again = CliRunner().invoke(cli, ["recover", str(copy), "--as", "new", "--yes"])
         assert ("start it" if again.exit_code == 0 else "its only member: start it as that") in again.output
         codes.append(again.exit_code)
