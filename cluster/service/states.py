@@ -208,6 +208,7 @@ class States:
             epoch=args.epoch,
             if_match=args.if_match,
             owner=args.owner,
+            tx_id=args.tx_id,
             idempotency_key=args.idempotency_key,
             author=args.author,
         )

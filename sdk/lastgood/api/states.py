@@ -42,6 +42,7 @@ class PutState(Seated, kw_only=True):
     """Makes any JSON value the state of a space; only pages that differ are written.
 
     data: The new state, any JSON value.
+    tx_id: A name for this save, which `GET …/moment` shows.
     """
 
     space: SpaceName
@@ -49,6 +50,7 @@ class PutState(Seated, kw_only=True):
     epoch: Natural | None = None
     if_match: str | None = None
     owner: Natural | UnsetType = UNSET
+    tx_id: Annotated[str, Meta(min_length=1, max_length=128)] | None = None
 
 
 class FieldChange(Struct, frozen=True):
