@@ -37,7 +37,6 @@ from lastgood_server.node.state.image import (
 from lastgood_server.node.state.packed import (
     RECORDS_FEW,
     RECORDS_MAX,
-    RETAINS,
     AnyImage,
     Due,
     Packed,
@@ -117,7 +116,7 @@ class Freezer:
     def _wake(self, packed: Packed) -> SpaceState:
         space = unpack_partly(packed)
         self.registry.book.windows[space.uid] = space.window
-        if space.left is not None and space.left[1][RETAINS]:
+        if space.left is not None and space.left[1].retains:
             self._open(space)
         return space
 

@@ -52,7 +52,7 @@ RECORDS_MAX: Final = 4_096  # written once, when the space has become idle
 Table: TypeAlias = tuple[tuple[int, bytes], ...]  # leaf number, versions and marks of its first entries
 
 
-class Row(NamedTuple):
+class Row(msgspec.Struct, gc=False):
     """Fields at fixed places in the row of a packed space. From `page_shift` on they are the same on all nodes, byte by
     byte."""
 
@@ -88,12 +88,14 @@ class Row(NamedTuple):
     transactions: int
 
 
-RETAINS, LVC, SEEN = map(Row._fields.index, ("retains", "lvc", "seen"))
 HEAD: Final = Layout("<BBBBHHHIQQ")
 ROW: Final = Layout(f"{HEAD.format}BBIQIIIIQQQQQQQQQQQQ")
 invariant((HEAD.size, ROW.size) == (30, 156), "docs/format.md, table packed space", head=HEAD.size, row=ROW.size)
 LEAF: Final = Layout("<IB")  # number and entries; their versions and marks follow
 SLOT: Final = Layout("<I")
+SLOT_BYTES: Final = SLOT.size
+FACTS_BYTES: Final = 12  # of an entry: its version and its mark
+FACTS_A_SLOT: Final = FACTS_BYTES // SLOT_BYTES
 LASTING: Final = Layout("<BB")  # bytes of the name, and of the policy
 
 
@@ -135,14 +137,15 @@ class _Rest(msgspec.Struct, array_like=True, frozen=True, gc=False):
 _PRESENT: Final = Layout(f"<{ROW.format[len(HEAD.format) :]}")
 _ROWS: Final = np.dtype(
     {
-        "names": list(Row._fields),
+        "names": list(Row.__struct_fields__),
         "formats": [{"B": "u1", "H": "<u2", "I": "<u4", "Q": "<u8"}[code] for code in ROW.format[1:]],
-        "offsets": [Layout(ROW.format[: at + 1]).size for at in range(len(Row._fields))],
+        "offsets": [Layout(ROW.format[: at + 1]).size for at in range(len(Row.__struct_fields__))],
         "itemsize": ROW.size,
     }
 )
+_ROW_BYTES, _LEAF_BYTES, _ENTRY_BYTES = ROW.size, LEAF.size, ENTRY.size
 _BLOB_AT: Final = Layout("<Q").size  # in an undo record, behind its key
-_new_tuple: Final = tuple.__new__
+_unpack_row: Final = ROW.unpack_from
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
 _lasting: Final = msgspec.msgpack.Decoder(_WithRollbacks).decode
@@ -188,19 +191,20 @@ class Packed(msgspec.Struct, eq=False, gc=False):
 
     @property
     def row(self) -> Row:
-        return _new_tuple(Row, ROW.unpack_from(self.raw))  # twice as fast as `Row._make`
+        return Row(*_unpack_row(self.raw))
 
     @property
     def slots(self) -> bytes:
         """One u32 for each entry, 0 = absent."""
-        raw, row = self.raw, ROW.unpack_from(self.raw)
-        at = ROW.size + LEAF.size * row[11] + 12 * row[4]
-        live = raw[at : at + 4 * row[4]]
-        others = row[5] + row[6]
+        raw = self.raw
+        row = Row(*_unpack_row(raw))
+        at = slots_at(row)
+        stop = at + SLOT_BYTES * row.live
+        others = row.taken + row.retained
         if not others:
-            return live
-        at += 4 * row[4] + ENTRY.size * row[12] + row[7]
-        return live + raw[at : at + 4 * others]
+            return raw[at:stop]
+        others_at = stop + _ENTRY_BYTES * row.records + row.lasting_bytes
+        return raw[at:stop] + raw[others_at : others_at + SLOT_BYTES * others]
 
     @property
     def is_special(self) -> bool:
@@ -230,8 +234,8 @@ class Packed(msgspec.Struct, eq=False, gc=False):
     def is_plainly_at(self, lvc: int, seen: int) -> bool:
         """Tells whether the space is at that LVC and has followed bulk operation `seen`. May be false for one that has
         timers or was deleted once."""
-        row = ROW.unpack_from(self.raw)
-        return not self.is_special and (row[LVC], row[SEEN]) == (lvc, seen)
+        row = Row(*_unpack_row(self.raw))
+        return not row.is_special and row.lvc == lvc and row.seen == seen
 
     def leaves(self) -> Leaves:
         """Returns the page table of the live state, for readers."""
@@ -239,7 +243,7 @@ class Packed(msgspec.Struct, eq=False, gc=False):
         leaves: Leaves = {}
         at = slots_at(row)
         for number, said in _live_of(raw, row):
-            after = at + len(said) // 3
+            after = at + len(said) // FACTS_A_SLOT
             leaves[number] = Borrowed(self, raw[at:after], said)
             at = after
         return leaves
@@ -252,7 +256,9 @@ class Packed(msgspec.Struct, eq=False, gc=False):
     def window(self) -> UndoWindow:
         """Returns the undo window, for readers. It tells which records retain pages, but does not have these pages."""
         raw, row = self.raw, self.row
-        window = UndoWindow(row.uid, row.first_lvc, raw[slots_at(row) + 4 * row.live : lasting_at(row)], row.counted)
+        window = UndoWindow(
+            row.uid, row.first_lvc, raw[slots_at(row) + SLOT_BYTES * row.live : lasting_at(row)], row.counted
+        )
         for lvc, _ in _rest_of(raw, row).retained if row.retains else ():
             window.retain(lvc, {})
         return window
@@ -282,16 +288,16 @@ AnyImage: TypeAlias = SpaceImage | Packed
 
 def slots_at(row: Row) -> int:
     """Returns the offset of the slots of the live state. The entries of the undo records follow them."""
-    return ROW.size + LEAF.size * row.leaves + 12 * row.live
+    return _ROW_BYTES + _LEAF_BYTES * row.leaves + FACTS_BYTES * row.live
 
 
 def lasting_at(row: Row) -> int:
     """Returns the offset of the immutable fields."""
-    return slots_at(row) + 4 * row.live + ENTRY.size * row.records
+    return slots_at(row) + SLOT_BYTES * row.live + ENTRY.size * row.records
 
 
 def policy_at(raw: bytes, at: int) -> PolicyRecord:
-    """Returns the offset of the policy within the immutable fields."""
+    """Returns the policy. `at`: offset of the immutable fields."""
     name_bytes, policy_bytes = LASTING.unpack_from(raw, at)
     at += LASTING.size + name_bytes
     return policy_in(raw[at : at + policy_bytes])
@@ -342,8 +348,8 @@ def pack(
     )
     live, taken, kept = (b"".join(part) for part in (slots[: len(leaves)], slots[len(leaves) : shared], slots[shared:]))
     head = HEAD.pack(
-        PACKED_VERSION, is_special, bool(retained), len(roots), len(live) // 4, len(taken) // 4, len(kept) // 4,
-        len(lasting), window.retained_bytes, window.bytes,
+        PACKED_VERSION, is_special, bool(retained), len(roots), len(live) // SLOT_BYTES, len(taken) // SLOT_BYTES,
+        len(kept) // SLOT_BYTES, len(lasting), window.retained_bytes, window.bytes,
     )  # fmt: skip
     rest = _encode(_Rest(roots if any(roots) else (), retained))
     packed = Packed(heap, b"".join((head, present, live, window.stored_entries(), lasting, taken, kept, rest)))
@@ -387,7 +393,7 @@ def _say(
         meta.log_seq, kept.seen or 0, context.last_snapshot, context.baseline, context.dirty_pages,
         context.baseline_dirty_pages, context.transactions,
     )  # fmt: skip
-    said = [LEAF.pack(number, len(said) // 12) + said for number, said in live]
+    said = [LEAF.pack(number, len(said) // FACTS_BYTES) + said for number, said in live]
     return b"".join((present, *said)), b"".join((LASTING.pack(len(name), len(policy)), name, policy, _encode(lasting)))
 
 
@@ -484,13 +490,13 @@ def packed_digest(packed: Packed) -> bytes:
     digest = packed.digest
     if digest is None:
         raw = packed.raw
-        _, _, _, _, live, taken, _, lasting_bytes, _, _, _, leaves, records, *_ = ROW.unpack_from(raw)
-        present_stop = ROW.size + LEAF.size * leaves + 12 * live
-        live_stop = present_stop + 4 * live
-        lasting_start = live_stop + ENTRY.size * records
-        lasting_stop = lasting_start + lasting_bytes
+        row = Row(*_unpack_row(raw))
+        present_stop = slots_at(row)
+        live_stop = present_stop + SLOT_BYTES * row.live
+        lasting_start = live_stop + _ENTRY_BYTES * row.records
+        lasting_stop = lasting_start + row.lasting_bytes
         facts = raw[HEAD.size : present_stop] + raw[lasting_start:lasting_stop]
-        slots = raw[present_stop:live_stop] + raw[lasting_stop : lasting_stop + 4 * taken]
+        slots = raw[present_stop:live_stop] + raw[lasting_stop : lasting_stop + SLOT_BYTES * row.taken]
         digest = packed.digest = _digest_of(packed.heap, facts, slots)
     return digest
 
@@ -546,7 +552,7 @@ def unpack(packed: Packed, make: MakeLeaf = Borrowed) -> SpaceImage:
         nonlocal slot_at
         leaves: Leaves = {}
         for number, said in table:
-            after = slot_at + len(said) // 3
+            after = slot_at + len(said) // FACTS_A_SLOT
             leaves[number] = make(packed, slots[slot_at:after], said)
             slot_at = after
         return leaves
@@ -560,7 +566,7 @@ def unpack(packed: Packed, make: MakeLeaf = Borrowed) -> SpaceImage:
         row.first_lvc,
         row.records,
         row.first_lvc,
-        columns_of(raw[slots_at(row) + 4 * row.live : lasting_at(row)]),
+        columns_of(raw[slots_at(row) + SLOT_BYTES * row.live : lasting_at(row)]),
         {lvc: leaves_of(table) for lvc, table in rest.retained},
     )
     return SpaceImage(_meta_of(row, name, policy, lasting), live, snapshots, window)
@@ -571,13 +577,13 @@ def _live_of(raw: bytes, row: Row) -> Table:
     table, at = [], ROW.size
     for _ in range(row.leaves):
         number, few = LEAF.unpack_from(raw, at)
-        table.append((number, raw[at + LEAF.size : at + LEAF.size + 12 * few]))
-        at += LEAF.size + 12 * few
+        table.append((number, raw[at + LEAF.size : at + LEAF.size + FACTS_BYTES * few]))
+        at += LEAF.size + FACTS_BYTES * few
     return tuple(table)
 
 
 def _rest_of(raw: bytes, row: Row) -> _Rest:
-    return _rest(raw[lasting_at(row) + row.lasting_bytes + 4 * (row.taken + row.retained) :])
+    return _rest(raw[lasting_at(row) + row.lasting_bytes + SLOT_BYTES * (row.taken + row.retained) :])
 
 
 def _meta_of(row: Row, name: str, policy: PolicyRecord, lasting: _Look) -> SpaceMeta:
@@ -684,14 +690,16 @@ def load_all(values: Sequence[bytes], path: str, *, sum_bytes: int = 0) -> Loade
     """
     rows = Rows(values, path, sum_bytes)
     pages = rows.ends - DIGEST_BYTES - DIGEST_BYTES * rows.slots
-    if (pages < rows.others_at + 4 * rows.others).any() or not np.isin(rows.fixed["page_shift"], range(12, 17)).all():
+    if (pages < rows.others_at + SLOT_BYTES * rows.others).any() or not np.isin(
+        rows.fixed["page_shift"], range(12, 17)
+    ).all():
         raise Corrupt(path, 0, "packed spaces", "one that is too short")
     return LoadedPacked(
         rows,
         np.int64(1) << rows.fixed["page_shift"].astype(np.int64),
         rows.slots,
         [value[:size] for value, size in zip(values, (pages - rows.starts).tolist(), strict=True)],
-        rows.parts(rows.slots_in[0].ravel(), rows.slots_in[1].ravel(), 4).view(np.uint32).ravel(),
+        rows.parts(rows.slots_in[0].ravel(), rows.slots_in[1].ravel(), SLOT_BYTES).view(np.uint32).ravel(),
         rows.parts(pages, rows.slots, DIGEST_BYTES),
         rows.cut(rows.ends - DIGEST_BYTES, DIGEST_BYTES).tobytes(),
     )
@@ -711,8 +719,8 @@ class Rows:
         self.fixed = self.cut(self.starts, ROW.size).view(_ROWS).ravel()
         live, self.others = self.of("live"), self.of("taken") + self.of("retained")
         self.slots = live + self.others  # how many
-        slots_at = self.starts + ROW.size + LEAF.size * self.of("leaves") + 12 * live
-        self.records_at = slots_at + 4 * live
+        slots_at = self.starts + ROW.size + LEAF.size * self.of("leaves") + FACTS_BYTES * live
+        self.records_at = slots_at + SLOT_BYTES * live
         self.lasting_at = self.records_at + ENTRY.size * self.of("records")
         self.others_at = self.lasting_at + self.of("lasting_bytes")
         self.slots_in = np.stack((slots_at, self.others_at), 1), np.stack((live, self.others), 1)  # where, and how many
@@ -811,13 +819,13 @@ def check_packed(stored: StoredPacked, where: str) -> list[tuple[SnapshotMeta, l
         nonlocal at
         leaves = []
         for number, said in table:
-            after = at + len(said) // 12 * DIGEST_BYTES
+            after = at + len(said) // FACTS_BYTES * DIGEST_BYTES
             leaves.append((number, leaf_digest(stored.pages[at:after] + absent[after - at :])))
             at = after
         return leaves
 
     try:
-        row = Row._make(ROW.unpack_from(raw))
+        row = Row(*_unpack_row(raw))
         lasting = _lasting(lasting_of(raw, row)[2])
         rest = _rest_of(raw, row)
         leaves_of(_live_of(raw, row))

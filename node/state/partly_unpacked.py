@@ -7,13 +7,14 @@ from struct import Struct as Layout
 from typing import Final
 
 from lastgood_server.node.pages.page_table import FEW, SLOTS, Few, Table
-from lastgood_server.node.state.packed import LEAF, ROW, Packed, policy_at, retain
+from lastgood_server.node.state.packed import FACTS_BYTES, LEAF, ROW, SLOT_BYTES, Packed, Row, policy_at, retain
 from lastgood_server.node.state.space import Left, SpaceState
 from lastgood_server.node.undo.window import ENTRY, UndoWindow
 
 _LEAVES: Final = {few: Layout(f"{LEAF.format}{few}Q{few}I") for few in FEW}
 _new = object.__new__
 _unpack_row, _pack_row = ROW.unpack_from, ROW.pack
+_ENTRIES_AT: Final = LEAF.size - 1  # in the head of a leaf
 _ENTRY_BYTES: Final = ENTRY.size
 
 
@@ -32,21 +33,21 @@ def unpack_partly(packed: Packed) -> SpaceState:
     """Makes the object of a packed space with the parts that small writes need. `Spaces.open` adds the rest."""
     raw, heap = packed.raw, packed.heap
     space: SpaceState = _new(SpaceState)
-    row = _unpack_row(raw)
-    space.heap, space.page_size = heap, heap.page_size
-    (
-        _, counted, _, leaves, records, first_lvc, space.pages, space.interval, space.baseline_interval,
-        space.chain, space.max_pages, uid, space.epoch, space.lvc, space.size, space.log_seq, space.seen,
-        space.last_snapshot, space.baseline, space.dirty_pages, space.baseline_dirty_pages, space.transactions,
-    ) = row[8:]  # fmt: skip
-    space.uid = uid
+    row = Row(*_unpack_row(raw))
+    space.heap, space.page_size, space.max_pages = heap, heap.page_size, row.max_pages
+    space.uid, space.epoch, space.lvc = row.uid, row.epoch, row.lvc
+    space.size, space.pages = row.size, row.pages
+    space.log_seq, space.seen, space.transactions = row.log_seq, row.seen, row.transactions
+    space.interval, space.baseline_interval, space.chain = row.interval, row.baseline_interval, row.chain
+    space.last_snapshot, space.baseline = row.last_snapshot, row.baseline
+    space.dirty_pages, space.baseline_dirty_pages = row.dirty_pages, row.baseline_dirty_pages
     table = space.table = Table(heap)
     at = ROW.size
-    slots_at = at + LEAF.size * leaves + 12 * row[4]
-    records_at = slots_at + 4 * row[4]
+    slots_at = at + LEAF.size * row.leaves + FACTS_BYTES * row.live
+    records_at = slots_at + SLOT_BYTES * row.live
     ref_of = heap.ref_of
-    for _ in range(leaves):
-        few = raw[at + 4]
+    for _ in range(row.leaves):
+        few = raw[at + _ENTRIES_AT]
         leaf = Few(heap, table.generation)
         number, _, *said = _LEAVES[few].unpack_from(raw, at)
         leaf.version_of, leaf.mark_of = said[:few], said[few:]
@@ -55,10 +56,10 @@ def unpack_partly(packed: Packed) -> SpaceState:
             if slot:
                 ref_of[slot] += 1
         table.leaves[number] = leaf
-        at += LEAF.size + 12 * few
-        slots_at += 4 * few
-    lasting_at = records_at + _ENTRY_BYTES * records
-    space.window = UndoWindow(uid, first_lvc, raw[records_at:lasting_at], counted)
+        at += LEAF.size + FACTS_BYTES * few
+        slots_at += SLOT_BYTES * few
+    lasting_at = records_at + _ENTRY_BYTES * row.records
+    space.window = UndoWindow(row.uid, row.first_lvc, raw[records_at:lasting_at], row.counted)
     lasting = raw[lasting_at:]
     space.policy = policy_at(lasting, 0)
     space.left = packed, row, lasting
@@ -89,13 +90,14 @@ def repack(space: SpaceState, left: Left, *, for_good: bool = False) -> Packed:
                 ref_of[slot] += 1
     entries = window.stored_entries()
     fixed = _pack_row(
-        *row[:8], window.retained_bytes, window.bytes, row[10], len(said), len(entries) // _ENTRY_BYTES,
+        row.version, row.is_special, row.retains, row.snapshots, row.live, row.taken, row.retained, row.lasting_bytes,
+        window.retained_bytes, window.bytes, row.page_shift, len(said), len(entries) // _ENTRY_BYTES,
         window.first_lvc, space.pages, space.interval, space.baseline_interval, space.chain, space.max_pages,
         space.uid, space.epoch, space.lvc, space.size, space.log_seq, space.seen, space.last_snapshot, space.baseline,
         space.dirty_pages, space.baseline_dirty_pages, space.transactions,
     )  # fmt: skip
     found = Packed(heap, b"".join((fixed, *said, *slots, entries, lasting)))
-    if row[5]:
-        retain(heap, lasting[row[7] : row[7] + 4 * row[5]])
+    if row.taken:
+        retain(heap, lasting[row.lasting_bytes : row.lasting_bytes + SLOT_BYTES * row.taken])
     space.left = found, row, lasting
     return found

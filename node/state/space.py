@@ -21,9 +21,9 @@ from lastgood_server.node.undo.record import Context
 from lastgood_server.node.undo.window import UndoWindow
 
 if TYPE_CHECKING:
-    from lastgood_server.node.state.packed import Packed
+    from lastgood_server.node.state.packed import Packed, Row
 
-Left: TypeAlias = "tuple[Packed, tuple[int, ...], bytes]"  # a packed row, its fixed part, and its immutable fields
+Left: TypeAlias = "tuple[Packed, Row, bytes]"  # a packed row, its fixed part, and its immutable fields
 
 TIMED_REASONS = frozenset({"interval", "first"})
 MOMENT: Final = "moment"  # `reason` of snapshots that a bulk rollback to a time prepares as its targets
