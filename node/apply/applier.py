@@ -268,7 +268,7 @@ class Applier:
     # ------------------------------------------------------------ transactions
 
     def _small(self, operations: list[LogOperation], outcomes: list[Outcome]) -> bool:
-        """Applies the next transaction if it is small, together with those on the same space that follow it."""
+        """Applies the next transaction if it is small, together with the small ones that follow it."""
         registry, position = self.registry, len(outcomes)
         tx: Tx = operations[position]  # type: ignore[assignment]
         if tx.ident is not None:
@@ -282,8 +282,8 @@ class Applier:
         if space.seen != registry.bulk.seq:
             registry.spaces.opened(space)
             self._follow(space)
-        if commit_small(registry, space, operations, outcomes, self.moment):
-            self._automatic_snapshot(space)
+        if (due := commit_small(registry, space, operations, outcomes, self.moment)) is not None:
+            self._automatic_snapshot(due)
         if space.left is not None:
             registry.spaces.put_back(space)
         return len(outcomes) > position

@@ -1,16 +1,15 @@
-"""Fast path for small transactions, the usual kind: applies consecutive ones on the same space together.
+"""Fast path for small transactions, the usual kind: applies consecutive ones in one loop.
 
 The result is the same as that of node/writes/transact.py, one after the other.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final, TypeAlias
 
 from isal.isal_zlib import crc32
 
-from lastgood_server.node.log.commands import LogOperation, Tx
+from lastgood_server.node.log.commands import Ident, LogOperation, Tx
 from lastgood_server.node.log.levels import TAILS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Outcome, TxDone
@@ -30,6 +29,7 @@ from lastgood_server.node.undo.record import (
     SETS_SIZE,
     TX,
 )
+from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.node.writes.transact import (
     TX_ID_CHARS_MAX,
     Writes,
@@ -74,135 +74,142 @@ def is_small(space: SpaceState, tx: Tx, limits: StateLimits, level: int) -> bool
     return total <= limits.tx_bytes_max
 
 
-def _small_ones(
-    registry: Registry, space: SpaceState, operations: Entry, outcomes: list[Outcome]
-) -> Iterator[tuple[int, Tx, Writes, bytes]]:
-    """Yields the transactions that `commit_small` can apply: place in the entry, transaction, writes (the last are
-    zeros for bytes that its size cuts off), and author as in undo records. Adds the outcomes of others that are decided
-    before."""
-    name, limits, level, authors = None, registry.limits, registry.level, registry.authors.of_entry
-    number, author = 0, b""
-    for position in range(len(outcomes), len(operations)):
-        tx = operations[position]
-        if type(tx) is not Tx or tx.stage is not None:
-            return
-        if name is None:
-            name = tx.space
-        elif tx.space != name:
-            return
-        elif tx.ident is not None:
-            decided = registry.idempotency.decided(tx.ident, registry.now_ms)  # type: ignore[arg-type]
-            if decided is not None:
-                outcomes.append(decided)
-                continue
-        if not is_small(space, tx, limits, level) or (space.left is not None and not has_entries(space, tx.writes)):
-            return
-        writes = tx.writes
-        if tx.size is not None and tx.size < space.size:
-            writes = [*writes, (tx.size, tail_of(space, tx.size))]
-        if authors and authors[position] != number:
-            number = authors[position]
-            author = _pack_author(number) if number else b""
-        yield position, tx, writes, author
-
-
 def commit_small(
     registry: Registry, space: SpaceState, operations: Entry, outcomes: list[Outcome], at_moment: Moment
-) -> bool:
-    """Applies the first operation without an outcome, and those that follow it as long as they are small transactions
-    on the same space. Adds each outcome to the list and to the idempotency table, which the caller must have asked
-    about the first one. Raises RottenSlot before any effect of an operation.
+) -> SpaceState | None:
+    """Applies the first operation without an outcome, which is on `space`, and those that follow it as long as they are
+    small transactions on spaces that need no preparation. Adds each outcome to the list and to the idempotency table,
+    which the caller must have asked about the first one. Raises RottenSlot before any effect of an operation.
 
-    Stops after one that makes a snapshot due, and returns True then.
+    Stops after one that makes a snapshot due, and returns its space then.
     """
     idempotency, limits, now_ms, book = registry.idempotency, registry.limits, registry.now_ms, registry.book
-    uid, epoch, page_size, window = space.uid, space.epoch, space.page_size, space.window
-    table, heap, undo_bytes = space.table, space.heap, space.policy.undo_bytes
-    interval, baseline_interval, baseline = space.interval, space.baseline_interval, space.baseline
-    last_snapshot, chain, transactions = space.last_snapshot, space.chain, space.transactions
-    lvc, log_seq, dirty, baseline_dirty = space.lvc, space.log_seq, space.dirty_pages, space.baseline_dirty_pages
-    leaves, generation, ref_of, flag_of = table.leaves, table.generation, heap.ref_of, heap.flag_of
-    index, wall_ms, bytes_total = at_moment.index, at_moment.wall_ms, limits.undo_bytes_total
-    key = 0  # of the newest record
+    level, authors, spaces, bytes_total = (
+        registry.level,
+        registry.authors.of_entry,
+        registry.spaces,
+        limits.undo_bytes_total,
+    )
+    first = len(outcomes)
+    name = None
+    key = 0  # of the newest record of `space`, as long as its bounds are not kept
     try:
-        for position, tx, writes, author in _small_ones(registry, space, operations, outcomes):
-            checked = len(writes) > 1
-            if checked:  # a single one is checked as it is applied
-                for _ in check_pages(space, tx, writes):
-                    pass
-            size = size_before = space.size
-            pages_before, dirty_before, baseline_dirty_before = space.pages, dirty, baseline_dirty
-            lvc += 1
-            counted = 0
-            touched = ranges = images = b""
-            for offset, block in writes:
-                nbytes = len(block)
-                page = offset // page_size
-                at = page & 255
-                leaf = leaves.get(page >> 8)
-                if leaf is None or leaf.owner != generation:
-                    leaf = table.own(page >> 8)
-                mark, version, slot = leaf.mark_of[at], leaf.version_of[at], leaf.slot_of[at]
-                end = offset + nbytes
-                there = max(0, min(end, size) - offset)  # bytes that there were before
-                if slot == 0:
-                    present = 0
-                    slot = table.writable(leaf, at)
-                    space.pages += 1
-                    start = (slot - page) * page_size + offset
-                    before = b""
-                    counted += there
-                else:
-                    present = 1
-                    if ref_of[slot] != 1 or flag_of[slot] != VERIFIED:
-                        slot = table.writable(leaf, at, checked=checked)
-                    start = (slot - page) * page_size + offset
-                    before = bytes(heap.view[start : start + there])
-                if end > size:
-                    space.size = size = end
-                heap.view[start : start + nbytes] = block
-                ranges += _pack_range(offset, nbytes, len(before), crc32(before), crc32(block))
-                images += before
-                if version == lvc:
-                    continue  # a write before this one was to the same page
-                touched += _pack_page(page, version, mark, present)
-                leaf.version_of[at] = lvc
-                if mark != interval:
-                    leaf.mark_of[at] = interval
-                    dirty += 1
-                    if mark < baseline_interval:
-                        baseline_dirty += 1
-            seq, flags = log_seq + 1, AUTHORED if author else 0
-            log_seq += len(tx.writes)
-            if tx.size is not None:
-                flags |= SETS_SIZE if len(writes) == len(tx.writes) else SETS_SIZE | KEEPS_TAIL
-                log_seq, space.size = log_seq + 1, tx.size
-            tx_id = tx.tx_id or f"{index}-{position}"
-            raw_id = tx_id.encode() + author
-            pages = len(touched) // PAGE.size
-            record = b"".join((
-                _pack_head(
-                    TX, flags, len(raw_id), len(writes), RECORD_VERSION, pages, uid, lvc, epoch, index, wall_ms, seq,
-                    size_before, space.size, pages_before, interval, baseline_interval, last_snapshot, baseline,
-                    dirty_before, baseline_dirty_before, transactions, chain,
-                ),
-                raw_id, touched, ranges, images,
-            ))  # fmt: skip
-            transactions += 1
-            space.lvc, space.log_seq, space.transactions = lvc, log_seq, transactions
-            space.dirty_pages, space.baseline_dirty_pages = dirty, baseline_dirty
-            key = index << 12 | position
-            book.add(window, key, record, len(record) + counted, seq, pages)
+        for position in range(first, len(operations)):
+            tx = operations[position]
+            if type(tx) is not Tx or tx.stage is not None:
+                break
+            ident: Ident | None = tx.ident  # type: ignore[assignment]
+            if position != first:
+                if tx.space != name:
+                    if key:
+                        book.keep_bounds(space.window, key, space.policy.undo_bytes)
+                        key = 0
+                    other = spaces.objects.get(spaces.uids.get(tx.space, 0)) if space.left is None else None
+                    if other is None or other.left is not None or other.seen != registry.bulk.seq:
+                        break
+                    space = other
+                if ident is not None and (decided := idempotency.decided(ident, now_ms)) is not None:
+                    name = tx.space
+                    outcomes.append(decided)
+                    continue
+            name = tx.space
+            if not is_small(space, tx, limits, level) or (space.left is not None and not has_entries(space, tx.writes)):
+                break
+            done = _commit(space, tx, authors[position] if authors else 0, book, at_moment, position)
+            if not key:
+                registry.changed.add(space.uid)
+            key = at_moment.index << 12 | position
             if book.bytes > bytes_total or book.retained_bytes > bytes_total:
-                book.keep_bounds(window, key, undo_bytes)
-            done = TxDone(lvc, epoch, log_seq, tx_id)
-            if tx.ident is not None:
-                idempotency.store(tx.ident, done, now_ms)  # type: ignore[arg-type]
+                book.keep_bounds(space.window, key, space.policy.undo_bytes)
+            if ident is not None:
+                idempotency.store(ident, done, now_ms)
             outcomes.append(done)
-            if baseline and due_reason(space, limits) is not None:
-                return True
-        return False
+            if space.baseline and due_reason(space, limits) is not None:
+                return space
+        return None
     finally:
         if key:
-            registry.changed.add(uid)
-            book.keep_bounds(window, key, undo_bytes)
+            book.keep_bounds(space.window, key, space.policy.undo_bytes)
+
+
+def _commit(space: SpaceState, tx: Tx, author: int, book: UndoBook, at_moment: Moment, position: int) -> TxDone:
+    """Writes the ranges of one small transaction, and adds its undo record. Raises RottenSlot before any effect."""
+    table, heap, page_size, interval = space.table, space.heap, space.page_size, space.interval
+    size = size_before = space.size
+    writes, new_size, flags = tx.writes, tx.size, 0
+    seq = space.log_seq + 1
+    log_seq = space.log_seq + len(writes)
+    if new_size is not None:
+        flags, log_seq = SETS_SIZE, log_seq + 1
+        if new_size < size:  # the last write has zeros for the bytes that are cut off
+            writes, flags = [*writes, (new_size, tail_of(space, new_size))], SETS_SIZE | KEEPS_TAIL
+    checked = len(writes) > 1 and not _is_first_page_only(writes, page_size)
+    if checked:  # a single page is checked by the first write to it
+        for _ in check_pages(space, tx, writes):
+            pass
+    pages_before, dirty_before, baseline_dirty_before = space.pages, space.dirty_pages, space.baseline_dirty_pages
+    lvc = space.lvc + 1
+    counted = pages = 0
+    touched = ranges = images = b""
+    for offset, block in writes:
+        nbytes = len(block)
+        page = offset // page_size
+        at = page & 255
+        leaf = table.leaves.get(page >> 8)
+        if leaf is None or leaf.owner != table.generation:
+            leaf = table.own(page >> 8)
+        mark, version, slot = leaf.mark_of[at], leaf.version_of[at], leaf.slot_of[at]
+        end = offset + nbytes
+        there = nbytes  # bytes that there were before
+        if end > size:
+            there, size = size - offset if size > offset else 0, end
+        if slot == 0:
+            present = 0
+            slot = table.writable(leaf, at)
+            space.pages += 1
+            start = (slot - page) * page_size + offset
+            before = b""
+            counted += there
+        else:
+            present = 1
+            if heap.ref_of[slot] != 1 or heap.flag_of[slot] != VERIFIED:
+                slot = table.writable(leaf, at, checked=checked)
+            start = (slot - page) * page_size + offset
+            before = heap.view[start : start + there].tobytes()
+        heap.view[start : start + nbytes] = block
+        ranges += _pack_range(offset, nbytes, len(before), crc32(before), crc32(block))
+        images += before
+        if version == lvc:
+            continue  # a write before this one was to the same page
+        touched += _pack_page(page, version, mark, present)
+        pages += 1
+        leaf.version_of[at] = lvc
+        if mark != interval:
+            leaf.mark_of[at] = interval
+            space.dirty_pages += 1
+            if mark < space.baseline_interval:
+                space.baseline_dirty_pages += 1
+    if new_size is not None:
+        size = new_size
+    index = at_moment.index
+    tx_id = tx.tx_id or f"{index}-{position}"
+    raw_id = tx_id.encode()
+    if author:
+        raw_id, flags = raw_id + _pack_author(author), flags | AUTHORED
+    head = _pack_head(
+        TX, flags, len(raw_id), len(writes), RECORD_VERSION, pages, space.uid, lvc, space.epoch, index,
+        at_moment.wall_ms, seq, size_before, size, pages_before, interval, space.baseline_interval, space.last_snapshot,
+        space.baseline, dirty_before, baseline_dirty_before, space.transactions, space.chain,
+    )  # fmt: skip
+    record = b"".join((head, raw_id, touched, ranges, images))
+    space.lvc, space.log_seq, space.size = lvc, log_seq, size
+    space.transactions += 1
+    book.add(space.window, index << 12 | position, record, len(record) + counted, seq, pages)
+    return TxDone(lvc, space.epoch, log_seq, tx_id)
+
+
+def _is_first_page_only(writes: Writes, page_size: int) -> bool:
+    for offset, _ in writes:  # noqa: SIM110 (a generator takes three times as long)
+        if offset >= page_size:
+            return False
+    return True
