@@ -140,9 +140,10 @@ class NodeRuntime:
             ),
             loop=loop,
             tls=self.security.tls,
-            pause_apply=self.replica.pause_apply,
-            is_invalid=lambda: self.replica.state_invalid,
+            replica=self.replica,
+            lacks_room=lambda: self.disks.lacks_room,
         )
+        self.disks.transfers = self.transfers
         self.replica.fetcher, self.replica.on_installed = self.transfers.fetcher, self.feed.signal
         self.repairs = NodeRepairs(
             config=config,

@@ -17,7 +17,6 @@ from lastgood_server.cluster.service.forward import DialStream
 from lastgood_server.cluster.service.reachability import Knock, knock
 from lastgood_server.cluster.storage.folder_lock import DataLock
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
-from lastgood_server.cluster.transfer.source import SpoolFile, spool_in
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
 from lastgood_server.node.checkpoint.store import CheckpointTarget, open_probed
 from lastgood_server.node.log.levels import THIS, Build
@@ -42,7 +41,6 @@ class System:
     sockets: Sockets
     lock_folder: Callable[[str], DataLock]
     open_store: Callable[..., CheckpointTarget]
-    spool_in: Callable[[str], Callable[[], SpoolFile]]
     dial_stream: DialStream | None
     serve: Callable[..., Awaitable[ApiRunner]]
     heap_options: dict[str, Any]
@@ -67,7 +65,6 @@ def real_system() -> System:
         sockets=REAL_SOCKETS,
         lock_folder=DataLock.take,
         open_store=open_probed,
-        spool_in=spool_in,
         dial_stream=None,
         serve=serve,
         heap_options={},

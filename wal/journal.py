@@ -62,6 +62,7 @@ class RaftJournal:
     def __init__(self, folder: SegmentFolder, config: JournalConfig) -> None:
         """Makes an empty journal. Use `open` instead."""
         self.config = config
+        self._kept_from: int | None = None
         self.first_index = 1
         self.last_index = 0
         self.last_term = 0
@@ -303,10 +304,19 @@ class RaftJournal:
         invariant(index <= self.last_index, "the checkpoint lies in the log", index=index, last=self.last_index)
         self._make_room(HEAD_BYTES + INDEX_TERM.size)
         self.base = index
-        dropped = self._choose_drops(0)
-        oldest = self.segments[len(dropped)].segment_id
-        self._record(RecordKind.COMPACT, INDEX_TERM.pack(index, oldest))
-        self._forget_segments(dropped)
+        self._drop(self._choose_drops(0))
+
+    def keep_from(self, index: int | None) -> None:
+        """Keeps the entries from `index` on even beyond `bytes_max`, until the next call. None: keeps no such
+        entries."""
+        before, self._kept_from = self._kept_from, index
+        if before not in (None, index) and self._choose_drops(0):
+            self._make_room(HEAD_BYTES + INDEX_TERM.size)
+            self._drop(self._choose_drops(0))
+
+    def _drop(self, oldest: list[Segment]) -> None:
+        self._record(RecordKind.COMPACT, INDEX_TERM.pack(self.base, self.segments[len(oldest)].segment_id))
+        self._forget_segments(oldest)
 
     def drop_through(self, segment_id: int) -> bool:
         """Drops a damaged segment and those before it. Returns True once it is no longer kept.
@@ -320,8 +330,7 @@ class RaftJournal:
         covered = all(not segment.offsets or segment.stop_index <= self.base for segment in gone)
         if not gone or gone[-1].segment_id < segment_id or not covered:
             return False
-        self._record(RecordKind.COMPACT, INDEX_TERM.pack(self.base, self.segments[len(gone)].segment_id))
-        self._forget_segments(gone)
+        self._drop(gone)
         return True
 
     def reset(self, entries: list[Entry]) -> None:
@@ -413,8 +422,9 @@ class RaftJournal:
         `bytes_max`."""
         allocated = self.bytes_allocated + new_bytes
         dropped: list[Segment] = []
+        needed = self.base if self._kept_from is None else min(self.base, self._kept_from)
         for segment in self.segments[:-1]:
-            covered = segment.stop_index <= self.base and allocated > self.config.bytes_max
+            covered = segment.stop_index <= needed and allocated > self.config.bytes_max
             if segment.offsets and not covered:
                 break
             dropped.append(segment)

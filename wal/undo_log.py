@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
+from weakref import WeakSet
 
 from isal.isal_zlib import crc32
 
@@ -68,12 +69,19 @@ class UndoMark:
     names_changed: bool  # segments were created or dropped
 
 
+@dataclass(frozen=True, eq=False)
+class UndoHold:
+    """Segments that an older state refers to. They are not dropped as long as this object lives."""
+
+    segment_ids: frozenset[int]
+
+
 class UndoLog:
     """Undo log of one node. All calls on the loop thread, except `sync`."""
 
     def __init__(self, folder: SegmentFolder, config: UndoConfig) -> None:
         """Makes an empty log. Use `open` instead."""
-        self.readers = 0  # of older states, which name records by position; dead segments are kept meanwhile
+        self._holds: WeakSet[UndoHold] = WeakSet()
         self.config = config
         self.failed: str | None = None
         self._folder = folder
@@ -243,6 +251,12 @@ class UndoLog:
             raise Corrupt(path, offset, "an undo record", f"kind {head.kind}")
         return bytes(payload)
 
+    def read_part(self, position: int, start: int, nbytes: int) -> bytes:
+        """Returns `nbytes` of the record at `position`, from its byte `start` on; fewer if they are missing. Not
+        verified: the caller has to know their digest."""
+        found = self.place(position)
+        return b"" if found is None else read_or_nothing(found[0], nbytes, found[1] + HEAD_BYTES + start)
+
     def place(self, position: int) -> tuple[File, int, int] | None:
         """Returns (file, offset, salt) of a record, for a thread that checks it; None if `read` would report damage."""
         segment = self._segments.get(position >> OFFSET_BITS)
@@ -305,6 +319,16 @@ class UndoLog:
         segment = self._segments[position >> OFFSET_BITS]
         segment.live_bytes -= HEAD_BYTES + nbytes
         invariant(segment.live_bytes >= 0, "a record dies once", position=position, live_bytes=segment.live_bytes)
+
+    def hold(self) -> UndoHold:
+        """Keeps the records that are live now readable. Later segments are dropped as ever."""
+        hold = UndoHold(frozenset(key for key, segment in self._segments.items() if segment.live_bytes))
+        self._holds.add(hold)
+        return hold
+
+    @property
+    def held_segments(self) -> set[int]:
+        return {key for hold in self._holds for key in hold.segment_ids}
 
     def dead_segments(self) -> list[int]:
         """Returns segments without live records. The durable checkpoint may still refer to them, so they are dropped

@@ -475,6 +475,11 @@ class Replica:
         self._guard(self.core.checkpointed, base)
         self._after()
 
+    def keep_journal(self, index: int | None) -> None:
+        """Keeps the entries from `index` on for followers; see `RaftJournal.keep_from`."""
+        self._guard(self.journal.keep_from, index)
+        self._after()
+
     def cut_journal(self, segment: int) -> bool:
         """Drops a damaged segment of the journal and those before it. Returns True when it is no longer stored."""
         cut = bool(self._guard(self.journal.drop_through, segment))

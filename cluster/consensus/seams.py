@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 from msgspec import Struct
 
-from lastgood.answers import DiskStatus
+from lastgood.answers import DiskStatus, Transfer
 from lastgood_server.node.log.levels import THIS, Build
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.state.image import Base as Base
@@ -78,6 +78,8 @@ class News(Struct, frozen=True):
     disk: DiskStatus
     wall_ms: int  # its clock
     tokens: str | None = None  # `TokenTable.digest` of its token file, empty without one
+    copy: Transfer | None = None  # the copy of another node's state that it is getting
+    copy_is_stuck: bool = False  # that copy waits for room or for a peer
 
 
 class EntryCommitted(Struct, frozen=True):

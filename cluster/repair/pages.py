@@ -363,7 +363,6 @@ def _ask(link: TransferContext, peer: PeerAddress, transfer: str, frame: bytes) 
         peer=peer.id,
         connect_ms=SILENCE_MS,
         silence_ms=SILENCE_MS,
-        window_bytes=frames.BODY_BYTES_MAX,
         tls=link.tls,
         sockets=link.sockets,
     )

@@ -205,7 +205,8 @@ class Views:
         state = "installing" if seen.installing else "down" if unresponsive else "ready"
         if not seen.reachable or not seen.counts:
             state = "down"
-        return _row(peer, role, seen.reachable, match, lag, state, replica.config.levels.of(peer.id), disk)
+        row = _row(peer, role, seen.reachable, match, lag, state, replica.config.levels.of(peer.id), disk)
+        return row | {"copy": None if seen.news is None else seen.news.copy}
 
     def list_transfers(self, args: requests.ListTransfers, reply: Reply) -> None:
         rows, last = self._host.transfers.page(before=args.before, limit=args.limit)
@@ -349,6 +350,7 @@ def _row(
         "disk": disk,
         "clock_ahead_s": None,
         "safe_to_restart": None,
+        "copy": None,
     }
 
 

@@ -27,6 +27,7 @@ from lastgood_server.node.log.results import Refusal
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.replica import PeerStatus, Replica
     from lastgood_server.cluster.storage.node_storage import CheckpointKeeper
+    from lastgood_server.cluster.transfer.host import NodeTransfers
     from lastgood_server.node.machine import StateMachine
     from lastgood_server.wal.disk import Disk
 
@@ -49,11 +50,12 @@ REMEDY: Final = (
 
 
 class DiskWatch:
-    """Watches this node's disk, and on the leader those of all voters. Loop thread only. Replica and keeper are set
-    after construction, because they need `can_accept`."""
+    """Watches this node's disk, and on the leader those of all voters. Loop thread only. Replica, keeper and transfers
+    are set after construction, because they need this object."""
 
     replica: Replica
     keeper: CheckpointKeeper
+    transfers: NodeTransfers
 
     def __init__(
         self,
@@ -81,7 +83,7 @@ class DiskWatch:
         self._last_full_at = -inf
         # Samples for the forecast: (time, bytes that could still be written).
         self._left: deque[tuple[float, int]] = deque(maxlen=RATE_LOOKS)
-        self._told_at = -inf
+        self._told_at = self._refused_at = -inf
         self._unchecked_bytes = 0  # bytes of commands that may be accepted before the next check
         self._refused_bytes = 0.0  # the largest need of a write that was refused since the last check
         self._stay_until = -inf
@@ -110,10 +112,11 @@ class DiskWatch:
                 log.info("disk.has_room", **facts)
         if changed or self._now() - self._told_at >= NEWS_S:
             self._told_at = self._now()
-            core.news = News(self.own, self._wall_ms(), self.tokens())
+            core.news = News(self.own, self._wall_ms(), self.tokens(), *self.transfers.incoming())
             if core.full:
                 self.keeper.wanted = True  # a checkpoint frees what only the journal and the undo log still need
                 dispatch("getCluster", requests.GetCluster(), self._heard)
+        self.transfers.keep_journal(0 if self.lacks_room else self.own.free_bytes - self.own.needed_bytes)
         if self.replica.role == "leader":
             await self._lead()
         else:
@@ -169,8 +172,13 @@ class DiskWatch:
         except OSError as error:
             self._on_fatal(error)
             return False
-        self.keeper.wanted = True
+        self.keeper.wanted, self._refused_at = True, self._now()
         return False
+
+    @property
+    def lacks_room(self) -> bool:
+        """True if this disk is full, or has lately been too full for an entry. Any thread."""
+        return self.own.full or self._now() - self._refused_at < STEADY_S
 
     @property
     def others_are_full(self) -> bool:

@@ -18,10 +18,11 @@ from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
 from lastgood_server.cluster.transfer.local_pages import FrozenLocal
 from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
-from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver, Work
+from lastgood_server.cluster.transfer.receiver import FetchRequest, PeerState, Receiver, Work
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.store import TransferStore
-from lastgood_server.cluster.transfer.wire import BulkSocket, PeerAddress, Silent, TransferContext, dial
+from lastgood_server.cluster.transfer.wire import BulkSocket, PeerAddress, Silent, TransferContext, delay_ms, dial
+from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.pages.heap import HeapFull
 
 log = get_log("cluster.transfer")
@@ -35,8 +36,7 @@ WAITS_MAX: Final = 600  # in a row, one every 100 ms: a peer without progress is
 
 
 class FrameReader:
-    """Reads one connection. While it verifies a frame, the next ones wait in the kernel, which has space for a whole
-    window."""
+    """Reads one connection. While it verifies a frame, the next ones wait in the kernel."""
 
     def __init__(self, wire: BulkSocket, client: BulkClient) -> None:
         self._wire = wire
@@ -91,6 +91,7 @@ class FrameReader:
 
     def _manifest_part(self, header: Header) -> None:
         total, offset, part = frames.decode_manifest_part(bytes(self._wire.receive_body(header)))
+        self._client.peer_works(header.body_bytes)
         if total == 0:
             self._client.on(Receiver.unchanged)
             return
@@ -105,12 +106,14 @@ class FrameReader:
     def _control(self, header: Header) -> None:
         said = frames.decode_control(header.kind, self._wire.receive_body(header))
         if isinstance(said, frames.Welcome):
-            self._client.welcomed(said)
+            self._client.on(Receiver.welcomed, said.pages_bytes)
         elif isinstance(said, frames.RefusedBody):
             self._client.on(Receiver.refused, said.code, said.detail)
 
     def _wait(self, header: Header) -> None:
         steps = bytes(self._wire.receive_body(header))
+        if steps != self._steps:
+            self._client.peer_works(0)
         self._waits = self._waits + 1 if steps == self._steps else 0
         self._steps = steps
         if self._waits > WAITS_MAX:
@@ -123,6 +126,7 @@ class FrameReader:
 RETRY_S: Final = 0.05
 REFUSED_RETRY_S: Final = 0.2
 PATIENCE_MAX: Final = 16  # longest silence that is tolerated, as a multiple of the usual one
+CONNECT_PATIENCE_MAX: Final = 8  # the same for an attempt to connect
 
 
 class Ended(NamedTuple):
@@ -138,10 +142,30 @@ P = ParamSpec("P")
 PURPOSE: Final = "install"
 PING_S: Final = 5.0
 TICK_S: Final = 0.1
+# What a row says while its bytes stand still.
+DOING: Final = {
+    Work.WANTING: "{peer} is preparing its state",
+    Work.COMPARING: "this node compares its state with that of {peer}",
+    Work.MAPPING: "page tables and undo records come from {peer}",
+    Work.PLANNING: "this node looks for the pages that it lacks",
+    Work.FETCHING: "this node waits for pages from {peer}, or for transfer_bytes_per_s_max",
+    Work.SYNCING: "this node syncs what it has received",
+    Work.DONE: "this node installs what it has received",
+}
+
+
+def list_incoming(registry: TransferRegistry, link: TransferContext, transfer: str) -> Tracked:
+    """Returns the row of an incoming transfer in the list: the same for all attempts."""
+    ceiling = link.bucket.rate_bytes_per_s or None
+    return registry.start(transfer, purpose=PURPOSE, direction="in", peer=None, limit_bytes_per_s=ceiling)
 
 
 class TransferStopped(Exception):
     """Raised if the transfer was closed before it was complete. Received data is kept."""
+
+
+class Needless(Exception):
+    """Raised if the log has brought this node as far as the transfer was to."""
 
 
 class BulkClient:
@@ -158,9 +182,11 @@ class BulkClient:
         freeze_local: Callable[[], FrozenLocal],
         registry: TransferRegistry,
         link: TransferContext,
+        check_needed: Callable[[], None] = lambda: None,
     ) -> None:
         """`peers()`: in the order in which to try them. `freeze_local`: returns this node's own data; called in a
-        worker thread."""
+        worker thread. `check_needed` raises Needless, which ends the transfer."""
+        self._check_needed = check_needed
         self._settings = link.settings
         self._store = store
         self._freeze_local = freeze_local
@@ -174,11 +200,11 @@ class BulkClient:
             link.bucket,
             window_bytes=self._settings.window_bytes,
             held=store.held,
+            members=lambda: [peer.id for peer in peers()],
         )
-        ceiling = link.bucket.rate_bytes_per_s or None
-        self.tracked: Tracked = registry.start(
-            transfer, purpose=PURPOSE, direction="in", peer=None, limit_bytes_per_s=ceiling
-        )
+        self.tracked = list_incoming(registry, link, transfer)
+        # An earlier attempt had no room. The row goes on saying so until this one has found room.
+        self._lacked_room = self.tracked.row.reason if self.tracked.row.state == "waiting" else None
         threads = self._threads = link.threads
         self._changed = threads.condition()
         self.closed = threads.event()
@@ -188,10 +214,13 @@ class BulkClient:
         self._running: list[Thread] = []
         self._link, self._peers = link, peers
         self._silence_ms: dict[str, int] = {}  # tolerated silence by peer
+        self._connect_ms: dict[str, int] = {}  # time for an attempt to connect, by peer
+        self._said_at = link.now()
+        self._wire_before = self.tracked.row.wire_bytes  # of earlier attempts
         self._counted = [0, 0, 0]  # resent bytes, resumes, received bytes, as last reported to the registry
-        self._told_outrun = False
+        self._outrun: str | None = None  # the reason, if writes outrun it
         self._goes_on = store.held is not None  # continues an earlier attempt, perhaps of an earlier process
-        self._reasons: dict[str, str] = {}  # why the last attempt with a peer ended, until it is connected again
+        self._reasons: dict[str, str] = {}  # why the last attempt with a peer ended, until it works again
         self._wire_bytes = 0  # received on connections that have ended
         self._steps = threads.queue()  # long steps, done one by one; None ends the thread
         self._wake_sync = threads.event()
@@ -202,7 +231,7 @@ class BulkClient:
         """Runs the transfer. Returns the manifest of the checkpoint, which is then complete, verified and durable on
         this node.
 
-        Raises TransferStopped after `close`, and OSError if this node's own disk fails.
+        Raises TransferStopped after `close`, Needless, NoRoom or HeapFull, and OSError if this node's own disk fails.
         """
         self._spawn(self._step_loop, "bulk-steps")
         self._spawn(self._sync_loop, "bulk-sync")
@@ -238,10 +267,6 @@ class BulkClient:
                 self._wire.close()
             self._changed.notify_all()
 
-    def finished(self, state: str) -> None:
-        self.tracked.finish(state)
-        self._registry.event("transfer.finished", self.tracked)
-
     def on(self, event: Callable[Concatenate[Receiver, P], None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Passes an event to the receiver: one of its methods. Any thread."""
         with self._changed:
@@ -271,9 +296,10 @@ class BulkClient:
         `Receiver.planned`."""
         self._steps.put(partial(self._plan, round_))
 
-    def make_durable(self) -> None:
-        """Syncs everything received, in the steps thread. Answers with the event `Receiver.synced`."""
-        self._steps.put(self._make_durable)
+    def make_durable(self, lost: tuple[FetchRequest, ...]) -> None:
+        """Syncs everything received, in the steps thread. Answers with the event `Receiver.synced`. `lost`: pages that
+        no peer has."""
+        self._steps.put(partial(self._make_durable, lost))
 
     def drop(self, reason: str, *, rotate: bool) -> None:
         """Closes the connection. The peer is dialled again; with `rotate`, another one is tried."""
@@ -284,6 +310,7 @@ class BulkClient:
 
     def _say(self, frame: bytes) -> None:
         """Sends a frame. If that fails, it closes the connection, which the reading thread notices."""
+        self._said_at = self._now()
         if self._wire is not None:
             try:
                 self._wire.send(frame)
@@ -298,6 +325,7 @@ class BulkClient:
         while self.wait_needed():
             peers = self._peers()
             if not peers:
+                self.tracked.update(state="retrying", reason="the address of no other member is known")
                 self.closed.wait(REFUSED_RETRY_S)
                 continue
             peer = peers[turn % len(peers)]
@@ -305,7 +333,7 @@ class BulkClient:
             ended = self._serve(peer)
             if ended.rotate or self._verified_bytes == before:
                 turn += 1
-            self.interrupted(peer.id, ended.reason)
+            self.interrupted(peer, ended.reason)
             self.closed.wait(REFUSED_RETRY_S if ended.refused else RETRY_S)
 
     def _serve(self, peer: PeerAddress) -> Ended:
@@ -316,22 +344,23 @@ class BulkClient:
                 peer.host,
                 peer.port,
                 peer=peer.id,
-                connect_ms=usual_ms,
+                connect_ms=self._connect_ms.get(peer.id, usual_ms),
                 silence_ms=self._silence_ms.get(peer.id, usual_ms),
-                window_bytes=self._settings.window_bytes,
                 tls=self._link.tls,
                 sockets=self._link.sockets,
             )
         except OSError as failure:
             self.lost(failure)
             self._bear(peer.id, failure, reached=False)
-            return Ended(str(failure), rotate=False, refused=False)
+            return Ended(f"its bulk port can't be reached: {failure}", rotate=False, refused=False)
+        round_trip_ms = delay_ms(wire.sock)
+        self._connect_ms[peer.id] = usual_ms + int(2 * round_trip_ms)
         if not self.opened(wire):
             wire.release()
             return Ended("closed", rotate=False, refused=False)
         reason = "done"
         try:
-            self.on(Receiver.link_up, peer.id, wire.delay_ms())
+            self.on(Receiver.link_up, peer.id, round_trip_ms)
             FrameReader(wire, self).run()
         except OSError as failure:
             error, reason = failure, str(failure)
@@ -349,9 +378,12 @@ class BulkClient:
         Silence alone does not tell a broken network from a busy peer, but dialling again does: a kernel accepts
         connections however slow its process is, and a broken network lets none through. So the limit is doubled after
         each silence, and reset when the peer can't be reached. A slow peer is then not asked for the same data again
-        and again, and a broken network is still noticed quickly.
+        and again, and a broken network is still noticed quickly. An attempt to connect that got no answer is followed
+        by a longer one, because the link may be long.
         """
         usual_ms = self._settings.silence_ms
+        if isinstance(error, TimeoutError) and not reached:
+            self._connect_ms[peer] = min(2 * self._connect_ms.get(peer, usual_ms), CONNECT_PATIENCE_MAX * usual_ms)
         if isinstance(error, Silent):
             longer_ms = 2 * self._silence_ms.get(peer, usual_ms)
             self._silence_ms[peer] = min(longer_ms, PATIENCE_MAX * usual_ms)
@@ -394,19 +426,22 @@ class BulkClient:
     def _verified_bytes(self) -> int:
         return sum(link.verified_bytes for link in self.core.links.values())
 
-    def welcomed(self, welcome: frames.Welcome) -> None:
+    def peer_works(self, nbytes: int) -> None:
+        """Notes that the peer prepares its manifest, or has sent `nbytes` of it."""
+        self._bucket.spend(nbytes)
         with self._changed:
-            self.on(Receiver.welcomed, welcome.pages_bytes)
             self._reasons.pop(self.core.link.peer, None)
-
-    def interrupted(self, peer: str, reason: str) -> None:
-        """Logs why an attempt with `peer` ended. Dialling repeats many times a second, so the same reason is logged
-        only once."""
         self._report()
+
+    def interrupted(self, peer: PeerAddress, reason: str) -> None:
+        """Shows and logs why an attempt with `peer` ended. Dialling repeats many times a second, so the same reason is
+        logged only once."""
         with self._changed:
-            if self.core.needs_link and not self.closed.is_set() and self._reasons.get(peer) != reason:
-                self._reasons[peer] = reason
-                log.info("transfer.interrupted", peer=peer, reason=reason, done_bytes=self._store.done_bytes)
+            told = f"{peer.id} ({peer.host}:{peer.port}): {reason}"
+            if self.core.needs_link and not self.closed.is_set() and self._reasons.get(peer.id) != told:
+                self._reasons[peer.id] = told
+                log.info("transfer.interrupted", peer=peer.id, reason=reason, done_bytes=self._store.done_bytes)
+        self._report()
 
     def damaged(self, reason: str) -> None:
         """Drops a peer that broke the protocol."""
@@ -433,15 +468,16 @@ class BulkClient:
                     raise ConnectionAbortedError("dropped")
                 if self.core.awaits_bytes:
                     return True
-                if not self._changed.wait(PING_S):
+                if self._now() - self._said_at >= PING_S:
                     self._say(frames.encode_frame(FrameKind.PING, 0))
+                self._changed.wait(PING_S)
 
     def take(self, ask: FetchRequest, header: Header, body: memoryview) -> None:
         """Verifies and stores a complete answer. `body` may be reused when it returns."""
         with self._changed:
             if ask.kind is FrameKind.GET_PAGES:
                 self._registry.count_pages(header.codec, ask.nbytes)
-            self.on(Receiver.answered, header.request, header.body_bytes)
+            self.on(Receiver.answered, header.request, frames.HEADER.size + header.body_bytes)
         self._guarded(lambda: self._verify(header.request, ask, header, body))
 
     # ------------------------------------------------------------ the other threads
@@ -453,7 +489,16 @@ class BulkClient:
             work()
         except Exception as error:
             self._error = self._error or error
+            if isinstance(error, NoRoom | HeapFull | Needless):
+                self._leave(str(error))
             self.close()
+
+    def _leave(self, reason: str) -> None:
+        """Tells the peer why this node stops, so that it keeps no state for it."""
+        with self._changed:
+            if self.core.link.serves:
+                told = frames.Tell(self._store.total_bytes, self._store.done_bytes, reason)
+                self._say(frames.encode_control(FrameKind.TELL, told) + frames.encode_frame(FrameKind.BYE, 0))
 
     def _verify(self, request: int, ask: FetchRequest, header: Header, body: memoryview) -> None:
         nbytes = ask.nbytes
@@ -480,25 +525,21 @@ class BulkClient:
             self._guarded(step)
 
     def _compare(self, round_: int, manifest: Manifest) -> None:
+        self._report()
         self.on(Receiver.compared, round_, self._store.compare(manifest, self._freeze_local()))
+        self._report()
 
     def _plan(self, round_: int) -> None:
-        while not self.closed.is_set():
-            try:
-                asks = self._store.plan()
-            except HeapFull as error:
-                log.warning("transfer.no_room", reason=str(error))
-                self.tracked.update(state="waiting", reason=str(error))
-                self.closed.wait(0.5)
-                continue
-            with self._changed:
-                self._tell_planned()
-                self.on(Receiver.planned, round_, asks)
-            return
+        self._report()
+        asks = self._store.plan()
+        with self._changed:
+            self._tell_planned()
+            self.on(Receiver.planned, round_, asks)
+        self._report()
 
     def _tell_planned(self) -> None:
         """Reports the size of the transfer, which is now known, to the list here and to the peer."""
-        core, store = self.core, self._store
+        core, store, self._lacked_room = self.core, self._store, None
         if core.link.serves:
             self._say(frames.encode_control(FrameKind.TELL, frames.Tell(store.total_bytes, store.done_bytes)))
         outrun = self._registry.planned(
@@ -509,13 +550,14 @@ class BulkClient:
         )
         again = self._goes_on or core.resumes > 0
         self._registry.event("transfer.resumed" if again else "transfer.started", self.tracked)
-        if outrun and not self._told_outrun:
-            self._told_outrun = True
+        if outrun and self._outrun is None:
+            self._outrun = self.tracked.row.reason
             log.warning("transfer.outrun", transfer=self.tracked.row.id, reason=self.tracked.row.reason)
             self._registry.count(outrun=1)
             self._registry.event("transfer.outrun", self.tracked)
 
-    def _make_durable(self) -> None:
+    def _make_durable(self, lost: tuple[FetchRequest, ...]) -> None:
+        self._store.lose(lost)
         self._store.sync()
         with self._changed:
             self.on(Receiver.synced)
@@ -526,12 +568,12 @@ class BulkClient:
         """Updates list entry, counters and events."""
         core, store = self.core, self._store
         with self._changed:
-            now = [core.resent_bytes, core.resumes, self._verified_bytes]
+            wire_bytes = self._wire_bytes + (self._wire.received_bytes if self._wire is not None else 0)
+            now = [core.resent_bytes, core.resumes, wire_bytes]
             resent, resumes, received = (new - old for new, old in zip(now, self._counted, strict=True))
             self._counted = now
-            fields: dict[str, Any] = {}
-            if core.work in (Work.MAPPING, Work.FETCHING):
-                fields["state"] = "running" if core.link.serves else "retrying"
+            fields: dict[str, Any] = dict(zip(("state", "reason"), self._condition(), strict=True))
+            self.tracked.doing = DOING[core.work].format(peer=core.link.peer or "another node")
             if core.work in (Work.FETCHING, Work.SYNCING, Work.DONE):
                 # Earlier, the total would have only a few undo records, because missing pages are not known yet.
                 fields |= {"total_bytes": store.total_bytes, "done_bytes": store.done_bytes}
@@ -540,13 +582,23 @@ class BulkClient:
             self.tracked.update(
                 resent_bytes=core.resent_bytes,
                 resumes=core.resumes,
-                wire_bytes=self._wire_bytes + (self._wire.received_bytes if self._wire is not None else 0),
+                wire_bytes=self._wire_before + wire_bytes,
                 peers=tuple(TransferPeer(link.peer, link.state.value, link.page_bytes) for link in core.links.values()),
                 **fields,
             )
             self._registry.count(resent_bytes=resent, resumes=resumes, received_bytes=received)
             if resumes > 0:
                 self._registry.event("transfer.resumed", self.tracked)
+
+    def _condition(self) -> tuple[str, str | None]:
+        """State and reason of the row."""
+        core, link = self.core, self.core.link
+        prepares = link.state is PeerState.WANTING and link.peer not in self._reasons
+        if core.needs_link and self._reasons and not (link.serves or prepares):
+            return "retrying", "; ".join(self._reasons.values())
+        if self._lacked_room is not None:
+            return "waiting", self._lacked_room
+        return ("waiting", None) if core.work in (Work.WANTING, Work.COMPARING) else ("running", self._outrun)
 
     def _sync_loop(self) -> None:
         """Keeps the disk busy by frequent write-backs, and syncs only for many pages, because a sync delays other
@@ -566,8 +618,9 @@ class BulkClient:
             self._report()
 
     def _tick_loop(self) -> None:
-        """Continues transfers that wait for the rate limit."""
+        """Continues transfers that wait for the rate limit, and ends those that are no longer needed."""
         while not self.closed.is_set():
+            self._guarded(self._check_needed)
             with self._changed:
                 self.on(Receiver.tick)
                 wait = self._bucket.wait_s()

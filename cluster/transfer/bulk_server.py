@@ -1,9 +1,5 @@
 """Sends checkpoints to nodes that lack them, and single pages to nodes that repair theirs. Uses blocking sockets in
 threads beside the event loop.
-
-The server keeps the checkpoint of a transfer for `LINGER_S` after its last connection, so that the receiver can
-continue after an interruption. To make a checkpoint of many spaces takes a minute or more, and the receiver may be
-disconnected meanwhile; so a new checkpoint is kept as long too.
 """
 
 from __future__ import annotations
@@ -15,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-import msgspec
 import numpy as np
 
 from lastgood_server.cluster.telemetry.logs import get_log
@@ -24,8 +19,9 @@ from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
 from lastgood_server.cluster.transfer.local_pages import NO_SLOT
 from lastgood_server.cluster.transfer.manifest import UNDO, Manifest, encode_leaf, encode_manifest
-from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
-from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource
+from lastgood_server.cluster.transfer.pins import PinnedTransfer, Pins
+from lastgood_server.cluster.transfer.registry import TransferRegistry
+from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource, Unavailable
 from lastgood_server.cluster.transfer.wire import (
     REAL_SOCKETS,
     BulkSocket,
@@ -36,7 +32,7 @@ from lastgood_server.cluster.transfer.wire import (
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import page_digest
-from lastgood_server.node.pages.heap import Heap, HeapSet
+from lastgood_server.node.pages.heap import U32, Heap, HeapSet, sound
 from lastgood_server.node.rollback.undo_records import page_at_version
 from lastgood_server.wal.checks import Corrupt, invariant
 
@@ -120,22 +116,13 @@ def _next(steps: Iterator[bytes | None]) -> tuple[bool, bytes | None]:
 # ------------------------------------------------------------------
 # Serves one receiver's connection.
 #
-# The sender only remembers which checkpoint a transfer uses. All progress is kept by the receiver, so if a sender dies,
-# another one can continue.
+# The sender only remembers which checkpoint a transfer uses (pins.py). All progress is kept by the receiver, so if a
+# sender dies, another one can continue.
 
 LEAVES_MAX: Final = 64  # in one request: their entries fit into one frame
 CHUNKS_MAX: Final = 256  # in one request, answered by one frame
+REASON_CHARS_MAX: Final = 500
 WAIT_EVERY_S: Final = 0.1  # interval of WAIT frames while an answer is being made
-
-
-class PinnedTransfer(msgspec.Struct, eq=False):
-    """Transfer as the sender knows it."""
-
-    checkpoint: PinnedCheckpoint
-    tracked: Tracked  # its row in the list of transfers
-    sent: dict[int, np.ndarray]  # page size -> for each slot, whether its page was sent
-    connections: int = 0
-    left_at: float | None = None  # when the last connection ended
 
 
 class ServingSession:
@@ -147,7 +134,7 @@ class ServingSession:
         self._hello: frames.TransferHello | None = None
         self.kept: PinnedTransfer | None = None  # None before the receiver has asked for a manifest
         self._open = True
-        self._finished = False  # the receiver has everything
+        self._stops_for = ""  # why the receiver can't go on, as it has told
         self._counted = 0  # sent bytes that are counted in the metrics
 
     def run(self) -> None:
@@ -164,10 +151,10 @@ class ServingSession:
         decode = partial(frames.decode_control, kind) if kind in frames.CONTROL else _DECODE.get(kind)
         answer(self, header, decode(body) if decode is not None else None)
 
-    def leave(self) -> None:
-        """Releases the checkpoint when the connection has ended."""
-        if self.kept is not None and self._hello is not None:
-            self._server.leave(self._hello.transfer, self._finished)
+    def leave(self, reason: str) -> None:
+        """Notes that the connection has ended."""
+        if self.kept is not None:
+            self._server.pins.leave(self.kept, self._wire, reason)
 
     def _greet(self, _: Header, hello: frames.TransferHello) -> None:
         server, names, refusal = self._server, self._wire.certificate_names(), None
@@ -187,14 +174,23 @@ class ServingSession:
         server.greeted(self._wire)
 
     def _pong(self, header: Header, _: None) -> None:
+        if self.kept is not None:
+            self.kept.pinged_at = self._server.pins.now()
         self._wire.send(frames.encode_frame(FrameKind.WAIT, header.request))
 
     def _finish(self, _: Header, __: None) -> None:
-        """Ends the session, because the receiver has everything durably."""
-        self._finished, self._open = True, False
+        """Ends the session, because the receiver has everything durably, or has told why it stops."""
+        self._open = False
+        if self.kept is not None and self._stops_for:
+            self._server.pins.release(self.kept, f"{self.kept.tracked.row.peer} stops: {self._stops_for}")
+        elif self.kept is not None:
+            self._server.pins.finish(self.kept)
 
     def _set_total(self, _: Header, told: frames.Tell) -> None:
-        self._serving().tracked.update(total_bytes=told.total_bytes)
+        kept, self._stops_for = self._serving(), told.reason[:REASON_CHARS_MAX]
+        if not told.reason:
+            kept.tracked.update(total_bytes=told.total_bytes)
+            self._server.pins.got_chunks(kept)
 
     def _while_waiting(self, request: int, work: Callable[[], Any], *, name: str) -> Any:
         """Calls `work` in another thread, `name`, and returns its result. Sends WAIT frames meanwhile: to encode a
@@ -226,19 +222,16 @@ class ServingSession:
 
     def _pin(self, request: int, asked: frames.GetManifest) -> PinnedCheckpoint | None:
         """Chooses the checkpoint that this transfer gets, and keeps it. Refuses the request if there is none."""
-        checkpoint: PinnedCheckpoint | None = self._while_waiting(
-            request, partial(self._server.choose, asked), name="bulk-choose"
-        )
-        if checkpoint is None:
-            refusal = frames.RefusedBody("not_yet", f"no checkpoint of index {asked.index_min} or later")
-            self._wire.send(frames.encode_control(FrameKind.REFUSED, refusal))
-            return None
-        hello = self._hello
+        hello, pins = self._hello, self._server.pins
         if hello is None:
             raise Damaged("request before a hello")
-        if self.kept is not None:
-            self._server.leave(hello.transfer, False)
-        self.kept = self._server.keep(hello, checkpoint, known=asked.have != b"")
+        try:
+            choose = partial(pins.choose, hello.node, asked)
+            checkpoint: PinnedCheckpoint = self._while_waiting(request, choose, name="bulk-choose")
+        except Unavailable as error:
+            self._wire.send(frames.encode_control(FrameKind.REFUSED, frames.RefusedBody("not_yet", str(error))))
+            return None
+        self.kept = pins.keep(hello, self._wire, checkpoint, asked.have != b"")
         if not checkpoint.pages.prepared:  # during the transfer of leaves
             self._server.threads.spawn(checkpoint.pages.prepare, name="bulk-index")
         return checkpoint
@@ -251,10 +244,11 @@ class ServingSession:
         for at in range(0, len(raw), frames.FRAME_BYTES):
             part = frames.encode_manifest_part(len(raw), at, raw[at : at + frames.FRAME_BYTES])
             self._wire.send(frames.encode_frame(FrameKind.MANIFEST, request, part))
+            self._serving().moved_at = self._server.pins.now()
         self._count(0)
 
     def _send_leaves(self, header: Header, asks: np.ndarray) -> None:
-        checkpoint = self._serving().checkpoint
+        checkpoint = self._checkpoint_for(header)
         leaf_count = len(checkpoint.manifest.leaves)
         if len(asks) > LEAVES_MAX or not (asks["leaf"] < leaf_count).all():
             raise Damaged(f"request for {len(asks)} items (at most {LEAVES_MAX}) of {leaf_count} leaves")
@@ -267,14 +261,17 @@ class ServingSession:
     def _send_chunks(self, header: Header, numbers: np.ndarray) -> None:
         """Sends chunks; with digests in place of whole pages if requested so. Compresses them even if RAW was
         requested."""
-        checkpoint, refs = self._serving().checkpoint, header.kind is FrameKind.GET_REFS
+        checkpoint, refs = self._checkpoint_for(header), header.kind is FrameKind.GET_REFS
         rows = checkpoint.manifest.chunks
         if len(numbers) > CHUNKS_MAX or not (numbers < len(rows)).all():
             raise Damaged(f"request for {len(numbers)} chunks (at most {CHUNKS_MAX}) of {len(rows)}")
         if (nbytes := int(rows["raw_bytes"][numbers].sum())) > frames.FRAME_BYTES:
             raise Damaged(f"request for chunks of {nbytes} bytes together, at most {frames.FRAME_BYTES}")
-        read = checkpoint.chunks.refs if refs else checkpoint.chunks.read
-        raw = b"".join([read(number) for number in numbers.tolist()])
+        try:
+            raw = b"".join(checkpoint.chunks.read(numbers.tolist(), refs=refs))
+        except Unavailable as error:
+            self._server.pins.release(self._serving(), str(error))
+            raise ConnectionAbortedError(str(error)) from None
         codec, body = frames.pack(raw, PageCodec.LZ4 if header.codec is PageCodec.RAW else header.codec)
         if refs:
             body = frames.encode_refs_body(len(raw), body)
@@ -286,10 +283,11 @@ class ServingSession:
 
     def _send_pages(self, header: Header, asked: tuple[int, np.ndarray]) -> None:
         kept, (size, digests) = self._serving(), asked
-        pages = kept.checkpoint.pages
+        pages = self._checkpoint_for(header).pages
         if not pages.prepared:
             self._while_waiting(header.request, pages.prepare, name="bulk-index")
         found = pages.slots(size, digests)
+        again = _mark_sent(kept, pages.heaps[size], found) if found.any() else 0
         here = found != NO_SLOT
         slots, marks = found[here], frames.encode_marks(here)
         views = pages.views(size, slots)
@@ -300,13 +298,19 @@ class ServingSession:
             views = views if codec is PageCodec.RAW else [memoryview(packed)]
         body_bytes = sum(map(len, views)) + len(marks)
         self._wire.send(frames.encode_header(FrameKind.PAGES, header.request, body_bytes, 0, codec), *views, marks)
-        again = 0
-        if len(slots):
-            if (sent := kept.sent.get(size)) is None:
-                sent = kept.sent[size] = np.zeros(pages.heaps[size].slots, bool)
-            again = int(np.count_nonzero(sent[slots])) * size
-            sent[slots] = True
-        self._count(raw_bytes, again, codec)
+        self._count(raw_bytes, again * size, codec)
+
+    def _checkpoint_for(self, header: Header) -> PinnedCheckpoint:
+        """The checkpoint that a request is about. A request that was not made before counts as progress. Raises OSError
+        if the checkpoint was released."""
+        kept = self._serving()
+        checkpoint = kept.checkpoint
+        if checkpoint is None:
+            raise ConnectionAbortedError("its state was released")
+        if (header.kind, header.body_crc) not in kept.asked:
+            kept.asked.add((header.kind, header.body_crc))
+            kept.moved_at = self._server.pins.now()
+        return checkpoint
 
     def _serving(self) -> PinnedTransfer:
         """The transfer of this connection. Raises Damaged if the receiver has not asked for a manifest first."""
@@ -327,6 +331,24 @@ class ServingSession:
             wire_bytes=row.wire_bytes + sent,
         )
         self._server.registry.count(sent_bytes=sent, resent_bytes=again)
+
+
+def _mark_sent(kept: PinnedTransfer, heap: Heap, slots: U32) -> int:
+    """Notes that the pages in `slots` are sent. Returns how many were sent before.
+
+    These are verified first, and rotten ones become NO_SLOT: the receiver may ask again because the bytes were wrong.
+    """
+    sent = kept.sent.get(heap.page_size, np.empty(0, np.uint32))
+    if len(sent) < heap.slots:
+        sent = kept.sent[heap.page_size] = np.concatenate((sent, np.zeros(heap.slots - len(sent), np.uint32)))
+    tags = heap.digests[slots].view(np.uint32)[:, 0] | 1
+    again = np.flatnonzero((sent[slots] == tags) & (slots != NO_SLOT))
+    sent[slots] = tags
+    if len(again):
+        for row in again[~sound(heap, slots[again])].tolist():
+            if not heap.reread(int(slots[row])):
+                slots[row] = NO_SLOT
+    return int(np.count_nonzero(slots[again]))
 
 
 _DECODE: Final[Mapping[FrameKind, Callable[[bytes], Any]]] = {
@@ -352,11 +374,11 @@ _ANSWERS: Final[dict[FrameKind, Callable[[ServingSession, Header, Any], None]]] 
 
 
 # ------------------------------------------------------------------
-# The listener, and the checkpoints that it keeps for transfers.
+# The listener.
 
-LINGER_S: Final = 180.0  # a checkpoint without a connection is kept for this time
+SWEEP_S: Final = 1.0
 IDLE_MS: Final = 30_000  # a silent receiver counts as lost: a waiting one sends PING every five seconds
-SEND_MS: Final = 5_000  # for a TLS handshake, and for the receiver to take more bytes
+HANDSHAKE_MS: Final = 5_000
 CONNECTIONS_MAX: Final = 32
 GREETING_MAX: Final = 64  # connections in their TLS handshake
 ACCEPT_RETRY_S: Final = 0.1
@@ -383,8 +405,10 @@ class BulkServer:
         sockets: Sockets = REAL_SOCKETS,
         find_pages: FindPages = lambda page_size, wants: [None] * len(wants),
         on_handshake_failed: Callable[[ssl.SSLError], None] = lambda error: None,
+        is_in_the_way: Callable[[PinnedCheckpoint], bool] = lambda checkpoint: False,
     ) -> None:
-        """`find_pages` finds pages that a peer has lost. Any thread may call it and `on_handshake_failed`."""
+        """`find_pages` finds pages that a peer has lost. `is_in_the_way`: see `Pins`. Any thread may call these and
+        `on_handshake_failed`."""
         self._listen = listen
         self._on_handshake_failed = on_handshake_failed
         self.source = source
@@ -396,9 +420,7 @@ class BulkServer:
         self.threads = threads
         self._sockets = sockets
         self._lock = threads.lock()
-        self._kept: dict[str, PinnedTransfer] = {}
-        # New checkpoint that no transfer uses yet, and when it was made.
-        self._unclaimed: tuple[PinnedCheckpoint, float] | None = None
+        self.pins = Pins(source, registry, now, threads, is_in_the_way)
         self._ended = threads.event()
         self._wires: dict[BulkSocket, float | None] = {}  # connection -> when it was accepted, None after its hello
         self._greeting: dict[Any, float] = {}  # connections in the TLS handshake, and since when
@@ -417,8 +439,7 @@ class BulkServer:
         with self._lock:
             self._closed = True
             wires = list(self._wires)
-            self._kept.clear()
-            self._unclaimed = None
+        self.pins.clear("this node stops")
         self._ended.set()
         if self._socket is not None:
             try:
@@ -434,10 +455,7 @@ class BulkServer:
         are refused."""
         with self._lock:
             wires = list(self._wires)
-            for kept in self._kept.values():
-                kept.tracked.finish("failed")  # otherwise it would be listed as running for ever
-            self._kept.clear()
-            self._unclaimed = None
+        self.pins.clear("this node has no valid state any more")
         for wire in wires:
             wire.close()
 
@@ -500,17 +518,16 @@ class BulkServer:
                 self._wires[wire] = None
 
     def _handshake(self, sock: socket.socket) -> BulkSocket | None:
-        """Returns the connection after its TLS handshake, which may take SEND_MS in all; None if that fails."""
+        """Returns the connection after its TLS handshake, which may take HANDSHAKE_MS in all; None if that fails."""
         try:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
             spare_the_link(sock)
             if self._tls is not None:
-                sock.settimeout(SEND_MS / 1000)
+                sock.settimeout(HANDSHAKE_MS / 1000)
                 plain, sock = sock, self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
                 with self._lock:
                     self._greeting[sock] = self._greeting.pop(plain, self._now())
                 sock.do_handshake()
-            return BulkSocket(sock, silence_ms=IDLE_MS, send_ms=SEND_MS)
+            return BulkSocket(sock, silence_ms=IDLE_MS, send_ms=IDLE_MS)
         except (OSError, ValueError) as error:
             if isinstance(error, ssl.SSLError):
                 self._on_handshake_failed(error)
@@ -529,85 +546,26 @@ class BulkServer:
         with self._lock:
             self._wires[wire] = self._now()
             closed = self._closed
-        connection = ServingSession(self, wire)
+        connection, reason = ServingSession(self, wire), "closed"
         try:
             if not closed:
                 connection.run()
         except (OSError, Damaged) as error:
+            reason = str(error)
             if self._wires.get(wire) is None:  # without a hello it was another node that tried this address
-                log.info("transfer.connection_ended", address=str(address), reason=str(error))
+                log.info("transfer.connection_ended", address=str(address), reason=reason)
         except Exception as error:
             # An error while sending must not end this node: the receiver sees a closed connection and asks another
             # peer.
+            reason = repr(error)
             log.error("transfer.serving_failed", address=str(address), error=error)
         finally:
             with self._lock:
                 self._wires.pop(wire, None)
-            connection.leave()
+            connection.leave(reason)
             wire.release()
 
-    # ------------------------------------------------------------ checkpoints in use
-
-    def choose(self, asked: frames.GetManifest) -> PinnedCheckpoint | None:
-        """Returns the checkpoint that the receiver knows, if a transfer still uses it, else the newest."""
-        with self._lock:
-            for kept in self._kept.values():
-                manifest = kept.checkpoint.manifest
-                if manifest.digest == asked.have and manifest.index >= asked.index_min:
-                    return kept.checkpoint
-        made = self.source.choose(asked.index_min)
-        if made is not None:
-            with self._lock:
-                self._unclaimed = made, self._now()
-        return made
-
-    def keep(self, hello: frames.TransferHello, checkpoint: PinnedCheckpoint, *, known: bool) -> PinnedTransfer:
-        """Keeps `checkpoint` for a transfer. `known`: the receiver already has a manifest."""
-        transfer = hello.transfer
-        with self._lock:
-            self._expire()
-            kept = self._kept.get(transfer)
-            tracked = self.registry.start(transfer, purpose=hello.purpose, direction="out", peer=hello.node)
-            if kept is None:
-                kept = self._kept[transfer] = PinnedTransfer(checkpoint, tracked, {})
-            elif kept.checkpoint is not checkpoint:
-                kept.checkpoint, kept.sent = checkpoint, {}
-            kept.connections += 1
-            kept.left_at = None
-            if self._unclaimed is not None and self._unclaimed[0] is checkpoint:
-                self._unclaimed = None
-            again = known or kept.connections > 1 or tracked.row.done_bytes > 0
-        tracked.update(state="running", resumes=tracked.row.resumes + (1 if again else 0))
-        self.registry.event("transfer.resumed" if again else "transfer.started", tracked)
-        return kept
-
-    def leave(self, transfer: str, finished: bool) -> None:
-        """Ends one connection of a transfer. `finished`: the receiver has everything, so the checkpoint is released."""
-        with self._lock:
-            kept = self._kept.get(transfer)
-            if kept is None:
-                return
-            kept.connections -= 1
-            kept.left_at = self._now()
-            if finished:
-                del self._kept[transfer]
-        if finished:
-            kept.tracked.finish("done")
-            self.registry.event("transfer.finished", kept.tracked)
-        else:
-            kept.tracked.update(state="retrying")
-
     def _sweep(self) -> None:
-        """Drops checkpoints whose receivers have not come back in time. Runs in a thread of its own."""
-        while not self._ended.wait(LINGER_S / 10):
-            with self._lock:
-                self._expire()
-
-    def _expire(self) -> None:
-        now = self._now()
-        if self._unclaimed is not None and now - self._unclaimed[1] > LINGER_S:
-            self._unclaimed = None
-        for transfer, kept in list(self._kept.items()):
-            if kept.connections <= 0 and kept.left_at is not None and now - kept.left_at > LINGER_S:
-                del self._kept[transfer]
-                kept.tracked.finish("failed")
+        """Releases checkpoints, in a thread of its own: freeing a large one takes too long for the loop."""
+        while not self._ended.wait(SWEEP_S):
+            self.pins.sweep()

@@ -3,35 +3,36 @@
 Steps: copy all data, verified and durable; commit the new state as this node's checkpoint (one transaction); delete the
 progress file durably; give the new state to the state machine. After a crash at any point the node has the old state or
 the new one. Before the commit, all received data is kept for the next attempt.
+
+An attempt that finds no room releases the sender's state, and the next one asks for the newest. A copy that the log has
+overtaken is given up.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, cast
 
 import msgspec
-import numpy as np
 
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import in_thread
-from lastgood_server.cluster.transfer.bulk_client import BulkClient, TransferStopped
+from lastgood_server.cluster.transfer.bulk_client import BulkClient, Needless, TransferStopped, list_incoming
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.local_pages import FrozenLocal
 from lastgood_server.cluster.transfer.manifest import META, UNDO, LeafEntries, Manifest
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.state_wire import build_frozen, decode_state, unpacked
 from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
-from lastgood_server.cluster.transfer.undo_chunks import read_pieces
 from lastgood_server.cluster.transfer.wire import LoopCalls, PeerAddress, TransferContext
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer, ContentDigest, InstallRun
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.log.levels import PACKED, THIS, Build, require_level
 from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.pages.heap import U32, Heap, HeapSet
+from lastgood_server.node.pages.heap import U32, Heap, HeapFull, HeapSet
 from lastgood_server.node.pages.page_table import Leaf, Small, few_entries
 from lastgood_server.node.state.freeze import pack_images
 from lastgood_server.node.state.image import FrozenState, SpaceImage, StateMeta
@@ -45,9 +46,13 @@ LEAVES_A_TICK: Final = 256  # built in one tick of the loop
 SLOTS_A_TICK: Final = 65_536  # released in one tick of the loop
 PIECES_A_TICK: Final = 4096  # undo records released in one tick of the loop
 BUSY_RETRY_S: Final = 0.01  # while a long entry is half applied, or a checkpoint is being written
-NO_ROOM_RETRY_S: Final = 1.0
+NO_ROOM_RETRY_S: Final = 1.0  # least pause after an attempt without room …
+NO_ROOM_RETRY_S_MAX: Final = 120.0  # … and the longest. In between it is twice the attempt, which cost the sender too
+MORE_ROOM_BYTES: Final = 1 << 20  # ends that pause
 FAILED_RETRY_S: Final = 0.5
 UNDO_WASTE: Final = 8  # undo records need an eighth more: heads, and unused ends of segments
+NEEDLESS: Final = "given up, because the log has brought all that this node lacked"
+REMEDY: Final = "free space on that disk, or delete spaces or snapshots; the copy then goes on by itself"
 
 
 class Fetcher:
@@ -92,13 +97,17 @@ class Fetcher:
         self._threads = link.threads
         self._stopping = link.threads.event()
         self._client: BulkClient | None = None
-        self._tracked: Tracked | None = None  # the newest transfer in the list
+        self.tracked: Tracked | None = None  # row of the running transfer
         self._active = False
         self._older: Base | None = None  # set by `accept_older`
         progress = ProgressFile(disk, folder)
-        frame_bytes = link.settings.frame_bytes
         self._store = TransferStore(
-            heaps=heaps, progress=progress, on_loop=calls, threads=link.threads, frame_bytes=frame_bytes
+            heaps=heaps,
+            progress=progress,
+            on_loop=calls,
+            threads=link.threads,
+            frame_bytes=link.settings.frame_bytes,
+            check_room=self._check_room,
         )
         try:
             if self._store.exists:
@@ -111,8 +120,8 @@ class Fetcher:
     async def fetch(self, want: Base, source: str) -> Base:
         """Copies the checkpoint `want`, or a newer one, into the machine. Returns the base that the machine has now.
 
-        Tries until it succeeds. Raises only errors that must stop the process: FailStop, InvariantViolation, OSError of
-        this node's disk, NewerLevel for a state that needs a newer build.
+        Tries until it succeeds, or the log has brought as much. Raises only errors that must stop the process:
+        FailStop, InvariantViolation, OSError of this node's disk, NewerLevel for a state that needs a newer build.
         """
         invariant(not self._active, "one install at a time", index=want.index)
         self._active, self._older = True, None
@@ -120,7 +129,12 @@ class Fetcher:
         spawn = partial(self._threads.spawn, name="install")
         post = asyncio.get_running_loop().call_soon_threadsafe
         try:
-            return await in_thread(spawn, post, partial(self._fetch, want, source))
+            while True:
+                installed: Base | None = await in_thread(spawn, post, partial(self._fetch, want, source))
+                if installed is not None:
+                    return installed
+                if not self._is_invalid():  # else the state that made the copy needless was lost just now
+                    return self._checkpointer.base or self._older or want
         except asyncio.CancelledError:
             self.stop()
             raise
@@ -152,7 +166,7 @@ class Fetcher:
         while True:
             frozen = self._on_loop(self._freeze_some)
             if frozen is not None:
-                return FrozenLocal(frozen, partial(read_pieces, self._machine, self._on_loop), self._threads)
+                return FrozenLocal(frozen, self._checkpointer.storage.undo, self._on_loop, self._threads)
             if self._machine.busy:
                 self._pause(BUSY_RETRY_S)
 
@@ -173,32 +187,63 @@ class Fetcher:
         if self._stopping.wait(seconds):
             raise TransferStopped("the node is stopping")
 
-    def _fetch(self, want: Base, source: str) -> Base:
+    def _fetch(self, want: Base, source: str) -> Base | None:
+        """Returns the base that was installed; None if the log has made that needless."""
         avoid = ""  # peer whose data did not fit together; asked last
         while True:
+            tracked, began = self._listed(), self._link.now()
             try:
-                manifest, client = self._receive(want, source, avoid)
-                self._check_room(manifest)
-            except NoRoom as error:
+                self._check_needed(want)
+                return self._install(self._receive(want, source, avoid, tracked.row.id))
+            except Needless as error:
+                log.info("transfer.given_up", reason=str(error))
+                self._release_slots()
+                self._end("failed", str(error))
+                return None
+            except (NoRoom, HeapFull) as error:
                 log.error("transfer.no_room", reason=str(error))
                 self._registry.count(snap_save_failures=1)
-                if self._tracked is not None:
-                    self._tracked.update(state="waiting", reason=str(error))
-                self._make_room()
-                self._pause(NO_ROOM_RETRY_S)
-                continue
-            try:
-                base = self._install(manifest)
+                tracked.update(state="waiting", reason=f"no room: {error}; {REMEDY}")
             except Damaged as error:
                 # Each of the peer's pages matches its digest, but together they are not the state that it named.
-                log.error("transfer.not_the_state", peer=client.tracked.row.peer, reason=str(error))
+                log.error("transfer.not_the_state", peer=tracked.row.peer, reason=str(error))
                 self._registry.count(snap_save_failures=1)
-                client.finished("failed")
-                avoid = client.tracked.row.peer or ""
+                self._end("failed", str(error))
+                avoid = tracked.row.peer or ""
                 self._pause(FAILED_RETRY_S)
                 continue
-            client.finished("done")
-            return base
+            self._make_room()
+            self._wait_for_room(want, min(2 * (self._link.now() - began), NO_ROOM_RETRY_S_MAX))
+
+    def _listed(self) -> Tracked:
+        """Returns the transfer's row. It is made before the progress file, for which there may be no room."""
+        if self.tracked is None:
+            self.tracked = list_incoming(self._registry, self._link, self._store.transfer or self._new_id())
+        return self.tracked
+
+    def _end(self, state: str, reason: str | None = None) -> None:
+        """Ends the transfer's row. Without a `reason` it keeps the one that it has."""
+        tracked, self.tracked = self._listed(), None
+        tracked.update(reason=reason or tracked.row.reason)
+        tracked.finish(state)
+        self._registry.event("transfer.finished", tracked)
+
+    def _has_applied(self, index: int) -> bool:
+        """True if this node has a valid state of `index` or later. Any thread."""
+        return self._machine.applied_index >= index and not self._is_invalid()
+
+    def _check_needed(self, want: Base) -> None:
+        if self._has_applied((self._older or want).index):
+            raise Needless(NEEDLESS)
+
+    def _wait_for_room(self, want: Base, seconds: float) -> None:
+        """Pauses for about so long, or until the disk has more room or the copy is needless."""
+        until, enough = self._link.now() + seconds, self._disk.free_bytes(self._folder) + MORE_ROOM_BYTES
+        self._pause(NO_ROOM_RETRY_S)
+        while self._link.now() < until and self._disk.free_bytes(self._folder) < enough:
+            if self._has_applied((self._older or want).index):
+                return
+            self._pause(NO_ROOM_RETRY_S)
 
     def _make_room(self) -> None:
         """Frees disk space that outdated chunks take.
@@ -217,75 +262,75 @@ class Fetcher:
                 continue
         log.warning("transfer.starts_over", stale_bytes=stale_bytes)
         self._release_slots()
+        self._end("failed")
 
-    def _receive(self, want: Base, source: str, avoid: str) -> tuple[Manifest, BulkClient]:
-        """Copies everything that this node lacks. Returns the manifest, and the client, which has the list entry."""
+    def _receive(self, want: Base, source: str, avoid: str, name: str) -> Manifest:
+        """Copies everything that this node lacks, as the transfer `name`."""
         store = self._store
         if store.transfer is None:
             self._on_loop(lambda: store.open() if not store.is_open else None)
-            store.name(self._new_id())
+            store.name(name)
 
         def peers() -> list[PeerAddress]:
             return sorted(self._peers(), key=lambda peer: (peer.id == avoid, peer.id != source))
 
         client = self._client = BulkClient(
             want=self._older or want,
-            transfer=store.transfer or "",
+            transfer=name,
             peers=peers,
             store=store,
             freeze_local=self.freeze_local,
             registry=self._registry,
             link=self._link,
+            check_needed=partial(self._check_needed, want),
         )
-        self._tracked = client.tracked
         if not self._is_invalid():
             client.tracked.applied = self._on_loop(lambda: self._machine.applied_index)
         if self._stopping.is_set():
             client.close()
         try:
-            return client.run(), client
+            return client.run()
         except OSError as error:
             raise FailStop("an incoming transfer cannot be stored", error=str(error)) from error
         finally:
             self._client = None
 
-    def _check_room(self, manifest: Manifest) -> None:
-        """Raises NoRoom if the undo records might not fit on the disk. They go to the undo log, where a full disk would
-        end the process."""
+    def _check_room(self, manifest: Manifest, coming_bytes: int) -> None:
+        """Raises NoRoom if the disk might not have room for `coming_bytes`, and then for the undo records. They go to
+        the undo log, where a full disk would end the process."""
         chunks, undo = manifest.chunks, self._checkpointer.storage.undo
         raw = int(chunks["raw_bytes"][chunks["purpose"] == UNDO].sum())
         room: int = self._on_loop(undo.room_bytes)
         segments = -(-max(0, raw + raw // UNDO_WASTE - room) // undo.config.segment_bytes)
-        needed = segments * undo.config.segment_bytes
+        needed = coming_bytes + segments * undo.config.segment_bytes
         free = self._disk.free_bytes(self._folder)
         if free < needed:
-            raise NoRoom(f"{free} bytes are free, the undo records of the install may need {needed}")
+            raise NoRoom(f"{self._folder} has {free} bytes free, and the copy needs at least {needed}")
 
     def _install(self, manifest: Manifest) -> Base:
         """Commits the complete state and gives it to the machine. Raises Damaged if it is not the state that the
-        manifest names."""
-        base = Base(manifest.index, manifest.term, manifest.prev_index, manifest.prev_term, manifest.content)
+        manifest names, NoRoom, and Needless."""
+        self._check_room(manifest, 0)
         appended: list[tuple[int, int]] = []
+        tail: int = self._on_loop(lambda: self._checkpointer.storage.undo.tail)
         try:
             frozen = self._build(manifest, appended)
             found = ContentDigest().of(frozen)
             if (frozen.meta.applied_index, found) != (manifest.index, manifest.content):
                 raise Damaged(f"state {found.hex()} at {frozen.meta.applied_index}, named {manifest.content.hex()}")
-        except Damaged:
-            self._release_undo(appended)
+            run = self._commit(frozen, manifest)
+        except (Damaged, NoRoom, HeapFull, Needless):
+            self._release_undo(appended, tail)
             raise
-        run = self._begin(frozen, manifest)
-        if run is None:
-            self._release_undo(appended)  # the log has reached this state first
-            self._release_slots()
-            return self._checkpointer.base or base
         self._store.remove_file()  # durably, before any of its slots can be used again
         self._on_loop(lambda: self._finish(run))
+        lost = self._store.report_lost()
         self._release_slots()
-        return base
+        self._end("done", f"no member has {lost} of its pages; `lastgood verify` names them" if lost else None)
+        return Base(manifest.index, manifest.term, manifest.prev_index, manifest.prev_term, manifest.content)
 
-    def _release_undo(self, appended: list[tuple[int, int]]) -> None:
-        """Releases undo records of a failed install. The next checkpoint can free their space."""
+    def _release_undo(self, appended: list[tuple[int, int]], tail: int) -> None:
+        """Releases undo records of a failed install, which were appended after `tail`, and frees their space."""
         undo = self._checkpointer.storage.undo
 
         def release(pieces: list[tuple[int, int]]) -> None:
@@ -294,6 +339,7 @@ class Fetcher:
 
         for start in range(0, len(appended), PIECES_A_TICK):
             self._on_loop(partial(release, appended[start : start + PIECES_A_TICK]))
+        self._on_loop(partial(self._checkpointer.drop_undo_since, tail))
 
     def _release_slots(self) -> None:
         """Ends the transfer: releases its slots, a few in each tick of the loop."""
@@ -302,32 +348,25 @@ class Fetcher:
             pass
         self._store.forget()
 
-    def _begin(self, frozen: FrozenState, manifest: Manifest) -> InstallRun | None:
-        """Commits the new state as checkpoint. Returns None if this node has applied as much by the log meanwhile."""
-        while True:
-            found = self._on_loop(lambda: self._try_begin(frozen, manifest))
-            if found is False:
-                return None
-            if found is None:
-                self._pause(BUSY_RETRY_S)
-                continue
-            run: InstallRun = found
-            try:
-                self._checkpointer.commit_install(run)
-                return run
-            except NoRoom as error:
-                log.error("transfer.no_room_to_install", reason=str(error))
-                self._registry.count(snap_save_failures=1)
-                self._on_loop(self._cancel_install)
-                self._pause(NO_ROOM_RETRY_S)
+    def _commit(self, frozen: FrozenState, manifest: Manifest) -> InstallRun:
+        """Commits the new state as checkpoint. Raises NoRoom and Needless."""
+        while (found := self._on_loop(lambda: self._try_begin(frozen, manifest))) is None:
+            self._pause(BUSY_RETRY_S)
+        run: InstallRun = found
+        try:
+            self._checkpointer.commit_install(run)
+        except NoRoom:
+            self._on_loop(self._cancel_install)
+            raise
+        return run
 
-    def _try_begin(self, frozen: FrozenState, manifest: Manifest) -> InstallRun | bool | None:
-        """Begins the install, or returns False if it is no longer needed, and None if it has to wait. Loop thread.
+    def _try_begin(self, frozen: FrozenState, manifest: Manifest) -> InstallRun | None:
+        """Begins the install, or returns None if it has to wait. Raises Needless. Loop thread.
 
         Apply stops from here to `_finish`: the checkpoint file will have this state, so memory must have it too.
         """
-        if self._machine.applied_index >= manifest.index and not self._is_invalid():
-            return False
+        if self._has_applied(manifest.index):
+            raise Needless(NEEDLESS)
         if (self._machine.busy and not self._is_invalid()) or self._checkpointer.running:
             return None
         self._pause_apply(True)
@@ -356,18 +395,15 @@ class Fetcher:
         """Builds the state from received and local data. Adds to `appended` what it writes to the undo log, even if it
         raises Damaged half-way."""
         store = self._store
-        purposes = manifest.chunks["purpose"]
-        wire = decode_state(b"".join(map(store.chunk, np.flatnonzero(purposes == META).tolist())))
+        wire = decode_state(b"".join(store.chunks(META)))
         require_level(wire.meta.raised.needs, self._own)
         leaves = self._make_leaves(manifest)
-        stream = _UndoStream(store, np.flatnonzero(purposes == UNDO).tolist())
+        stream = _UndoStream(store.chunks(UNDO))
         undo = self._checkpointer.storage.undo
 
         def append(parts: list[bytes]) -> list[int]:
-            positions = []
-            for part in parts:  # each in a tick of its own: a staged transaction has hundreds of megabytes
-                positions.append(self._on_loop(partial(undo.append, part)))
-                appended.append((positions[-1], len(part)))
+            positions: list[int] = self._on_loop(lambda: list(map(undo.append, parts)))
+            appended.extend(zip(positions, map(len, parts), strict=True))
             return positions
 
         try:
@@ -426,21 +462,20 @@ def _build_leaves(batch: Sequence[tuple[Heap, bytes, bytes] | Leaf]) -> list[Lea
 class _UndoStream:
     """Reads the undo chunks as one stream of bytes."""
 
-    def __init__(self, store: TransferStore, numbers: list[int]) -> None:
-        self._store = store
-        self._numbers = iter(numbers)
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks = chunks
         self._buffer = bytearray()
 
     def take(self, nbytes: int) -> bytes:
         while len(self._buffer) < nbytes:
-            number = next(self._numbers, None)
-            if number is None:
+            chunk = next(self._chunks, None)
+            if chunk is None:
                 raise Damaged(f"the undo records end {nbytes - len(self._buffer)} bytes early")
-            self._buffer += self._store.chunk(number)
+            self._buffer += chunk
         taken = bytes(self._buffer[:nbytes])
         del self._buffer[:nbytes]
         return taken
 
     @property
     def at_end(self) -> bool:
-        return not self._buffer and next(self._numbers, None) is None
+        return not self._buffer and next(self._chunks, None) is None

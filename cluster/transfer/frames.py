@@ -53,7 +53,7 @@ class FrameKind(enum.IntEnum):
     # 9 and 10 once named pages by leaf and position.
     PING = 11
     WAIT = 12  # the sender is still working on the answer, see `encode_wait`; also the answer to PING
-    BYE = 13  # the receiver has everything durably: the sender may release the checkpoint
+    BYE = 13  # the receiver has everything durably, or has told why it stops: the checkpoint is released
     REFUSED = 14
     TELL = 15  # how much will be requested; has no answer
     FIND_PAGES = 17  # pages by digest, wherever the sender finds them: for repair, without a checkpoint
@@ -125,10 +125,12 @@ class Holdings(msgspec.Struct, frozen=True):
 
 
 class Tell(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Amount that the receiver lacks, in page bytes, for the sender's list of transfers."""
+    """Amount that the receiver lacks, in page bytes, for the sender's list of transfers. `reason`: why the receiver
+    can't go on; a BYE follows."""
 
     total_bytes: int
     done_bytes: int
+    reason: str = ""
 
 
 class RefusedBody(msgspec.Struct, frozen=True):

@@ -9,15 +9,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from lastgood.answers import Transfer
 from lastgood_server.cluster.config import NodeConfig, split_address
 from lastgood_server.cluster.consensus.address_book import AddressBook
+from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.security.tls import NodeTls
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.transfer.bulk_server import BulkServer, PageFinder
 from lastgood_server.cluster.transfer.fetcher import Fetcher
+from lastgood_server.cluster.transfer.kept_journal import KeptJournal
 from lastgood_server.cluster.transfer.registry import TransferRegistry
-from lastgood_server.cluster.transfer.source import StateSource
+from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource
 from lastgood_server.cluster.transfer.wire import (
     LoopCalls,
     PeerAddress,
@@ -50,11 +53,14 @@ class NodeTransfers:
         registry: TransferRegistry,
         addresses: AddressBook,
         loop: asyncio.AbstractEventLoop,
-        pause_apply: Callable[[bool], None],
-        is_invalid: Callable[[], bool],
+        replica: Replica,
+        lacks_room: Callable[[], bool],
         tls: NodeTls | None = None,
     ) -> None:
-        """`pause_apply` and `is_invalid`: see `Fetcher`. An invalid state is not sent to others either."""
+        """`lacks_room()`: this node's disk is full, or has lately been too full for an entry."""
+        self._replica, self._lacks_room, self._now = replica, lacks_room, system.now
+        self._kept_journal = KeptJournal(storage.journal)
+        self._kept_from: int | None = None
         self._addresses = addresses
         self.registry = registry
         self._failures_told = 0
@@ -83,17 +89,17 @@ class NodeTransfers:
             registry=registry,
             link=self.link,
             new_id=lambda: system.rng.randbytes(8).hex(),
-            pause_apply=pause_apply,
-            is_invalid=is_invalid,
+            pause_apply=replica.pause_apply,
+            is_invalid=lambda: replica.state_invalid,
             build=system.build,
         )
         self._source = StateSource(
             machine=storage.machine,
             on_loop=self._calls,
             term_at=storage.term_at,
-            open_spool=system.spool_in(folder),
+            undo=storage.stored.undo,
             threads=threads,
-            is_invalid=is_invalid,
+            is_invalid=lambda: replica.state_invalid,
         )
 
         def tell_failed(error: ssl.SSLError) -> None:
@@ -113,7 +119,27 @@ class NodeTransfers:
             sockets=system.sockets,
             find_pages=PageFinder(machine=storage.machine, heaps=storage.heaps, on_loop=self._calls).find,
             on_handshake_failed=tell_failed,
+            is_in_the_way=self._is_in_the_way,
         )
+
+    def _is_in_the_way(self, checkpoint: PinnedCheckpoint) -> bool:
+        return self._lacks_room() and checkpoint.changes != self._source.changes
+
+    def incoming(self) -> tuple[Transfer | None, bool]:
+        """The copy that this node is getting, and whether it is stuck."""
+        tracked = self.fetcher.tracked
+        with self.registry.lock:
+            return (None, False) if tracked is None else (tracked.shown(), tracked.is_stuck)
+
+    def keep_journal(self, spare_bytes: int) -> None:
+        """Keeps the journal for followers that copy a state. Called a few times a second, with the free disk space
+        that writes don't need."""
+        followers = self._replica.peers() if self._replica.role == "leader" else []
+        served = self._server.pins.receivers() if any(peer.installing for peer in followers) else set()
+        index = self._kept_journal.first_needed(followers, served, spare_bytes=spare_bytes, now=self._now())
+        if index != self._kept_from:
+            self._kept_from = index
+            self._replica.keep_journal(index)
 
     def start(self) -> None:
         self._server.start()

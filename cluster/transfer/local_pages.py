@@ -4,6 +4,7 @@ records."""
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -17,11 +18,13 @@ from lastgood_server.cluster.transfer.manifest import (
 )
 from lastgood_server.cluster.transfer.undo_chunks import (
     Place,
-    ReadPieces,
     UndoChunk,
-    read_chunk,
+    read_chunks,
+    read_parts,
+    read_pieces,
     undo_chunks,
 )
+from lastgood_server.cluster.transfer.wire import OnLoop
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HASHED, U8, U32, Heap, RottenSlot, distinct, readable, runs_of
 from lastgood_server.node.pages.page_table import Leaf
@@ -31,6 +34,7 @@ from lastgood_server.node.state.image import (
 from lastgood_server.node.state.packed import Borrowed
 from lastgood_server.node.state.roots import hash_leaf
 from lastgood_server.wal.checks import Corrupt
+from lastgood_server.wal.undo_log import UndoLog
 
 # ------------------------------------------------------------------
 # Index of pages by digest, so that a node does not request pages that it has anywhere.
@@ -158,15 +162,14 @@ class FrozenLocal(PinnedPages):
     Made in a worker thread, because it hashes all leaves that have no digest yet. Rotten leaves count as missing.
     """
 
-    def __init__(self, frozen: FrozenState, read: ReadPieces, threads: Threads) -> None:
-        """`read`: reads blobs of this node's undo log."""
+    def __init__(self, frozen: FrozenState, undo: UndoLog, on_loop: OnLoop, threads: Threads) -> None:
         leaves = readable_leaves(frozen)
         super().__init__(frozen.meta.applied_index, leaves, threads)
         self._frozen = frozen
-        self._read = read
+        self._read_pieces = partial(read_pieces, undo, on_loop)
+        self._read_parts = partial(read_parts, undo, on_loop)
         self._undo: dict[bytes, Place] | None = None  # chunk digest -> its place; None before the first `has_undo`
-        # Page digest -> its chunk's digest, the chunk's length, offset of the page.
-        self._undo_pages: dict[bytes, tuple[bytes, int, int]] = {}
+        self._undo_pages: dict[bytes, tuple[bytes, int]] = {}  # page digest -> its chunk's digest, offset in it
         self._last_read: tuple[bytes, bytes] = (b"", b"")  # chunk and its bytes
         self._readable = {id(leaf) for leaf in leaves}
         self._by_content = {hash_leaf(leaf.heap, leaf) + entries_of(leaf).meta_digest(): leaf for leaf in leaves}
@@ -190,7 +193,7 @@ class FrozenLocal(PinnedPages):
         if self._undo is None:
             self._undo = {}
             try:
-                for chunk in undo_chunks(self._frozen, self._read):
+                for chunk in undo_chunks(self._frozen, self._frozen.spaces, self._read_pieces):
                     self._add_undo(chunk)
             except Corrupt as error:
                 log.warning("transfer.undo_unreadable", reason=str(error))
@@ -202,25 +205,22 @@ class FrozenLocal(PinnedPages):
             self._undo[digest] = chunk.place
         raw, size = memoryview(chunk.raw), chunk.page_size
         for at in chunk.pages:
-            self._undo_pages[page_digest(raw[at : at + size])] = digest, len(raw), at
+            self._undo_pages[page_digest(raw[at : at + size])] = digest, at
 
-    def undo(self, digest: bytes, nbytes: int) -> bytes:
-        """Reads a chunk of this node's undo records. Raises Corrupt."""
-        return read_chunk(self._frozen, self._read, (self._undo or {})[digest], nbytes)
+    def undo(self, digests: Sequence[bytes]) -> list[bytes]:
+        """Reads chunks of this node's undo records. The caller has to check each by its digest."""
+        return read_chunks(self._frozen, self._read_parts, [(self._undo or {})[digest] for digest in digests])
 
     def undo_page(self, digest: bytes, page_size: int) -> memoryview | None:
-        """Returns a page from this node's undo records; None if it is not there or can't be read. The page is not
-        verified: the caller checks the digest of the chunk that it becomes part of."""
+        """Returns a page from this node's undo records; None if it is not there. The page is not verified: the
+        caller checks the digest of the chunk that it becomes part of."""
         place = self._undo_pages.get(digest)
         if place is None:
             return None
-        chunk, nbytes, at = place
+        chunk, at = place
         last, raw = self._last_read
         if last != chunk:
-            try:
-                raw = self.undo(chunk, nbytes)
-            except Corrupt:
-                return None
+            (raw,) = self.undo([chunk])
             self._last_read = chunk, raw
         return memoryview(raw)[at : at + page_size]
 

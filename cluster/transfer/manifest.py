@@ -66,6 +66,15 @@ PAGE_SHIFTS: Final = range(12, 17)
 MANIFEST_BYTES_MAX: Final = 1 << 30
 
 
+_LEAF_ROW: Final = Layout("<16s16sQIBxH")
+_CHUNK_ROW: Final = Layout("<16sIB3x")
+
+
+def chunk_row(raw: bytes, purpose: int) -> bytes:
+    """Returns the manifest row of a chunk."""
+    return _CHUNK_ROW.pack(chunk_digest(raw), len(raw), purpose)
+
+
 class Manifest(msgspec.Struct, frozen=True, eq=False):
     """List of the parts of one checkpoint. `leaves` (LEAF_ROW) has each distinct leaf once, and its position is the
     leaf's id; `chunks` are CHUNK_ROW.
@@ -275,12 +284,6 @@ def entries_of(leaf: Leaf) -> LeafEntries:
 
 def leaf_row(leaf: Leaf, uid: int, leaf_no: int) -> tuple[bytes, bytes]:
     """Returns the manifest row of a frozen leaf, and its digest + metadata digest."""
-    row = np.zeros((), LEAF_ROW)
     digest, entries = hash_leaf(leaf.heap, leaf), entries_of(leaf)
-    meta = entries.meta_digest()
-    row["digest"] = np.frombuffer(digest, np.uint8)
-    row["meta"] = np.frombuffer(meta, np.uint8)
-    row["uid"], row["leaf_no"] = uid, leaf_no
-    row["page_shift"] = leaf.heap.page_size.bit_length() - 1
-    row["pages"] = int(np.count_nonzero(entries.present))
-    return row.tobytes(), digest + meta
+    meta, page_shift = entries.meta_digest(), leaf.heap.page_size.bit_length() - 1
+    return _LEAF_ROW.pack(digest, meta, uid, leaf_no, page_shift, np.count_nonzero(entries.present)), digest + meta

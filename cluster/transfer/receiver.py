@@ -6,6 +6,7 @@ the client's methods, made at the end of the event.
 
 One peer at a time sends. Its manifest lists everything that is needed. If the peer is lost, or lacks a page, the next
 one continues: with the same manifest if it has that, else with its own. Everything that was verified is kept.
+Pages that no peer has are stored as lost.
 """
 
 from __future__ import annotations
@@ -58,7 +59,8 @@ EXPECTED_IN: Final = {PeerState.IDLE: PeerState.GREETING, PeerState.SOURCE: Peer
 
 
 class FetchRequest(msgspec.Struct, frozen=True):
-    """Request for the items `start` to `stop` (half-open) of the list for `kind`. The answer has at most `nbytes`.
+    """Request for the items `start` to `stop` (half-open) of the list for `kind`. `nbytes`: size of the answer before
+    compression; for leaves an estimate.
 
     These lists belong to the round of the `TransferStore`: differing leaves, missing chunks, missing pages.
     """
@@ -192,6 +194,9 @@ class PeerLink:
 # Events of a transfer, and the decisions that follow.
 
 P = ParamSpec("P")
+# Open requests fit into the smallest socket buffers. Otherwise both sides could wait for the other to read.
+REQUESTS_MAX: Final = 64
+LOST_AFTER_MS: Final = 5_000  # wait for members that can't be asked for a page that the others lack
 
 
 class Receiver:
@@ -205,9 +210,10 @@ class Receiver:
         *,
         window_bytes: int = WINDOW_BYTES,
         held: Manifest | None = None,
+        members: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """`want`: the checkpoint that is needed, or a newer one. `held`: manifest of an earlier process, which the peer
-        need not send again."""
+        need not send again. `members()`: all peers."""
         self.want = want
         self.links: dict[str, PeerLink] = {}  # by peer, of all that were connected
         self.link = PeerLink("")  # the newest connection; "" = there was none yet
@@ -224,6 +230,8 @@ class Receiver:
         self._requests = 0
         self._backlog: deque[FetchRequest] = deque()  # still to be sent
         self._absent: list[FetchRequest] = []  # data that the present peer lacks, to be requested from the next one
+        self._members = members
+        self._lacking: dict[str, tuple[float, int]] = {}  # peer -> when it first lacked pages, and `resumes` then
         self._verifying: dict[int, FetchRequest] = {}  # completely received
         self._verifying_bytes = 0
         self._next_manifest: Manifest | None = None  # waits until no request of the previous round is open
@@ -390,6 +398,7 @@ class Receiver:
         link = self.link
         invariant(request in link.owed, "an answer was asked for", peer=link.peer, request=request)
         ask = link.answered(request, self._now_ms, wire_bytes=wire_bytes)
+        self._bucket.correct(ask.nbytes, wire_bytes)
         self._verifying[request] = ask
         self._verifying_bytes += ask.nbytes
 
@@ -431,7 +440,7 @@ class Receiver:
             pass
         if self._backlog or self._has_open_requests:
             return
-        if self._absent:
+        if self._absent and not (self.link.serves and self._are_lost()):
             if self.link.serves:
                 self._change_peer("it lacks pages of the state that it named")
         elif self.work is Work.MAPPING:
@@ -439,14 +448,21 @@ class Receiver:
             self._decide(self._client.plan, self.round)
         else:
             self.work = Work.SYNCING
-            self._decide(self._client.make_durable)
+            self._decide(self._client.make_durable, tuple(self._absent))
+
+    def _are_lost(self) -> bool:
+        """Records that the peer lacks the last pages. True if no other will bring them: it has lacked some before, and
+        since then every member has lacked some too, or could not be asked for a while."""
+        since_ms, resumes = self._lacking.setdefault(self.link.peer, (self._now_ms, self.resumes))
+        all_lack = self._lacking.keys() >= set(self._members())
+        return resumes != self.resumes and (all_lack or self._now_ms - since_ms >= LOST_AFTER_MS)
 
     def _send_next(self) -> bool:
         """Sends the next request. Returns False if the window is full."""
         link, unverified = self.link, self.unverified_bytes
         window = link.window_bytes(self._window_bytes)
         ask, rest = self._backlog[0].split(min(link.ask_bytes, window))
-        if unverified and unverified + ask.nbytes > window:
+        if len(link.owed) == REQUESTS_MAX or (unverified and unverified + ask.nbytes > window):
             return False
         self._backlog.popleft()
         if rest is not None:

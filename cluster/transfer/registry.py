@@ -68,6 +68,7 @@ class Meter:
 
 KEPT_S: Final = 600.0  # how long finished ones are listed, as the HTTP contract says
 KEPT_MAX: Final = 1000
+STILL_S: Final = 2.0  # a row whose bytes have not grown for so long says what it does
 TOLD_MAX: Final = 256  # running streams that clients report
 TOLD_S: Final = 15.0  # a client that reports nothing for so long has ended
 BACKED_UP_MAX: Final = 32  # prefixes with a known time of their last backup
@@ -112,9 +113,13 @@ class Tracked:
         self.finished_at: float | None = None
         self.told_at: float | None = None  # when the client last reported its stream
         self.applied: int | None = None  # log index that this node had when it asked for a state; None for others
+        self.doing: str | None = None  # shown as the reason while the row stands still without one
+        self._moved_at = self.began_at
 
     def update(self, **fields: Any) -> None:
         with self._registry.lock:
+            if fields.get("done_bytes", self.row.done_bytes) != self.row.done_bytes:
+                self._moved_at = self._registry.now()
             self.row = replace(self.row, **fields)
             self._meter.add(self.row.done_bytes)
 
@@ -128,6 +133,11 @@ class Tracked:
         self.update(state=state)
         self.finished_at = self._registry.now()
 
+    @property
+    def is_stuck(self) -> bool:
+        """True if it waits for room or for a peer, and not for work that is being done."""
+        return self.row.state in ("waiting", "retrying") and self.row.reason is not None
+
     def gets_no_nearer(self, before: Tracked) -> bool:
         """True if this install is about as large as the one `before`, and no log entry was applied in between."""
         row, first = self.row, before.row
@@ -140,7 +150,8 @@ class Tracked:
         row, running = self.row, self.finished_at is None
         rate = self._meter.rate(row.done_bytes) if running else 0
         eta_s = round(((row.total_bytes or 0) - row.done_bytes) / rate, 1) if row.total_bytes and rate > 0 else None
-        return replace(row, rate_bytes_per_s=rate, eta_s=eta_s)
+        still = running and self._registry.now() - self._moved_at >= STILL_S
+        return replace(row, rate_bytes_per_s=rate, eta_s=eta_s, reason=row.reason or (self.doing if still else None))
 
 
 class TransferRegistry:

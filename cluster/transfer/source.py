@@ -2,23 +2,23 @@
 another.
 
 A sent checkpoint is the state at the last applied index, frozen when a receiver asks. All of it is committed, so it is
-as good as the newest durable checkpoint, and saves the receiver the entries in between. Further receivers get the same
-one as long as a transfer uses it.
+as good as the newest durable checkpoint, and saves the receiver the entries in between. A receiver that asks at about
+the same time gets the same one. Nothing is written for it: pages and undo records are read where they are.
 """
 
 from __future__ import annotations
 
-import os
-import tempfile
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
+import lz4.block
 import numpy as np
 
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
+from lastgood_server.cluster.transfer.frames import GetManifest
 from lastgood_server.cluster.transfer.local_pages import PinnedPages
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_BYTES,
@@ -31,102 +31,74 @@ from lastgood_server.cluster.transfer.manifest import (
     Manifest,
     build_manifest,
     chunk_digest,
+    chunk_row,
     entries_of,
 )
 from lastgood_server.cluster.transfer.state_wire import LeafBook, encode_state
-from lastgood_server.cluster.transfer.undo_chunks import UndoChunk, encode_refs, read_pieces, undo_chunks
+from lastgood_server.cluster.transfer.undo_chunks import (
+    Place,
+    UndoChunk,
+    encode_refs,
+    read_chunks,
+    read_parts,
+    read_pieces,
+    undo_chunks,
+)
 from lastgood_server.cluster.transfer.wire import OnLoop
 from lastgood_server.node.checkpoint.checkpointer import ContentDigest
 from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.pages.heap import RottenSlot
 from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.state.image import FrozenState
 from lastgood_server.node.undo.record import Pieces
 from lastgood_server.wal.checks import Corrupt, invariant
-
-# ------------------------------------------------------------------
-# Stores the chunks of a checkpoint that is being sent, in a file without a name.
+from lastgood_server.wal.undo_log import UndoHold, UndoLog
 
 PAGE_BYTES_MIN: Final = 1 << min(PAGE_SHIFTS)
 
 
-class SpoolFile:
-    """File without a name, which disappears with the process. Any thread may read while one writes.
-
-    Uses a bare descriptor: a file object in a reference cycle could be collected before its owner, with a warning.
-    """
-
-    def __init__(self, folder: str) -> None:
-        self._fd = -1
-        try:
-            self._fd = os.open(folder, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
-        except OSError:  # not supported by every file system
-            self._fd, path = tempfile.mkstemp(prefix="spool-", dir=folder)
-            os.unlink(path)
-
-    def write_at(self, raw: bytes, offset: int) -> None:
-        invariant(self._fd >= 0, "a spool is written while it is open", offset=offset)
-        rest = memoryview(raw)
-        while rest:
-            written = os.pwrite(self._fd, rest, offset)
-            rest, offset = rest[written:], offset + written
-
-    def read_at(self, nbytes: int, offset: int) -> bytes:
-        invariant(self._fd >= 0, "a spool is read while it is open", offset=offset)
-        return os.pread(self._fd, nbytes, offset)
-
-    def close(self) -> None:
-        """Frees the disk space. May be called again."""
-        fd, self._fd = self._fd, -1
-        if fd >= 0:
-            os.close(fd)
+class Unavailable(Exception):
+    """Raised if this node can't send a state, or a part of one that it has named. The text says why."""
 
 
-def spool_in(folder: str) -> Callable[[], SpoolFile]:
-    return partial(SpoolFile, folder)
+class Chunks:
+    """Chunks of one checkpoint. The encoded state is in memory; of undo records only their places are. Any thread."""
 
-
-class Spool:
-    """Chunks of one checkpoint in an unnamed file, so that a large undo window does not stay in memory."""
-
-    def __init__(self, file: SpoolFile) -> None:
-        self._file = file  # open as long as the checkpoint is in use
-        self._places: list[tuple[int, int]] = []
+    def __init__(self, read_undo: Callable[[list[Place]], list[bytes]]) -> None:
+        self._read_undo = read_undo
+        self._meta: list[bytes] = []  # compressed
+        self._places: list[Place] = []
         self._pages: dict[int, tuple[int, list[int]]] = {}  # chunk -> page size, offsets of whole pages
-        self._end = 0
-        self.rows = bytearray()
+        self._rows = bytearray()
+
+    @property
+    def rows(self) -> np.ndarray:
+        """Their rows in the manifest."""
+        return np.frombuffer(bytes(self._rows), CHUNK_ROW)
 
     def add_meta(self, raw: bytes) -> None:
         for at in range(0, len(raw), CHUNK_BYTES):
-            self._write(META, raw[at : at + CHUNK_BYTES])
+            self._meta.append(lz4.block.compress(raw[at : at + CHUNK_BYTES]))
+            self._rows += chunk_row(raw[at : at + CHUNK_BYTES], META)
 
     def add_undo(self, chunk: UndoChunk) -> None:
         """Adds undo records, in order and after the meta chunks."""
         if chunk.pages:
-            self._pages[len(self._places)] = chunk.page_size, chunk.pages
-        self._write(UNDO, chunk.raw)
+            self._pages[len(self._meta) + len(self._places)] = chunk.page_size, chunk.pages
+        self._places.append(chunk.place)
+        self._rows += chunk_row(chunk.raw, UNDO)
 
-    def _write(self, purpose: int, raw: bytes) -> None:
-        self._file.write_at(raw, self._end)
-        self._places.append((self._end, len(raw)))
-        self._end += len(raw)
-        row = np.zeros((), CHUNK_ROW)
-        row["digest"] = np.frombuffer(chunk_digest(raw), np.uint8)
-        row["raw_bytes"], row["purpose"] = len(raw), purpose
-        self.rows += row.tobytes()
-
-    def close(self) -> None:
-        self._file.close()
-
-    __del__ = close
-
-    def read(self, number: int) -> bytes:
-        offset, nbytes = self._places[number]
-        return self._file.read_at(nbytes, offset)
-
-    def refs(self, number: int) -> bytes:
-        """Returns a chunk with digests in place of its whole pages: the receiver may have some of them. Any thread."""
-        return encode_refs(self.read(number), *self._pages.get(number, (PAGE_BYTES_MIN, [])))
+    def read(self, numbers: list[int], *, refs: bool = False) -> list[bytes]:
+        """Returns chunks; with `refs`, with digests in place of whole pages. Raises Unavailable if undo records are
+        gone or damaged."""
+        first = len(self._meta)
+        undo = iter(self._read_undo([self._places[number - first] for number in numbers if number >= first]))
+        found = []
+        for number in numbers:
+            raw = lz4.block.decompress(self._meta[number]) if number < first else next(undo)
+            if not self._rows.startswith(chunk_digest(raw), number * CHUNK_ROW.itemsize):
+                raise Unavailable("its undo records can't be read any more")
+            found.append(encode_refs(raw, *self._pages.get(number, (PAGE_BYTES_MIN, []))) if refs else raw)
+        return found
 
 
 # ------------------------------------------------------------------
@@ -134,7 +106,6 @@ class Spool:
 
 log = get_log("cluster.transfer")
 
-TRIES_MAX: Final = 5
 BUSY_RETRY_S: Final = 0.01
 
 
@@ -142,15 +113,29 @@ class PinnedCheckpoint:
     """Checkpoint that is being sent. `leaves[i]` is the leaf with id i of `manifest`."""
 
     def __init__(
-        self, manifest: Manifest, leaves: Sequence[Leaf], chunks: Spool, threads: Threads = REAL_THREADS
+        self, manifest: Manifest, leaves: Sequence[Leaf], chunks: Chunks, threads: Threads = REAL_THREADS
     ) -> None:
         self.manifest = manifest
         self.chunks = chunks
+        self.undo_hold: UndoHold | None = None  # keeps the undo records, until the receivers have them
+        self.changes: tuple[int, ...] = ()  # `StateSource.changes` when it was frozen
+        self.shared = True  # further receivers may get it
         self.pages = PinnedPages(manifest.index, leaves, threads)
         self._leaves = leaves
 
+    def is_known_to(self, asked: GetManifest) -> bool:
+        """True if the receiver has its manifest, and can go on with it."""
+        return self.manifest.digest == asked.have and self.manifest.index >= asked.index_min
+
     def entries(self, leaf_id: int) -> LeafEntries:
         return entries_of(self._leaves[leaf_id])
+
+
+class _Frozen(NamedTuple):
+    state: FrozenState
+    prev_term: int
+    undo_hold: UndoHold
+    changes: tuple[int, ...]
 
 
 class _Served:
@@ -170,16 +155,15 @@ class StateSource:
         machine: StateMachine,
         on_loop: OnLoop,
         term_at: Callable[[int], int | None],
-        open_spool: Callable[[], SpoolFile],
+        undo: UndoLog,
         threads: Threads = REAL_THREADS,
         is_invalid: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`open_spool` makes a file without a name, for data that is too large for memory. `is_invalid`: the state is
-        known to be wrong."""
+        """`is_invalid`: the state is known to be wrong."""
         self._machine = machine
         self._on_loop = on_loop
         self._term_at = term_at
-        self._open_spool = open_spool
+        self._undo = undo
         self._threads = threads
         self._lock = threads.lock()
         self._is_invalid = is_invalid
@@ -189,68 +173,63 @@ class StateSource:
     def _step(self) -> None:
         self.steps += 1
 
-    def choose(self, index_min: int) -> PinnedCheckpoint | None:
-        """Returns a checkpoint of at least `index_min` or None. Blocks: not for the loop."""
+    @property
+    def changes(self) -> tuple[int, ...]:
+        """Counters of which one moves with all that can free pages or undo records. Any thread."""
+        registry = self._machine.registry
+        return registry.book.added, registry.events.seq, len(registry.by_uid), len(registry.gone)
+
+    def choose(self, index_min: int) -> PinnedCheckpoint:
+        """Returns a checkpoint of at least `index_min`. Raises Unavailable. Blocks: not for the loop."""
         with self._lock:
-            if self._is_invalid():
-                return None
             served = self._served
+            self._require_valid(served)
             pinned = served.checkpoint()
-            if pinned is not None and pinned.manifest.index >= index_min:
+            if pinned is not None and pinned.shared and pinned.manifest.index >= index_min:
                 return pinned
-            for attempt in range(TRIES_MAX):
-                try:
-                    pinned = self._make(index_min)
-                    break
-                except (Corrupt, RottenSlot) as error:
-                    # An undo segment may have been copied forward and dropped since the freeze, so a new one is tried.
-                    log.warning("transfer.source_failed", attempt=attempt, reason=str(error))
-            else:
-                return None
-            if self._is_invalid() or served is not self._served:  # may have changed meanwhile
-                return None
-            if pinned is not None:
-                served.checkpoint = weakref.ref(pinned)
-            return pinned
+            del pinned  # it must not stay while the next one is made
+            if (applied := self._machine.applied_index) < max(index_min, 1):
+                raise Unavailable(f"it has applied the log up to {applied}, and {max(index_min, 1)} is needed")
+            try:
+                made = self._encode(self._freeze())
+            except Corrupt as error:
+                log.warning("transfer.source_failed", reason=str(error))
+                raise Unavailable(f"its undo log is damaged: {error}") from None
+            self._require_valid(served)
+            served.checkpoint = weakref.ref(made)
+            return made
+
+    def _require_valid(self, served: _Served) -> None:
+        if self._is_invalid() or served is not self._served:
+            raise Unavailable("it has no valid state itself")
 
     def forget(self) -> None:
         """Stops sharing earlier checkpoints with new receivers. Runs on the loop, so it must not take the lock: its
         holder may wait for the loop."""
         self._served = _Served()
 
-    def _make(self, index_min: int) -> PinnedCheckpoint | None:
-        if self._machine.applied_index < max(index_min, 1):
-            return None
-        frozen, prev_term = self._freeze()
-        try:
-            spool = Spool(self._open_spool())
-            try:
-                return self._encode(frozen, prev_term, spool)
-            except BaseException:
-                spool.close()
-                raise
-        finally:
-            self._on_loop(self._end_reading)
-
-    def _encode(self, frozen: FrozenState, prev_term: int, spool: Spool) -> PinnedCheckpoint:
-        meta, book = frozen.meta, LeafBook(self._step)
-        spool.add_meta(encode_state(frozen, book))
-        for chunk in undo_chunks(frozen, self._read_pieces):
-            spool.add_undo(chunk)
+    def _encode(self, taken: _Frozen) -> PinnedCheckpoint:
+        frozen, book = taken.state, LeafBook(self._step)
+        chunks = Chunks(partial(read_chunks, frozen, partial(read_parts, self._undo, self._on_loop)))
+        chunks.add_meta(encode_state(frozen, book))
+        for chunk in undo_chunks(frozen, frozen.spaces, self._read_pieces):
+            chunks.add_undo(chunk)
         manifest = build_manifest(
-            index=meta.applied_index,
-            term=meta.applied_term,
-            prev_index=meta.applied_index - 1,
-            prev_term=prev_term,
+            index=frozen.meta.applied_index,
+            term=frozen.meta.applied_term,
+            prev_index=frozen.meta.applied_index - 1,
+            prev_term=taken.prev_term,
             content=ContentDigest().of(frozen),
             leaves=np.frombuffer(b"".join(book.rows), LEAF_ROW),
-            chunks=np.frombuffer(bytes(spool.rows), CHUNK_ROW),
+            chunks=chunks.rows,
         )
-        return PinnedCheckpoint(manifest, book.leaves, spool, self._threads)
+        made = PinnedCheckpoint(manifest, book.leaves, chunks, self._threads)
+        made.undo_hold, made.changes = taken.undo_hold, taken.changes
+        return made
 
-    def _freeze(self) -> tuple[FrozenState, int]:
+    def _freeze(self) -> _Frozen:
         while True:
-            found: tuple[FrozenState, int] | None = self._on_loop(self._freeze_some)
+            found: _Frozen | None = self._on_loop(self._freeze_some)
             if found is not None:
                 return found
             if self._machine.busy:
@@ -258,23 +237,17 @@ class StateSource:
             else:
                 self._step()
 
-    def _freeze_some(self) -> tuple[FrozenState, int] | None:
+    def _freeze_some(self) -> _Frozen | None:
         """Freezes the state, on the thread that applies the log. Returns None if more preparation is needed, or an
-        entry is half applied. The state's undo records are kept until `_end_reading`, however much is written.
-        """
+        entry is half applied."""
         machine = self._machine
         if machine.busy or machine.prepare_freeze(whole=True):
             return None
         index = machine.applied_index
         prev_term = self._term_at(index - 1) if index > 1 else 0
         invariant(prev_term is not None, "the journal keeps the entry before the last applied one", index=index)
-        frozen = machine.freeze(whole=True)
-        machine.registry.book.log.readers += 1
-        return frozen, prev_term or 0
-
-    def _end_reading(self) -> None:
-        self._machine.registry.book.log.readers -= 1
+        return _Frozen(machine.freeze(whole=True), prev_term or 0, self._undo.hold(), self.changes)
 
     def _read_pieces(self, wanted: list[tuple[int, Pieces]]) -> dict[int, bytes]:
         self._step()
-        return read_pieces(self._machine, self._on_loop, wanted)
+        return read_pieces(self._undo, self._on_loop, wanted)

@@ -228,6 +228,8 @@ class _Blobs:
         self.pieces: dict[int, Pieces] = {}
         self.next_no = 1
         self._append = append
+        self._waiting: list[tuple[int, bytes]] = []  # number of a blob, and a piece of it
+        self._waiting_bytes = 0
 
     def write(self, lengths: list[int], take: Take) -> tuple[bytes, bytes]:
         """Writes the records of one window. Returns the columns `blobs` (u64) and `offsets` (u32) that say where they
@@ -249,12 +251,20 @@ class _Blobs:
 
     def _flush(self, group: list[bytes]) -> None:
         joined = b"".join(group)
-        parts = [joined[at : at + PIECE_BYTES_MAX] for at in range(0, len(joined), PIECE_BYTES_MAX)]
-        positions = self._append(parts)
-        self.pieces[self.next_no] = tuple(
-            (position, len(part)) for position, part in zip(positions, parts, strict=True)
-        )
+        for at in range(0, len(joined), PIECE_BYTES_MAX):
+            part = joined[at : at + PIECE_BYTES_MAX]
+            if self._waiting_bytes + len(part) > min(BLOB_BYTES, PIECE_BYTES_MAX):
+                self.finish()
+            self._waiting.append((self.next_no, part))
+            self._waiting_bytes += len(part)
         self.next_no += 1
+
+    def finish(self) -> None:
+        """Writes the pieces that wait. Those of many small spaces go together, in one tick of the loop."""
+        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        positions = self._append([part for _, part in waiting]) if waiting else []
+        for (number, part), position in zip(waiting, positions, strict=True):
+            self.pieces[number] = (*self.pieces.get(number, ()), (position, len(part)))
 
 
 Pack = Callable[[list[SpaceImage]], list[AnyImage]]
@@ -302,6 +312,7 @@ def build_frozen(
         if len(made) == PACKED_TOGETHER:
             pack_made()
     pack_made()
+    blobs.finish()
     first_change = wire.meta.raised.kv.log_seq - len(wire.kv_log) + 1
     events = [(event, 0) for event in wire.snapshot_events] + [(event, 1) for event in wire.other_events]
     tables: dict[Table, dict[Any, Any]] = {

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import enum
 from bisect import bisect_right
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from struct import Struct as Layout
@@ -251,10 +251,12 @@ def _free_some(heap: Heap, wanted: int) -> bool:
     return True
 
 
-def take_slots(on_loop: OnLoop, heap: Heap, count: int) -> U32:
-    """Takes `count` slots, in ascending order. Raises HeapFull before it takes any."""
+def take_slots(on_loop: OnLoop, heap: Heap, count: int, check_room: Callable[[int], None]) -> U32:
+    """Takes `count` slots, in ascending order. Raises HeapFull before it takes any, and what `check_room` raises for
+    the bytes by which the heap has to grow."""
     while on_loop(partial(_free_some, heap, count)):
         pass
+    check_room(max(0, count - heap.free_slots) * heap.page_size)
     on_loop(partial(heap.ensure, count))
     parts, left = [], count
     try:
@@ -274,9 +276,8 @@ def take_slots(on_loop: OnLoop, heap: Heap, count: int) -> U32:
 # A `FetchRequest` names a range of one of these lists. When the sender moves on to a newer checkpoint, a new round
 # begins as soon as no request of the old one is under way.
 
-LEAF_BYTES_MAX: Final = ENTRIES * ENTRY_BYTES + LEAF_HEAD.size
 CHUNKS_PER_REQUEST: Final = 256
-LEAVES_PER_REQUEST: Final = frames.FRAME_BYTES // LEAF_BYTES_MAX
+LEAVES_PER_REQUEST: Final = 64
 
 
 class WantedLeaf(NamedTuple):
@@ -399,7 +400,9 @@ class Round:
         asks = []
         for at in range(first, len(self.wanted_leaves), LEAVES_PER_REQUEST):
             stop = min(at + LEAVES_PER_REQUEST, len(self.wanted_leaves))
-            asks.append(FetchRequest(FrameKind.GET_LEAVES, at, stop, (stop - at) * LEAF_BYTES_MAX))
+            pages = self.manifest.leaves["pages"][[wanted.leaf_id for wanted in self.wanted_leaves[at:stop]]]
+            nbytes = len(pages) * LEAF_HEAD.size + int(pages.sum()) * ENTRY_BYTES
+            asks.append(FetchRequest(FrameKind.GET_LEAVES, at, stop, nbytes))
         return asks
 
     def request_pages(self, pool: SlotPool, ordinals: np.ndarray) -> list[FetchRequest]:
@@ -524,8 +527,12 @@ class TransferStore:
         on_loop: OnLoop,
         threads: Threads = REAL_THREADS,
         frame_bytes: int = frames.PAGES_BYTES_MAX,
+        check_room: Callable[[Manifest, int], None] = lambda manifest, nbytes: None,
     ) -> None:
-        """`frame_bytes`: upper bound for the pages of one request."""
+        """`frame_bytes`: upper bound for the pages of one request. `check_room` raises NoRoom if the install of a
+        manifest would not fit on the disk after so many further bytes. It is asked first, because a heap never gives
+        back what it has taken."""
+        self._check_room = check_room
         self._stale_bytes_max = STALE_BYTES_MAX
         self._heaps = heaps
         self._frame_bytes = frame_bytes
@@ -542,7 +549,9 @@ class TransferStore:
         self._round: Round | None = None
         # By page size: index of durable pages, dropped when more become durable.
         self._received: dict[int, DigestIndex] = {}
-        self.held: Manifest | None = None  # the newest manifest, as in the progress file
+        self._lost: dict[int, np.ndarray] = {}  # page size -> ordinals of pages that no peer has
+        self.held: Manifest | None = None  # the newest manifest
+        self._stored = b""  # digest of the last manifest in the progress file
         self.transfer: str | None = None  # name; None if nothing was begun
         self.done_bytes = 0  # received pages and undo records, counted as they came over the wire
         self._undo_done = 0  # part of these that are undo records
@@ -590,6 +599,7 @@ class TransferStore:
             self.transfer = str(payload, "utf-8")
         elif record.kind is ProgressRecord.MANIFEST:
             self.held = decode_manifest(bytes(payload))
+            self._stored = self.held.digest
         elif record.kind is ProgressRecord.LEAF:
             self._leaves[bytes(payload[:KEY_BYTES])] = body = bytes(payload[KEY_BYTES:])
             decode_leaf(body)
@@ -658,6 +668,7 @@ class TransferStore:
         self.fresh.forget()
         self._received.clear()
         self._round = self.held = self.transfer = None
+        self._lost, self._stored = {}, b""
         self._searched = True
         self.done_bytes = self._undo_done = self._undo_left = self._pages_left = 0
 
@@ -699,6 +710,7 @@ class TransferStore:
                     yield ProgressRecord.CHUNK, (digest, self._progress.read(*self._chunks[digest]))
 
             offsets = self._progress.rewrite(records())
+            self._stored = manifest.digest
             self._chunks = {
                 digest: (offset + DIGEST_BYTES, self._chunks[digest][1])
                 for digest, offset in zip(chunks, offsets[len(offsets) - len(chunks) :], strict=True)
@@ -715,16 +727,14 @@ class TransferStore:
     # ------------------------------------------------------------ what is missing
 
     def compare(self, manifest: Manifest, local: FrozenLocal) -> tuple[FetchRequest, ...]:
-        """Returns requests for the leaves and chunks of `manifest` that this node lacks. Worker thread."""
+        """Returns requests for the leaves and chunks of `manifest` that this node lacks. Worker thread. Raises
+        NoRoom."""
         # After a kill: finds pages written after the last durable record, instead of requesting them.
         if not self._searched:
             self._searched = True
             for pool in self._pools.values():
                 self.fresh.add(pool, pool.find_written())
-        with self._lock:
-            if self.held is None or self.held.digest != manifest.digest:
-                self._progress.append(ProgressRecord.MANIFEST, encode_manifest(manifest))
-                self.held = manifest
+        self.held = manifest  # also without room: what it does not name may have to go then
         if self.stale_bytes > self._stale_bytes_max:
             self.compact(manifest)
         with self._lock:
@@ -732,19 +742,24 @@ class TransferStore:
             asks = self._round.compare(self._chunks)
             chunks = manifest.chunks[self._round.wanted_chunks]
             self._undo_left, self._pages_left = int(chunks["raw_bytes"][chunks["purpose"] == UNDO].sum()), 0
-            return tuple(asks)
+        self._check_room(manifest, int(chunks["raw_bytes"].sum()))
+        with self._lock:
+            if self._stored != manifest.digest:
+                self._progress.append(ProgressRecord.MANIFEST, encode_manifest(manifest))
+                self._stored = manifest.digest
+        return tuple(asks)
 
     def plan(self) -> tuple[FetchRequest, ...]:
         """Takes slots for missing pages, writes this plan to the file, and returns requests for the pages. Worker
         thread.
 
-        Raises HeapFull if there are too few slots, and may be called again then.
+        Raises HeapFull or NoRoom if the pages don't fit.
         """
         wanted = self._current_round().wanted()
         self._free_outdated(wanted, self._stale_bytes_max)
         try:
             return self._plan(wanted)
-        except HeapFull:
+        except (HeapFull, NoRoom):
             if not self._free_outdated(wanted, 0):
                 raise
             return self._plan(wanted)
@@ -765,12 +780,12 @@ class TransferStore:
                 self._progress.append(ProgressRecord.GIVEN_BACK, *encode_durable(page_size, rows))
             self._progress.sync()  # before any of them can be written
             release_slots(self._on_loop, self._pools[page_size].heap, self._pools[page_size].clear(rows))
-        self._received.clear()
         return True
 
     def _plan(self, wanted: dict[int, np.ndarray]) -> tuple[FetchRequest, ...]:
         current = self._current_round()
-        current.pages = []
+        current.pages, self._lost = [], {}
+        self._received.clear()
         asks: list[FetchRequest] = []
         total = missing = 0
         for page_size, digests in sorted(wanted.items()):
@@ -794,13 +809,17 @@ class TransferStore:
             raise LookupError("nothing has been compared yet")
         return current
 
+    def _check_growth(self, nbytes: int) -> None:
+        if self.held is not None:
+            self._check_room(self.held, nbytes)
+
     def _ordinals(self, pool: SlotPool, digests: np.ndarray) -> np.ndarray:
         """Finds the ordinal of each digest in the pool: one of an earlier plan, or a new one with a slot of its own."""
         usable = np.flatnonzero(pool.slots != NO_SLOT)
         known = DigestIndex(pool.digests[usable], (usable + 1).astype(np.uint32)).find(digests).astype(np.int64) - 1
         new = np.flatnonzero(known < 0)
         if len(new):
-            slots = take_slots(self._on_loop, pool.heap, len(new))
+            slots = take_slots(self._on_loop, pool.heap, len(new), self._check_growth)
             plan = SlotPlan(pool.heap.page_size, slots, digests[new])
             try:
                 with self._lock:
@@ -910,6 +929,19 @@ class TransferStore:
 
     # ------------------------------------------------------------ the end
 
+    def lose(self, asks: Sequence[FetchRequest]) -> None:
+        """Stores the pages of these requests as lost: their slots get the digests, but count as not verified. So every
+        read compares them and fails, until a repair finds the bytes (invariant 7)."""
+        for pool, ordinals in _joined([self._current_round().pages_of(ask) for ask in asks]).items():
+            pool.heap.adopt(pool.slots[ordinals], pool.digests[ordinals])
+            self._lost[pool.heap.page_size] = ordinals
+            self._received.pop(pool.heap.page_size, None)
+
+    def report_lost(self) -> int:
+        """Reports the lost pages to their heaps as rotten, once page tables refer to them. Returns their number."""
+        pools = [(self._pools[page_size], ordinals) for page_size, ordinals in self._lost.items()]
+        return sum(not pool.heap.reread(slot) for pool, ordinals in pools for slot in pool.slots[ordinals].tolist())
+
     def leaves(self, leaf_ids: Sequence[int]) -> list[object | tuple[LeafEntries, U32]]:
         """Leaves of these ids: local ones by reference, received ones as entries with the 256 slots that hold their
         pages.
@@ -932,7 +964,7 @@ class TransferStore:
         """Slots of the pages of each leaf, a row of 256 for each. Raises Damaged if a page has rotted since the plan:
         it is requested again then.
 
-        No page table refers to an unverified byte (invariant 7).
+        No page table refers to an unverified byte as if it were data (invariant 7).
         """
         present = np.stack([entries.present for entries in leaves])
         digests = np.concatenate([entries.digests[entries.present] for entries in leaves])
@@ -951,36 +983,33 @@ class TransferStore:
         index = self._received.get(page_size)
         if index is None:
             pool = self._pools[page_size]
-            durable = np.flatnonzero(pool.durable)
-            index = self._received[page_size] = DigestIndex(pool.digests[durable], pool.slots[durable])
+            rows = np.concatenate((np.flatnonzero(pool.durable), self._lost.get(page_size, np.empty(0, np.intp))))
+            index = self._received[page_size] = DigestIndex(pool.digests[rows], pool.slots[rows])
         return index
 
-    def chunk(self, number: int) -> bytes:
-        """Reads back the raw bytes of a chunk of the manifest. Raises Damaged; the chunk is requested again then."""
-        row = self._current_round().manifest.chunks[number]
-        digest = row["digest"].tobytes()
-        if digest not in self._chunks:
-            return self._local_chunk(number, digest, int(row["raw_bytes"]))
-        raw = self._progress.read(*self._chunks[digest])
-        if chunk_digest(raw) != digest:
-            with self._lock:
-                del self._chunks[digest]  # so that it is requested again
-            raise Damaged(f"chunk {number} does not read back from {self._progress.path} as it was written")
-        return raw
-
-    def _local_chunk(self, number: int, digest: bytes, nbytes: int) -> bytes:
-        """Reads undo records that this node had before the transfer, from its own undo log."""
-        try:
-            raw = self._current_round().local.undo(digest, nbytes)
-        except Corrupt as error:
-            raise Damaged(f"chunk {number} can't be read from the undo log: {error}") from error
-        if chunk_digest(raw) != digest:
-            raise Damaged(f"chunk {number} does not read back from the undo log")
-        return raw
+    def chunks(self, purpose: int) -> Iterator[bytes]:
+        """Reads back the manifest's chunks of that purpose, from the progress file or this node's undo log. Raises
+        Damaged; the chunk is requested again then."""
+        current = self._current_round()
+        rows = current.manifest.chunks[current.manifest.chunks["purpose"] == purpose]
+        mebibyte = np.cumsum(rows["raw_bytes"], dtype=np.int64) >> 20
+        for some in np.split(rows["digest"], np.flatnonzero(np.diff(mebibyte)) + 1):
+            digests = [digest.tobytes() for digest in some]
+            own = [digest for digest in digests if digest not in self._chunks]
+            local = dict(zip(own, current.local.undo(own), strict=True)) if own else {}
+            for digest in digests:
+                raw = local[digest] if digest in local else self._progress.read(*self._chunks[digest])
+                if chunk_digest(raw) != digest:
+                    with self._lock:
+                        self._chunks.pop(digest, None)  # so that it is requested again
+                    place = "the undo log" if digest in local else self._progress.path
+                    raise Damaged(f"a chunk does not read back from {place} as it was written")
+                yield raw
 
 
-# ------------------------------------------------------------------ Progress file of an incoming transfer: has received
-# leaves and chunks, and lists received pages with their slots, so that nothing is requested twice.
+# ------------------------------------------------------------------
+# Progress file of an incoming transfer: has received leaves and chunks, and lists received pages with their slots, so
+# that nothing is requested twice.
 #
 # It is an append-only file of frames (wal/frame.py) after a salt. Pages are synced before the record that lists them.
 # After a kill, records that were written but not synced are still there; after a power cut the file ends earlier. Pages

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from struct import Struct as Layout
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -16,12 +17,14 @@ from lastgood_server.cluster.transfer.manifest import (
     PAGE_SHIFTS,
 )
 from lastgood_server.cluster.transfer.wire import OnLoop
-from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest
 from lastgood_server.node.state.image import (
     FrozenState,
 )
+from lastgood_server.node.state.packed import Packed, stored_images
 from lastgood_server.node.undo.record import Pieces, decode_record
+from lastgood_server.node.undo.window import ENTRY, UndoWindow
+from lastgood_server.wal.undo_log import UndoLog
 
 # ------------------------------------------------------------------
 # Reads the undo records of a frozen state: yields them by space and LVC, but reads them in the order of the undo log.
@@ -36,22 +39,40 @@ CALL_BLOBS: Final = 256
 TICK_BYTES: Final = 4 << 20  # undo records read in one tick of the loop; no piece of a blob is longer
 
 
+def read_parts(undo: UndoLog, on_loop: OnLoop, parts: list[Part]) -> list[bytes]:
+    """Reads parts of blobs of this node's undo log, without verifying them. Any thread but the loop's."""
+    found: list[bytes] = []
+
+    def read(start: int) -> None:
+        nbytes = 0
+        for part in parts[start : start + CALL_BLOBS]:
+            if nbytes and nbytes + part[2] > TICK_BYTES:
+                break
+            found.append(undo.read_part(*part))
+            nbytes += part[2]
+
+    while len(found) < len(parts):
+        on_loop(partial(read, len(found)))
+    return found
+
+
+Part = tuple[int, int, int]  # position of a piece in the undo log, offset in it, length
+ReadParts = Callable[[list[Part]], list[bytes]]
 # Reads blobs of the undo log: takes (number, pieces) of each, returns their bytes by number.
 ReadPieces = Callable[[list[tuple[int, Pieces]]], dict[int, bytes]]
 
 
-def read_pieces(machine: StateMachine, on_loop: OnLoop, wanted: list[tuple[int, Pieces]]) -> dict[int, bytes]:
+def read_pieces(undo: UndoLog, on_loop: OnLoop, wanted: list[tuple[int, Pieces]]) -> dict[int, bytes]:
     """Reads blobs of this node's undo log. Any thread but the loop's. Raises Corrupt.
 
     Takes one tick of the loop, or several for much data: a staged transaction leaves a blob of hundreds of megabytes.
     """
-    log_read = machine.registry.book.log.read
     batch: list[tuple[int, int]] = []
     found: dict[int, list[bytes]] = {number: [] for number, _ in wanted}
 
     def read() -> None:
         for number, position in batch:
-            found[number].append(log_read(position))
+            found[number].append(undo.read(position))
 
     nbytes = 0
     for number, pieces in wanted:
@@ -75,41 +96,33 @@ class _Row(NamedTuple):
     length: int
 
 
-def undo_records(
-    frozen: FrozenState,
-    uids: Iterable[int],
-    read: ReadPieces,
-    *,
-    lvcs: range | None = None,
-    together_bytes: int = TOGETHER_BYTES,
-) -> Iterator[tuple[int, int, bytes]]:
-    """Yields (uid, LVC, record) of the windows of these spaces; only for LVCs in `lvcs` if given."""
+def undo_records(frozen: FrozenState, uids: Iterable[int], read: ReadPieces) -> Iterator[tuple[int, int, bytes]]:
+    """Yields (uid, LVC, record) of the windows of these spaces."""
     waiting: list[_Row] = []
     nbytes = 0
     for uid in uids:
-        for row in _rows(frozen, uid, lvcs):
+        for row in _rows(frozen, uid):
             waiting.append(row)
             nbytes += row.length + ROW_BYTES
-            if nbytes >= together_bytes:
+            if nbytes >= TOGETHER_BYTES:
                 yield from _fetch(frozen, waiting, read)
                 waiting, nbytes = [], 0
     yield from _fetch(frozen, waiting, read)
 
 
-def _rows(frozen: FrozenState, uid: int, lvcs: range | None) -> Iterator[_Row]:
-    window = frozen.spaces[uid].window
-    first, stop = 0, window.count
-    if lvcs is not None:
-        first, stop = max(0, lvcs.start - window.first_lvc), min(stop, lvcs.stop - window.first_lvc)
-    _, blobs, offsets, lengths, *_ = window.columns
-    places = zip(
-        np.frombuffer(blobs, "<u8").tolist(),
-        np.frombuffer(offsets, "<u4").tolist(),
-        np.frombuffer(lengths, "<u4").tolist(),
-        strict=True,
-    )
-    for at, place in enumerate(islice(places, first, stop), first):
-        yield _Row(uid, window.first_lvc + at, *place)
+def _rows(frozen: FrozenState, uid: int, first_lvc: int = 0, stop_lvc: int = 1 << 62) -> Iterator[_Row]:
+    """Yields the records of a space's window that have these LVCs (half-open). Does not unpack the space."""
+    image = stored_images(frozen.spaces)[uid]
+    window = image.window() if isinstance(image, Packed) else image.window
+    first, stop = max(0, first_lvc - window.first_lvc), max(0, stop_lvc - window.first_lvc)
+    places: Iterable[tuple[int, ...]]
+    if isinstance(window, UndoWindow):
+        places = (entry[1:4] for entry in ENTRY.iter_unpack(window.stored_entries(first, min(stop, len(window)))))
+    else:
+        columns = zip(window.columns[1:4], ("<u8", "<u4", "<u4"), strict=True)
+        places = zip(*(np.frombuffer(raw, kind)[first:stop].tolist() for raw, kind in columns), strict=True)
+    for lvc, (blob, offset, length) in enumerate(places, window.first_lvc + first):
+        yield _Row(uid, lvc, blob, offset, length)
 
 
 def _fetch(frozen: FrozenState, rows: Sequence[_Row], read: ReadPieces) -> Iterator[tuple[int, int, bytes]]:
@@ -149,18 +162,20 @@ def _read_calls(frozen: FrozenState, blobs: Iterable[int]) -> Iterator[list[tupl
 # the other, the chunks in between stay the same. The places of whole pages within before-images are known: a node that
 # still has such a page needs only its digest.
 
+T = TypeVar("T")
 BLOCK_RECORDS: Final = 64
 REFS_HEAD: Final = Layout(">IBBH")  # bytes after this head, log2 of the page size, 0, pages left out
 
 
 class Place(NamedTuple):
-    """Position of a chunk: it begins at byte `start` of the joined records `first_lvc` to `stop_lvc` (half-open) of a
+    """Position of a chunk: `nbytes` from byte `start` of the joined records `first_lvc` to `stop_lvc` (half-open) of a
     space."""
 
     uid: int
     first_lvc: int
     stop_lvc: int
     start: int
+    nbytes: int
 
 
 class UndoChunk(NamedTuple):
@@ -215,7 +230,7 @@ class _Cutter:
         del self._waiting[:nbytes]
         whole = [at for at in self._pages if at + self._page_size <= nbytes]
         self._pages = [at - nbytes for at in self._pages if at >= nbytes]
-        place = Place(self.uid, self._first, self._next, self._start)
+        place = Place(self.uid, self._first, self._next, self._start, nbytes)
         self._start += nbytes
         return UndoChunk(raw, place, self._page_size, whole)
 
@@ -232,26 +247,46 @@ def pages_within(record: bytes, page_size: int) -> list[int]:
     return sorted(found)
 
 
-def undo_chunks(frozen: FrozenState, read: ReadPieces) -> Iterator[UndoChunk]:
-    """Cuts all undo records of a state into chunks, in the order of spaces and LVCs."""
-    cutter = _Cutter(0, 0)
-    for uid, lvc, record in undo_records(frozen, sorted(frozen.spaces), read):
+def undo_chunks(frozen: FrozenState, uids: Iterable[int], read: ReadPieces) -> Iterator[UndoChunk]:
+    """Cuts the undo records of these spaces into chunks, in the order of uids and LVCs."""
+    cutter, images = _Cutter(0, 0), stored_images(frozen.spaces)
+    for uid, lvc, record in undo_records(frozen, sorted(uids), read):
         if cutter.uid != uid:
             yield from cutter.end()
-            cutter = _Cutter(uid, frozen.spaces[uid].meta.page_size)
+            image = images[uid]
+            cutter = _Cutter(uid, image.heap.page_size if isinstance(image, Packed) else image.meta.page_size)
         yield from cutter.add(lvc, record)
     yield from cutter.end()
 
 
-def read_chunk(frozen: FrozenState, read: ReadPieces, place: Place, nbytes: int) -> bytes:
-    """Reads a chunk of `nbytes` bytes again."""
-    lvcs = range(place.first_lvc, place.stop_lvc)
-    found = bytearray()
-    for _, _, record in undo_records(frozen, [place.uid], read, lvcs=lvcs, together_bytes=CHUNK_BYTES):
-        found += record
-        if len(found) >= place.start + nbytes:
-            break
-    return bytes(found[place.start : place.start + nbytes])
+def read_chunks(frozen: FrozenState, read: ReadParts, places: Sequence[Place]) -> list[bytes]:
+    """Reads chunks again: only their own bytes, not the blobs that they lie in. The caller has to check each by its
+    digest."""
+    parts = [_parts_of(frozen, place) for place in places]
+    found = iter(read([part for some in parts for part in some]))
+    return [b"".join(islice(found, len(some))) for some in parts]
+
+
+def _parts_of(frozen: FrozenState, place: Place) -> list[Part]:
+    records = _rows(frozen, place.uid, place.first_lvc, place.stop_lvc)
+    parts: list[Part] = []
+    for row, start, length in _within(((row, row.length) for row in records), place.start, place.nbytes):
+        for position, offset, nbytes in _within(frozen.blobs[row.blob], row.offset + start, length):
+            if parts and parts[-1][0] == position and sum(parts[-1][1:]) == offset:
+                parts[-1] = position, parts[-1][1], parts[-1][2] + nbytes
+            else:
+                parts.append((position, offset, nbytes))
+    return parts
+
+
+def _within(items: Iterable[tuple[T, int]], start: int, nbytes: int) -> Iterator[tuple[T, int, int]]:
+    """Yields (item, offset in it, length) for `nbytes` from `start` on, of items with these sizes in a row."""
+    for item, size in items:
+        if start < size and nbytes:
+            length = min(nbytes, size - start)
+            yield item, start, length
+            nbytes -= length
+        start = max(0, start - size)
 
 
 # ---------------------------------------------------------------- chunks without the pages that the other node has

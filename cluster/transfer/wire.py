@@ -59,6 +59,13 @@ def acknowledged_bytes(sock: Any) -> int | None:
     return _tcp_info(sock, ACKNOWLEDGED_BYTES) or None
 
 
+def delay_ms(sock: Any) -> float:
+    """Shortest round trip that the kernel has measured. 0 if unknown, and on loopback, where packets wait only for the
+    processor."""
+    least_us = None if is_loopback(sock) else _tcp_info(sock, LEAST_RTT_US)
+    return 0.0 if least_us in (None, NO_RTT) else least_us / 1000
+
+
 def spare_the_link(sock: Any) -> None:
     """Selects BBR as congestion control, if the kernel has it and permits it.
 
@@ -76,14 +83,15 @@ def spare_the_link(sock: Any) -> None:
 
 
 class Sockets:
-    def connect(self, address: Address, *, timeout_s: float, receive_bytes: int) -> socket.socket:
-        """Connects within `timeout_s`. At most about `receive_bytes` wait unread. Raises OSError."""
+    def connect(self, address: Address, *, timeout_s: float) -> socket.socket:
+        """Connects within `timeout_s`. Raises OSError.
+
+        Neither side sets the size of a buffer: that would switch off the kernel's tuning, which fills long links."""
         places = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)  # may take longer than a connection
         until_s, failure = monotonic() + timeout_s, OSError(f"no address is known for {address[0]}")
         for family, kind, protocol, _, place in places:
             sock = socket.socket(family, kind, protocol)
             try:
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
                 sock.settimeout(max(0.001, until_s - monotonic()))
                 sock.connect(place)
             except OSError as error:
@@ -102,6 +110,7 @@ REAL_SOCKETS = Sockets()
 
 TIMEVAL: Final = Layout("@ll")
 IOV_MAX: Final = 512
+SILENT_ROUND_TRIPS: Final = 4  # one for an answer, three for a lost packet
 TLS_SEND_BYTES: Final = 64 * 1024  # in one call, so that the reading thread gets the lock in between
 
 
@@ -139,12 +148,6 @@ class BulkSocket:
     def certificate_names(self) -> frozenset[str] | None:
         """Node ids in the peer's certificate; None without TLS."""
         return None if self._tls is None else node_names(self._tls.getpeercert() or {})
-
-    def delay_ms(self) -> float:
-        """Shortest round trip that the kernel has measured. 0 if unknown, and on loopback, where packets wait only for
-        the processor."""
-        least_us = None if is_loopback(self.sock) else _tcp_info(self.sock, LEAST_RTT_US)
-        return 0.0 if least_us in (None, NO_RTT) else least_us / 1000
 
     def send(self, *parts: bytes | memoryview) -> None:
         """Sends all bytes of all parts. Raises OSError."""
@@ -251,17 +254,18 @@ def dial(
     peer: str,
     connect_ms: int,
     silence_ms: int,
-    window_bytes: int,
     tls: ssl.SSLContext | None,
     sockets: Sockets = REAL_SOCKETS,
 ) -> BulkSocket:
-    """Connects to the bulk listener of node `peer` within `connect_ms`. `silence_ms`: longest wait for a byte.
+    """Connects to the bulk listener of node `peer` within `connect_ms`. `silence_ms`: longest wait for a byte,
+    besides the time that the link itself needs.
 
     Raises OSError; Silent if the peer was reached but said nothing; ConnectionRefusedError if its TLS certificate does
     not name that node.
     """
-    sock = sockets.connect((host, port), timeout_s=connect_ms / 1000, receive_bytes=window_bytes)
+    sock = sockets.connect((host, port), timeout_s=connect_ms / 1000)
     try:
+        silence_ms += int(SILENT_ROUND_TRIPS * delay_ms(sock))
         if tls is not None:
             sock = _greeted(sock, tls, silence_ms)
         wire = BulkSocket(sock, silence_ms=silence_ms, send_ms=silence_ms)
@@ -304,6 +308,12 @@ class TokenBucket:
         if self.limited:
             with self._lock:
                 self._paid_until = max(self._paid_until, self._now()) + nbytes / self.rate_bytes_per_s
+
+    def correct(self, spent_bytes: int, came_bytes: int) -> None:
+        """Replaces the estimate that was spent for a request by the size of its answer."""
+        if self.limited:
+            with self._lock:
+                self._paid_until += (came_bytes - spent_bytes) / self.rate_bytes_per_s
 
     def wait_s(self) -> float:
         """Seconds until more may be requested; 0 = now."""
@@ -366,7 +376,7 @@ WINDOW_BYTES: Final = 1024 * 1024  # most bytes requested but not verified: the 
 class TransferSettings(msgspec.Struct, frozen=True):
     """Limits of an incoming transfer. Times in milliseconds, sizes in bytes."""
 
-    # Silence after which it drops the connection and dials again; also the longest attempt to connect.
+    # Silence after which it drops the connection and dials again; also the first attempt to connect.
     silence_ms: int = 500
     window_bytes: int = WINDOW_BYTES
     frame_bytes: int = PAGES_BYTES_MAX  # most page bytes per request

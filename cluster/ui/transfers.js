@@ -1,4 +1,4 @@
-// What this node copies from others or sends them, and streams of clients.
+// What this node copies from others or sends them, streams of clients, and the copies that other nodes get.
 import { html, useEffect } from "./html.js";
 import { follow, get } from "./session.js";
 import { useLoad } from "./store.js";
@@ -11,7 +11,7 @@ const KINDS = { done: "good", failed: "bad", retrying: "warn" };
 function Transfer({ one }) {
   const share = one.total_bytes ? one.done_bytes / one.total_bytes : Number(one.state === "done");
   return html`<tr>
-    <th scope="row" class="whole">${one.direction === "in" ? "↓" : "↑"} ${one.purpose}</th>
+    <th scope="row" class="whole">${one.direction === "in" ? "↓" : "↑"} ${one.purpose} ${one.node && `on ${one.node}`}</th>
     <td>${one.peer}</td>
     <td><span class=${`badge ${KINDS[one.state] ?? ""}`}>${one.state}</span> ${one.reason}</td>
     <td><progress value=${share} aria-label="Progress"></progress> ${size(one.done_bytes)} of ${size(one.total_bytes)}</td>
@@ -32,18 +32,22 @@ export function useTransfers() {
 export const Streams = ({ rows }) => html`<div class="wide"><table>
   <thead><tr><th>What</th><th>Peer</th><th>State</th><th>Progress</th><th class="number">Rate</th>
     <th class="number">Left</th><th>Began</th></tr></thead>
-  <tbody>${rows.map((one) => html`<${Transfer} key=${one.id} one=${one} />`)}</tbody>
+  <tbody>${rows.map((one) => html`<${Transfer} key=${`${one.id} ${one.direction}`} one=${one} />`)}</tbody>
 </table></div>`;
 
 export function Transfers({ cluster }) {
   const { value, problem } = useTransfers();
   const elsewhere = others(cluster);
+  const copies = (cluster?.nodes ?? [])
+    .filter(({ copy }) => copy && !value?.some((own) => own.id === copy.id && own.direction === "in"))
+    .map((one) => ({ ...one.copy, node: one.id }));
+  const rows = value && [...copies, ...value];
   return html`<h1>Transfers</h1>
     <${Waiting} value=${value} problem=${problem} />
-    ${value?.length === 0 && html`<p class="dim">
+    ${rows?.length === 0 && html`<p class="dim">
       This node has copied nothing in the last ten minutes. Nodes that join, <code>lastgood send</code> and${" "}
       <code>lastgood backup run</code> show here.</p>`}
-    ${value?.length > 0 && html`<${Streams} rows=${value} />`}
-    ${elsewhere.length > 0 && html`<p class="dim">Each node tells of its own:${" "}
+    ${rows?.length > 0 && html`<${Streams} rows=${rows} />`}
+    ${elsewhere.length > 0 && html`<p class="dim">Streams and finished copies of the other nodes:${" "}
       ${elsewhere.map((one) => html`<a href=${consoleOf(one, "transfers")}>${one.id}</a> `)}</p>`}`;
 }

@@ -30,7 +30,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.roots import hash_leaf
 from lastgood_server.node.undo.window import UndoCompactor
 from lastgood_server.wal.checks import FailStop, invariant
-from lastgood_server.wal.undo_log import UndoLog, UndoMark
+from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog, UndoMark
 
 Task = Callable[[], None]
 
@@ -227,10 +227,16 @@ class Checkpointer:
 
     def drop_undo(self) -> None:
         """Drops undo segments that no checkpoint needs, unless a reader's state refers to them."""
-        if self._dead and not self.storage.undo.readers:
-            self.storage.undo.drop(self._dead)
-            self._compactor.forget(self._dead)
-            self._dead = set()
+        if self._dead and (unused := self._dead - self.storage.undo.held_segments):
+            self.storage.undo.drop(sorted(unused))
+            self._compactor.forget(unused)
+            self._dead -= unused
+
+    def drop_undo_since(self, tail: int) -> None:
+        """Drops dead undo segments that were begun since the log had this tail, for an install that failed. No
+        checkpoint may have begun since."""
+        self._dead.update(key for key in self.storage.undo.dead_segments() if key << OFFSET_BITS >= tail)
+        self.drop_undo()
 
     def _let_go(self, only: list[Any], spaces: int) -> None:
         """Releases states or images. `only` has the last references to them: if there are many, a thread frees them."""

@@ -110,6 +110,15 @@ def _row(node: lastgood.NodeStatus) -> dict[str, Any]:
     }
 
 
+def _copy_text(copy: lastgood.Transfer) -> str:
+    facts = [f"copies the state of {copy.peer or 'another node'}"]
+    if copy.total_bytes:
+        facts.append(f"{size_text(copy.done_bytes)} of {size_text(copy.total_bytes)}")
+    if copy.eta_s:
+        facts.append(f"{span_text(copy.eta_s)} left")
+    return ", ".join(facts) + (f"; {copy.state}: {copy.reason}" if copy.reason else "")
+
+
 def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
     voters = [node for node in cluster.nodes if node.role != "learner"]
     there = sum(node.reachable is not False for node in voters)
@@ -124,6 +133,8 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
             yield f"{node.id}: {fault}"
         if node.unanswered:
             yield f"{node.id}: if an address is wrong, correct it with `lastgood members update {node.id}`"
+        if node.copy is not None:
+            yield f"{node.id}: {_copy_text(node.copy)}"
         if disk is not None and disk.full:
             left = f"{disk.path} has {size_text(disk.free_bytes)} free, and writes need {size_text(disk.needed_bytes)}"
             yield f"{node.id}: the disk is full: {left}. Free space there, or delete spaces: `space list --sort size`"

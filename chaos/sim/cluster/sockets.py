@@ -157,7 +157,7 @@ class SimSockets:
     def __init__(self, threads: SimThreads, network: SimNetwork, life: Life) -> None:
         self._threads, self._network, self._life = threads, network, life
 
-    def connect(self, address: Address, *, timeout_s: float, receive_bytes: int) -> SimSocket:
+    def connect(self, address: Address, *, timeout_s: float) -> SimSocket:
         waiters: deque[Waiter] = deque()
         found: list[End | OSError] = []
         gone: list[bool] = []

@@ -18,7 +18,6 @@ from lastgood_server.cluster.system import System
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.scenario import Scenario
     from lastgood_server.chaos.sim.disk import SimDisk
-    from lastgood_server.cluster.transfer.source import SpoolFile
 
 
 class NoLock:
@@ -26,22 +25,6 @@ class NoLock:
 
     def release(self) -> None:
         return None
-
-
-class MemoryFile:
-    """A SpoolFile in memory."""
-
-    def __init__(self) -> None:
-        self._raw = bytearray()
-
-    def write_at(self, raw: bytes, offset: int) -> None:
-        self._raw[offset : offset + len(raw)] = raw
-
-    def read_at(self, nbytes: int, offset: int) -> bytes:
-        return bytes(self._raw[offset : offset + nbytes])
-
-    def close(self) -> None:
-        self._raw.clear()
 
 
 def sim_system(
@@ -65,9 +48,6 @@ def sim_system(
     def open_store(folder: str, tables: Any, **options: Any) -> SimCheckpointStore:
         return SimCheckpointStore(disk, folder, tables, **options)
 
-    def spool_in(folder: str) -> Callable[[], SpoolFile]:
-        return MemoryFile
-
     async def serve(
         service: Any, *, listen: tuple[str, int], metrics: Any, access: Any, outbox: Any, **options: Any
     ) -> SimApi:
@@ -84,7 +64,6 @@ def sim_system(
         sockets=SimSockets(threads, network, life),
         lock_folder=lambda folder: NoLock(),
         open_store=open_store,
-        spool_in=spool_in,
         dial_stream=SimDialler(network, loop),
         serve=serve,
         heap_options={"extent_bytes": scenario.heap_step_bytes, "address_bytes": 64 << 20},

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Struct
 
+from lastgood.api.events import Transfer
 from lastgood.api.operation import (
     READ,
     Accountable,
@@ -65,6 +66,7 @@ class NodeStatus(Struct, frozen=True):
     clock_ahead_s: How far its clock is ahead of those of most nodes; null without a report.
     safe_to_restart: Whether the others can store writes without it; null without an answer from a leader.
     unanswered: Its addresses that don't answer other members although it runs, in words.
+    copy: The copy of another node's state that it is getting, as reported to the leader; null if there is none.
 
     >>> sorted((node.id, node.role) for node in (await store.cluster()).nodes)
     [('n1', '...'), ('n2', '...'), ('n3', '...')]
@@ -85,6 +87,7 @@ class NodeStatus(Struct, frozen=True):
     clock_ahead_s: float | None = None
     safe_to_restart: bool | None = None
     unanswered: list[str] = []
+    copy: Transfer | None = None
 
 
 class OtherCluster(Struct, frozen=True):

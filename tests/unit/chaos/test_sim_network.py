@@ -262,15 +262,15 @@ def test_blocking_sockets_send_wait_and_time_out():
     def call():
         sockets = SimSockets(threads["a"], place.network, place.lives["a"])
         with pytest.raises(ConnectionRefusedError):
-            sockets.connect(("b", 8), timeout_s=1.0, receive_bytes=1)
-        sock = sockets.connect(("b", 7), timeout_s=1.0, receive_bytes=1)
+            sockets.connect(("b", 8), timeout_s=1.0)
+        sock = sockets.connect(("b", 7), timeout_s=1.0)
         sock.send(b"abc" * 100_000)
         view = memoryview(bytearray(10))
         seen.append(sock.recv_into(view))
         seen.append(sock.recv_into(view))  # closed after its time-out
         place.network.cut("a", "b")
         with pytest.raises(TimeoutError):
-            sockets.connect(("b", 7), timeout_s=0.5, receive_bytes=1)
+            sockets.connect(("b", 7), timeout_s=0.5)
         seen.append("done")
 
     threads["b"].spawn(serve, name="serve")

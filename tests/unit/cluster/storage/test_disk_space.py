@@ -59,6 +59,8 @@ class Node:
             move_leadership=self.move,
         )
         self.watch.keeper = SimpleNamespace(wanted=False)  # type: ignore[assignment]
+        self.spare: list[int] = []
+        self.watch.transfers = SimpleNamespace(incoming=tuple, keep_journal=self.spare.append)  # type: ignore[assignment]
 
     async def move(self, timeout_s: float, *, to: str) -> bool:
         self.moves.append(to)
@@ -216,3 +218,13 @@ def test_where_there_is_plenty_commands_are_not_judged_one_by_one() -> None:
     node.room = node.room._replace(plenty=100)
     node.watch.own = node.watch._read_disk()
     assert [node.watch.can_accept(bytes(40)) for _ in range(3)] == [True, True, False]
+
+
+async def test_copies_may_keep_only_the_room_that_writes_do_not_need() -> None:
+    node = Node(NEEDED + 500)
+    await node.look()
+    assert not node.watch.lacks_room and not node.watch.can_accept(bytes(NEEDED + 501))
+    await node.look()
+    assert node.watch.lacks_room and node.spare == [500, 0]
+    node.time += STEADY_S
+    assert not node.watch.lacks_room

@@ -17,14 +17,13 @@ from lastgood_server.cluster.transfer.bulk_server import BulkServer
 from lastgood_server.cluster.transfer.local_pages import PinnedPages
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_BYTES,
-    CHUNK_ROW,
     LEAF_ROW,
     build_manifest,
     entries_of,
     leaf_row,
 )
 from lastgood_server.cluster.transfer.registry import TransferRegistry
-from lastgood_server.cluster.transfer.source import PinnedCheckpoint, Spool, spool_in
+from lastgood_server.cluster.transfer.source import Chunks, PinnedCheckpoint, Unavailable
 from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
 from lastgood_server.cluster.transfer.undo_chunks import Place, UndoChunk
 from lastgood_server.cluster.transfer.wire import (
@@ -81,10 +80,11 @@ class Source:
     def publish(self, index=10, meta=b"state", undo=b""):
         leaves = [self.leaves[no] for no in sorted(self.leaves)]
         rows = [leaf_row(leaf, 1, no)[0] for no, leaf in sorted(self.leaves.items())]
-        spool = Spool(spool_in(str(self.folder))())
-        spool.add_meta(meta)
+        chunks = Chunks(lambda places: [undo[place.start : place.start + place.nbytes] for place in places])
+        chunks.add_meta(meta)
         for at in range(0, len(undo), CHUNK_BYTES):
-            spool.add_undo(UndoChunk(undo[at : at + CHUNK_BYTES], Place(1, 1, 2, at), PAGE, []))
+            raw = undo[at : at + CHUNK_BYTES]
+            chunks.add_undo(UndoChunk(raw, Place(1, 1, 2, at, len(raw)), PAGE, []))
         manifest = build_manifest(
             index=index,
             term=3,
@@ -92,14 +92,16 @@ class Source:
             prev_term=3,
             content=page_digest(meta + b"".join(rows)),
             leaves=np.frombuffer(b"".join(rows), LEAF_ROW),
-            chunks=np.frombuffer(bytes(spool.rows), CHUNK_ROW),
+            chunks=chunks.rows,
         )
-        self.held = PinnedCheckpoint(manifest, leaves, spool)
+        self.held = PinnedCheckpoint(manifest, leaves, chunks)
         return self.held
 
     def choose(self, index_min):
         self.chosen += 1
-        return self.held if self.held is not None and self.held.manifest.index >= index_min else None
+        if self.held is None or self.held.manifest.index < index_min:
+            raise Unavailable("it has none")
+        return self.held
 
 
 class LocalLeaves(PinnedPages):

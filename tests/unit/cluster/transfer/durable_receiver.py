@@ -41,7 +41,7 @@ class Receiver:
                 sent = b"".join(encode_leaf(leaf_id, held.entries(leaf_id), since=since) for leaf_id, since in rows)
                 waiting += store.take_leaves(ask, sent)
             else:
-                raw = b"".join(held.chunks.read(number) for number in decode_chunk_asks(body).tolist())
+                raw = b"".join(held.chunks.read(decode_chunk_asks(body).tolist()))
                 store.take_chunks(ask, raw, PageCodec.RAW)
         for ask in store.plan():
             size, digests = decode_page_asks(store.body_of(ask))

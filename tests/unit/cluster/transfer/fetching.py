@@ -5,5 +5,5 @@ from __future__ import annotations
 
 def fetch(node, client):
     manifest = client.run()
-    client.finished("done")
+    client.tracked.finish("done")
     return node.image(manifest)

@@ -9,7 +9,7 @@ import time
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.registry import TransferRegistry
-from lastgood_server.cluster.transfer.source import StateSource, spool_in
+from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.cluster.transfer.wire import PeerAddress, TokenBucket, TransferContext
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.wal.frame import HEAD_BYTES
@@ -34,9 +34,7 @@ class Sender:
     """Serves a DurableNode, whose thread is the loop's."""
 
     def __init__(self, node, calls, world):
-        self.source = StateSource(
-            machine=node.machine, on_loop=calls, term_at=lambda index: 1, open_spool=spool_in(str(world.folder))
-        )
+        self.source = StateSource(machine=node.machine, on_loop=calls, term_at=lambda index: 1, undo=node.storage.undo)
         self.server = world.serve(self.source)
         self.registry = self.server.registry
         self.peer = PeerAddress("n1", *self.server.address)
@@ -61,7 +59,7 @@ class Receiver:
         )
 
     async def install(self, sender, index):
-        self.peers = [sender.peer]
+        self.peers, index = [sender.peer], max(index, self.node.machine.applied_index + 1)
         base = await asyncio.wait_for(self.fetcher.fetch(Base(index, 1, index - 1, 1, b""), "n1"), 60)
         self.node.log.clear()
         return base

@@ -13,7 +13,7 @@ SIX = socket.has_dualstack_ipv6()
 
 def reach(listener: socket.socket, host: str) -> None:
     address = (host, listener.getsockname()[1])
-    REAL_SOCKETS.connect(address, timeout_s=5, receive_bytes=65_536).close()
+    REAL_SOCKETS.connect(address, timeout_s=5).close()
     listener.accept()[0].close()
 
 
@@ -36,6 +36,6 @@ def test_what_can_t_be_reached_says_why() -> None:
     with REAL_SOCKETS.listen(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with pytest.raises(ConnectionRefusedError):
-        REAL_SOCKETS.connect(("127.0.0.1", port), timeout_s=5, receive_bytes=65_536)
+        REAL_SOCKETS.connect(("127.0.0.1", port), timeout_s=5)
     with pytest.raises(socket.gaierror):
-        REAL_SOCKETS.connect(("no-such-host.invalid", port), timeout_s=5, receive_bytes=65_536)
+        REAL_SOCKETS.connect(("no-such-host.invalid", port), timeout_s=5)

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.transfer import frames
-from lastgood_server.cluster.transfer.bulk_server import PinnedTransfer, ServingSession
+from lastgood_server.cluster.transfer.bulk_server import ServingSession
 from lastgood_server.cluster.transfer.frames import (
     Damaged,
     FrameKind,
@@ -34,6 +34,7 @@ from lastgood_server.cluster.transfer.manifest import (
     encode_manifest,
     merge,
 )
+from lastgood_server.cluster.transfer.pins import PinnedTransfer
 from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, spans_of
 from lastgood_server.wal.disk import RealDisk
 
@@ -209,7 +210,7 @@ class Wire:
 
 
 def greet(cluster="c"):
-    server = SimpleNamespace(cluster_id="c", node="n", greeted=lambda wire: None)
+    server = SimpleNamespace(cluster_id="c", node="n", greeted=lambda wire: None, pins=SimpleNamespace(now=float))
     session = ServingSession(server, Wire())
     hello = TransferHello(cluster, "n", "t", "p")
     session.answer(header(FrameKind.HELLO), frames._encode(hello))
@@ -232,7 +233,7 @@ def serving(leaf_count=2):
         index=9, term=2, prev_index=8, prev_term=1, content=bytes(16), leaves=leaves, chunks=np.zeros(1, CHUNK_ROW)
     )
     session = greet()
-    session.kept = PinnedTransfer(SimpleNamespace(manifest=made), None, {})
+    session.kept = PinnedTransfer(None, SimpleNamespace(manifest=made))
     return session
 
 

@@ -12,7 +12,8 @@ import pytest
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES
 from lastgood_server.cluster.transfer.state_wire import TABLE_ROW, SpaceWire, StateWire, encode_state
-from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, Tx
+from lastgood_server.node.checkpoint.store import NoRoom
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, PurgeOp, RaiseLevel, Tx
 from lastgood_server.node.log.levels import LEVEL, Build, NewerLevel
 from lastgood_server.node.rollback.undo_records import slots_to_undo
 from lastgood_server.wal.checks import Corrupt
@@ -303,10 +304,9 @@ class Tight:
     """A disk that says what is free by a list, the last value for ever."""
 
     def __init__(self, disk, free):
-        self._disk, self._free, self.asked = disk, free, 0
+        self._disk, self._free = disk, free
 
     def free_bytes(self, folder):
-        self.asked += 1
         return self._free.pop(0) if len(self._free) > 1 else self._free[0]
 
     def __getattr__(self, name):
@@ -323,11 +323,70 @@ async def test_the_undo_records_need_hardly_more_room_than_they_are_large(world,
     receiver = Receiver(tmp_path / "second", calls)
     segment_bytes = receiver.node.storage.undo.config.segment_bytes
     records_bytes = 11 * 4096  # what all writes but the first found
-    enough = records_bytes + records_bytes // 4 + segment_bytes
-    receiver.fetcher._disk = tight = Tight(receiver.node.disk, [records_bytes // 2, enough])
+    enough = 2 * records_bytes + records_bytes // 4 + segment_bytes  # they wait in the progress file first
+    receiver.fetcher._disk = Tight(receiver.node.disk, [records_bytes // 2, enough])
     await receiver.install(sender, 13)
-    assert tight.asked == 2  # too little at first, then enough
+    assert receiver.registry.counters.snap_save_failures == 1  # too little at first, then enough
     same(receiver.node, first)
+
+
+async def until(holds):
+    async with asyncio.timeout(60):
+        while not holds():
+            await asyncio.sleep(0.01)
+
+
+async def test_a_copy_without_room_holds_nothing_and_ends_with_a_newer_state(world, tmp_path, calls, monkeypatch):
+    monkeypatch.setattr("lastgood_server.cluster.transfer.fetcher.NO_ROOM_RETRY_S", 0.05)
+    first = DurableNode(str(tmp_path / "first"), [])
+    first.apply(CreateSpaceOp("large"), CreateSpaceOp("small"), now_ms=1)
+    first.apply(Tx("large", [(0, memoryview(random.Random(1).randbytes(2 << 20)))]), Tx("small", [(0, b"x")]), now_ms=2)
+    sender, receiver = Sender(first, calls, world), Receiver(tmp_path / "second", calls)
+    receiver.fetcher._disk = Tight(receiver.node.disk, [1 << 20])
+    task = asyncio.create_task(receiver.install(sender, 2))
+    await until(lambda: [row.state for row in sender.registry.rows()] == ["waiting"])
+    await until(lambda: sender.source._served.checkpoint() is None and receiver.fetcher.tracked.is_stuck)
+    assert "no room" in receiver.registry.rows()[0].reason
+    assert receiver.node.heaps.get(4096).slots * 4096 <= 1 << 20  # a heap would never give it back
+    first.apply(DeleteSpaceOp("large"), now_ms=3)
+    first.apply(PurgeOp(), now_ms=4)
+    await task
+    same(receiver.node, first)
+    assert [(row.state, row.reason) for row in receiver.registry.rows()] == [("done", None)]
+
+
+async def test_a_commit_without_room_gives_its_undo_segments_back(world, tmp_path, calls, monkeypatch):
+    monkeypatch.setattr("lastgood_server.cluster.transfer.fetcher.NO_ROOM_RETRY_S", 0.01)
+    first, sizes = DurableNode(str(tmp_path / "first"), []), []
+    first.apply(CreateSpaceOp("s"), now_ms=1)
+    for fill in b"abc":
+        first.apply(Tx("s", [(0, memoryview(bytes([fill]) * 20_000))]), now_ms=2)
+
+    def full_thrice(step):
+        if step == "undo synced" and len(sizes) < 3:
+            sizes.append(receiver.node.storage.undo.bytes_allocated)
+            raise NoRoom("no space left")
+
+    receiver = Receiver(tmp_path / "second", calls, fault=full_thrice)
+    receiver.fetcher._wait_for_room = lambda *_: None
+    await receiver.install(Sender(first, calls, world), 4)
+    same(receiver.node, first)
+    assert sizes[2] == sizes[1]
+
+
+async def test_a_copy_that_cannot_go_on_is_given_up_when_the_log_has_overtaken_it(world, tmp_path, calls):
+    first, receiver = DurableNode(str(tmp_path / "first"), []), Receiver(tmp_path / "second", calls)
+    play(Story(11), first, 10)
+    task = asyncio.create_task(receiver.install(Sender(DurableNode(str(tmp_path / "empty"), []), calls, world), 10))
+    await until(lambda: [row.state for row in receiver.registry.rows()] == ["retrying"])
+    await until(
+        lambda: "it has applied the log up to 0, and 10 is needed" in (receiver.registry.rows()[0].reason or "")
+    )
+    for index, raw in enumerate(first.log, 1):
+        receiver.node._apply(index, raw)
+    assert (await task).index == 10
+    assert [(row.state, row.reason[:8]) for row in receiver.registry.rows()] == [("failed", "given up")]
+    assert not receiver.fetcher._store.exists
 
 
 async def test_what_an_unfinished_install_left_is_let_go_when_the_log_was_enough(tmp_path, calls):

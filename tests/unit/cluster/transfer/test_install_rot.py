@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from lastgood_server.node.pages.heap import RottenSlot
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
 from tests.unit.node.durable import DurableNode
 
@@ -56,3 +59,24 @@ async def test_a_page_that_rots_while_the_rest_comes_is_asked_for(world, tmp_pat
     assert looked == [False]
     same(receiver.node, first)
     assert_only_windows_live(receiver.node)
+
+
+@pytest.mark.parametrize("noticed", [False, True])
+async def test_a_page_that_no_member_has_is_stored_as_lost_and_all_else_is_copied(world, tmp_path, calls, noticed):
+    first, _ = await lagging_by_a_page(tmp_path, calls)
+    first.checkpoint()
+    heap, slot = rot(first, 9)
+    if noticed:
+        heap.reread(slot)
+    receiver = Receiver(tmp_path / "empty", calls, limits=WIDE)
+    await receiver.install(Sender(first, calls, world), 3)
+    assert heap.rotten == {slot} and len(receiver.node.heaps.get(4096).rotten) == 1
+    assert [(row.state, row.reason[:30]) for row in receiver.registry.rows()] == [
+        ("done", "no member has 1 of its pages; ")
+    ]
+    receiver.node.close()
+    again = DurableNode(str(tmp_path / "empty"), list(first.log), limits=WIDE)
+    ours, theirs = (node.machine.registry.by_name["s"].table.leaves[0].slot_of for node in (again, first))
+    assert all(again.heaps.get(4096).page(ours[at]) == heap.page(theirs[at]) for at in range(256) if at != 9)
+    with pytest.raises(RottenSlot):
+        again.heaps.get(4096).page(ours[9])

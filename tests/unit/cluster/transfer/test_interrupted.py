@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from lastgood_server.cluster.transfer.manifest import META
 from lastgood_server.cluster.transfer.wire import TransferSettings
 from tests.effort import first
 from tests.unit.cluster.transfer.fetching import fetch
@@ -40,7 +41,7 @@ def test_a_cut_costs_at_most_a_mebibyte(world, percent):
     sent, received = only_row(server.registry), only_row(node.registry)
     assert sent.resent_bytes <= MIB and received.resent_bytes <= MIB
     assert (sent.done_bytes, received.done_bytes, received.resumes) == (32 * MIB, 32 * MIB, 1)
-    assert [kind for kind, _ in node.events] == ["transfer.started", "transfer.resumed", "transfer.finished"]
+    assert [kind for kind, _ in node.events] == ["transfer.started", "transfer.resumed"]
     assert len(proxy.passed) == 2
 
 
@@ -72,7 +73,7 @@ def test_every_frame_damaged_in_turn_is_refused(world):
         settings = TransferSettings()  # a length that was damaged is found out by silence
         image = fetch(node, node.client([proxy.address], world.base_of(held), transfer=f"t{flip}", settings=settings))
         assert image == world.image_of(source)
-        assert node.store.chunk(0) == source.held.chunks.read(0)
+        assert next(node.store.chunks(META)) == source.held.chunks.read([0])[0]
         assert len(proxy.passed) >= 2, f"byte {flip} was damaged and believed"
         node.heaps.close()
 

@@ -14,6 +14,7 @@ import pytest
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.local_pages import NO_SLOT
+from lastgood_server.cluster.transfer.manifest import META
 from lastgood_server.cluster.transfer.store import (
     FILE_NAME,
     ProgressFile,
@@ -171,7 +172,7 @@ def test_any_damage_costs_no_more_than_asking_again(seed, kind, checkpoint, worl
     in_use(receiver.heaps, [receiver.heaps.get(PAGE).slots - 1], b"u" * PAGE)
     receiver.run(checkpoint)
     receiver.image(checkpoint.manifest)  # reads every page
-    assert receiver.store.chunk(0) == b"m" * 3000
+    assert next(receiver.store.chunks(META)) == b"m" * 3000
 
 
 @pytest.mark.parametrize("what", ["older", "swapped"])
@@ -203,7 +204,7 @@ def test_a_chunk_that_rots_is_asked_for_again(checkpoint, world):
     offset, _ = next(iter(receiver.store._chunks.values()))
     disk.flip(PATH, offset + 7)
     with pytest.raises(Damaged, match="does not read back"):
-        receiver.store.chunk(0)
+        next(receiver.store.chunks(META))
     asks = receiver.store.compare(checkpoint.manifest, receiver.local)
     assert len(asks) == 1, "that chunk and nothing else"
 

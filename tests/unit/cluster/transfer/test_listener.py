@@ -23,9 +23,9 @@ def server_of(**options) -> BulkServer:
 def test_a_transfer_whose_state_is_given_up_is_not_shown_as_running(world):
     held = world.source().fill(1).publish()
     server = server_of()
-    server.keep(TransferHello("c", "n2", "t", "install"), held, known=False)
+    kept = server.pins.keep(TransferHello("c", "n2", "t", "install"), None, held, False)
     server.drop_all()
-    server.leave("t", False)
+    server.pins.leave(kept, None, "closed")
     assert [row.state for row in server.registry.rows()] == ["failed"]
 
 

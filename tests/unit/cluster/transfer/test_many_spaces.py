@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import gc
-import weakref
-from types import SimpleNamespace
-
 import pytest
 
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
-from lastgood_server.cluster.transfer import bulk_client, bulk_server
+from lastgood_server.cluster.transfer import bulk_client
 from lastgood_server.cluster.transfer.bulk_client import FrameReader
-from lastgood_server.cluster.transfer.bulk_server import LINGER_S, BulkServer
-from lastgood_server.cluster.transfer.frames import HEADER, Damaged, GetManifest, decode_header, encode_wait
-from lastgood_server.cluster.transfer.source import StateSource, spool_in
+from lastgood_server.cluster.transfer.frames import HEADER, Damaged, decode_header, encode_wait
+from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
-from tests.unit.cluster.transfer.nodes import Receiver, new_registry
+from tests.unit.cluster.transfer.nodes import Receiver
 from tests.unit.node.durable import DurableNode
 
 SPACES = 60
@@ -55,7 +50,7 @@ def filled(folder, entries: int = 3) -> DurableNode:
 
 
 def source_of(here, turns, folder):
-    return StateSource(machine=here.machine, on_loop=turns, term_at=lambda index: 1, open_spool=spool_in(str(folder)))
+    return StateSource(machine=here.machine, on_loop=turns, term_at=lambda index: 1, undo=here.storage.undo)
 
 
 def test_who_serves_a_state_freezes_it_in_parts(tmp_path, monkeypatch):
@@ -85,26 +80,7 @@ def test_undo_records_of_many_spaces_are_read_together(tmp_path, monkeypatch):
     source_of(here, turns, tmp_path).choose(1)
     blobs = here.machine.registry.book.blobs.values()
     assert reads == [position for blob in blobs for position, _ in blob.pieces] and len(reads) == 3
-    assert turns.imaged[-2:] == [0, 0] and turns.imaged[-3] > 0  # one call for all, and one that says it was the last
-
-
-def test_what_was_made_for_a_receiver_that_hung_up_is_there_when_it_comes_back(tmp_path, monkeypatch):
-    """For a while: it holds pages."""
-    here, clock = filled(tmp_path / "n"), [1000.0]
-    source = source_of(here, lambda work: work(), tmp_path)
-    idle = SimpleNamespace(spawn=lambda work, name: None, lock=bulk_server.REAL_THREADS.lock, event=SimpleNamespace)
-    server = BulkServer(
-        ("", 0), source, cluster_id="c", node="n1", registry=new_registry(), now=lambda: clock[0], threads=idle
-    )
-    asked = GetManifest(1, b"")
-    made = weakref.ref(server.choose(asked))
-    gc.collect()
-    here.apply(Tx("s1", [(0, b"later")]), now_ms=4)
-    assert made() is not None and server.choose(asked) is made()
-    clock[0] += LINGER_S + 1
-    server._expire()
-    gc.collect()
-    assert made() is None
+    assert turns.imaged[-1] == 0 and turns.imaged[-2] > 0  # one call for all
 
 
 class Waiting:
@@ -115,6 +91,9 @@ class Waiting:
 
     def await_bytes(self, wire):
         return bool(self._frames)
+
+    def peer_works(self, nbytes):
+        pass
 
     def receive_header(self):
         return decode_header(self._frames[0][: HEADER.size])
@@ -143,5 +122,4 @@ def test_the_steps_of_a_source_go_up_while_it_works(tmp_path, monkeypatch):
     source = source_of(here, lambda work: seen.append(source.steps) or work(), tmp_path)
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", PART)
     source.choose(1)
-    seen.pop()  # the call that ends it
     assert len(set(seen)) == len(seen) >= SPACES // PART and seen[-1] > SPACES

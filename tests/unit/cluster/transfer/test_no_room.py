@@ -14,6 +14,7 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, take_slots
+from lastgood_server.cluster.transfer.wire import TokenBucket, TransferContext
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HeapSet
@@ -42,12 +43,12 @@ def fetcher_of(node, attempts):
     """A fetcher whose transfers do what `attempts` say, one after the other."""
     fetcher = Fetcher.__new__(Fetcher)
     fetcher._store, fetcher._on_loop, fetcher._stopping = node.store, node.on_loop, threading.Event()
-    fetcher._tracked = None
-    fetcher._registry = TransferRegistry(now=lambda: 0.0, wall_ms=lambda: 0, emit=lambda kind, facts: None)
-    fetcher._receive = lambda want, source, avoid: next(attempts)()
-    fetcher._check_room = lambda manifest: None
+    fetcher.tracked, fetcher._new_id = None, lambda: "t"
+    fetcher._link = TransferContext("c", "me", TokenBucket(0, float), float)
+    fetcher._registry = TransferRegistry(now=float, wall_ms=lambda: 0, emit=lambda kind, facts: None)
+    fetcher._receive = lambda want, source, avoid, name: next(attempts)()[0]
+    fetcher._check_needed = fetcher._wait_for_room = lambda *_: None
     fetcher._install = lambda manifest: manifest.index
-    fetcher._pause = lambda seconds: None
     return fetcher
 
 
@@ -208,7 +209,7 @@ def test_slots_of_dead_leaves_are_freed_in_turns(world, monkeypatch):
         turns.append(len(heap.released))
         return found
 
-    assert len(take_slots(on_loop, heap, heap.free_slots + 19 * 256)) and heap.slots == slots
+    assert len(take_slots(on_loop, heap, heap.free_slots + 19 * 256, lambda nbytes: None)) and heap.slots == slots
     assert max(np.diff(turns) * -1) == 1 and turns[-1] == 1
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
 
 import pytest
 
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.transfer.bulk_client import TransferStopped
+from lastgood_server.cluster.transfer import wire
+from lastgood_server.cluster.transfer.bulk_client import PING_S, TransferStopped
 from lastgood_server.cluster.transfer.wire import Silent
+from lastgood_server.tools.probe import wait_until
 
 SILENCE_MS = 50
 ANSWER_S = 0.15  # three times as long: two connections are given up before the first answer
@@ -43,6 +46,59 @@ def test_who_is_silent_and_can_be_reached_gets_twice_as_long(world, monkeypatch)
 def test_who_cannot_be_reached_was_cut_off(world, monkeypatch):
     cut = ConnectionRefusedError()
     assert dialled(world, monkeypatch, [Silent(), cut, Silent(), Silent(), cut, cut, cut]) == [1, 2, 1, 2, 4, 1, 1]
+
+
+def test_a_link_that_is_too_long_for_an_attempt_to_connect_gets_longer_ones(world, monkeypatch):
+    """With 600 ms there and back, half a second was never enough."""
+    tried, shown = [], []
+
+    def dial(*_, connect_ms, **__):
+        tried.append(connect_ms)
+        shown.append((client.tracked.row.state, client.tracked.row.reason))
+        if len(tried) == 5:
+            client.closed.set()
+        raise TimeoutError("timed out")
+
+    monkeypatch.setattr("lastgood_server.cluster.transfer.bulk_client.dial", dial)
+    client = world.node().open().client([("far", 7)], Base(1, 1, 0, 1, b""), settings=world.settings())
+    with pytest.raises(TransferStopped):
+        client.run()
+    assert tried == [500, 1000, 2000, 4000, 4000]
+    assert shown[-1] == ("retrying", "n1 (far:7): its bulk port can't be reached: timed out")
+
+
+def test_the_kernel_sizes_the_buffers_and_a_long_link_may_be_silent_for_longer(world, monkeypatch):
+    """A fixed size switches its tuning off: at 200 ms a twelfth of the rate was left."""
+    options, set_option = [], socket.socket.setsockopt
+    monkeypatch.setattr(socket.socket, "setsockopt", lambda *rest: options.append(rest[1:3]) or set_option(*rest))
+    monkeypatch.setattr(wire, "delay_ms", lambda sock: 600.0)
+    source = world.source().fill(1)
+    held, server, node = source.publish(), world.serve(source), world.node().open()
+    node.client([server.address], world.base_of(held)).run()
+    assert options and not {(socket.SOL_SOCKET, socket.SO_RCVBUF), (socket.SOL_SOCKET, socket.SO_SNDBUF)} & {*options}
+    far = wire.dial(*server.address, peer="n1", connect_ms=60_000, silence_ms=500, tls=None)
+    assert far.sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 16) == wire.TIMEVAL.pack(2, 900_000)
+    far.release()
+
+
+def test_a_receiver_that_compares_for_long_says_so_to_its_sender_and_in_its_list(world):
+    """Every tick ended the wait for the next PING, so none was sent, and the sender hung up after 30 s."""
+    source, node, clock = world.source().fill(1), world.node().open(), [0.0]
+    held, server = source.publish(), world.serve(source)
+    node.registry.now = lambda: clock[0]
+    shown = []
+
+    def slowly():
+        clock[0] += PING_S
+        (kept,) = server.pins._kept.values()
+        assert wait_until(lambda: kept.pinged_at > 0, timeout_s=GIVE_UP_S)
+        shown.extend(row.reason for row in node.registry.rows())
+        return node.local
+
+    node.freeze_local = slowly
+    client = node.client([server.address], world.base_of(held), now=lambda: clock[0])
+    client.run()
+    assert shown == ["this node compares its state with that of n1"] and client.core.resumes == 0
 
 
 def test_a_sender_that_needs_longer_for_every_answer_is_not_asked_in_circles(world):

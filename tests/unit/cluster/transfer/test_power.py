@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk, SimFile
+from lastgood_server.cluster.transfer.manifest import META
 from tests.effort import some
 from tests.unit.cluster.transfer.durable_receiver import Receiver
 
@@ -42,7 +43,7 @@ def test_the_power_goes_while_the_progress_file_is_written_anew(held, world, cut
     again.run(newer)
     assert again.image(newer.manifest) == world.image_of(source)
     assert len(again.asked) <= 7, "a durable page was asked for twice"
-    assert again.store.chunk(0) == b"n" * 3000
+    assert next(again.store.chunks(META)) == b"n" * 3000
 
 
 def test_pages_that_the_disk_refused_are_written_again(held, world):
@@ -95,7 +96,7 @@ def test_the_power_goes_before_any_effect(held, world, part):
         again = Receiver(disk, world)
         again.run(checkpoint)
         assert again.image(checkpoint.manifest) == image
-        assert again.store.chunk(0) == b"m" * 3000
+        assert next(again.store.chunks(META)) == b"m" * 3000
         assert len(again.asked) <= total - durable, "a durable page was asked for twice"
         saved += total - len(again.asked)
     assert saved > 0

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer.frames import FRAME_BYTES, Damaged, FrameKind, PageCodec
 from lastgood_server.cluster.transfer.manifest import CHUNK_ROW, LEAF_ROW, build_manifest
-from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver, Work
+from lastgood_server.cluster.transfer.receiver import LOST_AFTER_MS, REQUESTS_MAX, FetchRequest, Receiver, Work
 from lastgood_server.cluster.transfer.wire import TokenBucket
 from lastgood_server.wal.checks import InvariantViolation
 
@@ -120,7 +120,8 @@ class Peer(Shell):
         self.sent.append(ask)
         self.todo.append((Receiver.answered, request, ask.nbytes))
 
-    def make_durable(self):
+    def make_durable(self, lost):
+        self.lost = lost
         self.todo.append((Receiver.synced,))
 
     def cut(self):
@@ -251,6 +252,53 @@ def test_what_one_peer_lacks_comes_from_the_next():
     peer.run()
     assert peer.finished and peer.sent[3:] == [peer.page_asks[1]]
     assert peer.core.resent_bytes == 0
+
+
+def lacks_a_page(shell, peer):
+    """`peer` is connected and lacks the only page. Returns the receiver's decision."""
+    shell.connect(peer)
+    if shell.on(Receiver.got_manifest, manifest())[0][0] == "compare":
+        shell.on(Receiver.compared, 1, [])
+        shell.on(Receiver.planned, 1, [FetchRequest(FrameKind.GET_PAGES, 0, 1, 4096)])
+    ((_, request, ask, _),) = shell.said
+    shell.on(Receiver.answered, request, 25)
+    ((decision, *_),) = shell.on(Receiver.verified, request, 0, (), [ask])
+    assert [said[0] for said in shell.on(Receiver.tick)] in ([], ["drop"])
+    shell.on(Receiver.link_lost)
+    return decision
+
+
+def test_a_page_is_lost_when_every_member_was_asked_in_vain():
+    shell = Shell(members=lambda: ["p", "q"])
+    assert [lacks_a_page(shell, peer) for peer in "ppqp"] == ["drop", "drop", "drop", "make_durable"]
+
+
+def test_a_member_that_cannot_be_asked_for_a_page_is_not_waited_for_for_ever():
+    shell = Shell(members=lambda: ["p", "gone"])
+    assert [lacks_a_page(shell, "p") for _ in range(3)] == ["drop"] * 3
+    shell.now += LOST_AFTER_MS / 1000
+    assert lacks_a_page(shell, "p") == "make_durable"
+
+
+def test_the_limit_counts_the_bytes_of_the_link():
+    """Each answer is packed to a tenth, so ten requests are made in the time of one."""
+    shell = Shell(rate=FRAME)
+    shell.connect()
+    shell.on(Receiver.got_manifest, manifest())
+    shell.on(Receiver.compared, 1, [FetchRequest(FrameKind.GET_CHUNKS, at, at + 1, FRAME) for at in range(20)])
+    for request in range(1, 10):
+        shell.on(Receiver.answered, request, FRAME // 10)
+        assert shell.on(Receiver.verified, request, FRAME, (), ()) == []
+        shell.now += 0.101
+        assert [said[:2] for said in shell.on(Receiver.tick)] == [("ask", request + 1)]
+
+
+def test_small_requests_never_fill_the_buffers_of_a_socket():
+    shell = Shell()
+    shell.connect()
+    shell.on(Receiver.got_manifest, manifest())
+    asks = [FetchRequest(FrameKind.GET_LEAVES, at, at + 1, 42) for at in range(1000)]
+    assert len(shell.on(Receiver.compared, 1, asks)) == REQUESTS_MAX
 
 
 def test_a_source_that_is_gone_means_the_newest_manifest_and_nothing_twice():

@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from lastgood_server.cluster.transfer.manifest import META, UNDO
 from tests.unit.cluster.transfer.fetching import fetch
 
 
@@ -16,11 +17,11 @@ def test_an_empty_node_gets_everything(world):
     node = world.node().open()
     client = node.client([server.address], world.base_of(held))
     assert fetch(node, client) == world.image_of(source)
-    assert b"".join(map(node.store.chunk, range(len(held.manifest.chunks)))) == b"m" * 700_000 + b"u" * 10
+    assert b"".join([*node.store.chunks(META), *node.store.chunks(UNDO)]) == b"m" * 700_000 + b"u" * 10
     (row,) = node.registry.rows()
     assert (row.state, row.done_bytes, row.resent_bytes, row.resumes) == ("done", row.total_bytes, 0, 0)
     assert row.total_bytes == 5 * 256 * 4096 + 10  # of undo records
-    assert [kind for kind, _ in node.events] == ["transfer.started", "transfer.finished"]
+    assert [kind for kind, _ in node.events] == ["transfer.started"]
 
 
 def test_what_is_to_come_is_shown_when_it_is_known(world):

@@ -7,9 +7,11 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import pytest
 
-from lastgood_server.cluster.transfer.source import StateSource, spool_in
+from lastgood_server.cluster.transfer.manifest import UNDO
+from lastgood_server.cluster.transfer.source import StateSource, Unavailable
 from lastgood_server.cluster.transfer.wire import LoopCalls
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, same
@@ -24,12 +26,10 @@ def here(tmp_path) -> DurableNode:
 
 
 def source_of(here: DurableNode, tmp_path, on_loop: Callable[[Callable[[], Any]], Any]) -> StateSource:
-    return StateSource(
-        machine=here.machine, on_loop=on_loop, term_at=lambda index: 1, open_spool=spool_in(str(tmp_path))
-    )
+    return StateSource(machine=here.machine, on_loop=on_loop, term_at=lambda index: 1, undo=here.storage.undo)
 
 
-def test_undo_records_stay_while_a_state_that_names_them_is_encoded(here: DurableNode, tmp_path) -> None:
+def test_undo_records_stay_while_a_state_names_them_and_later_ones_do_not(here: DurableNode, tmp_path) -> None:
     """The window turns over and a checkpoint is made between the freeze and the first look at the records."""
 
     def write_on() -> None:
@@ -51,13 +51,20 @@ def test_undo_records_stay_while_a_state_that_names_them_is_encoded(here: Durabl
         return found
 
     write_on()
-    assert source_of(here, tmp_path, on_loop).choose(1) is not None
+    held = source_of(here, tmp_path, on_loop).choose(1)
     assert freezes == 1
-    undo = here.storage.undo
-    assert undo.readers == 0
-    kept = len(undo._segments)
+    undo, sizes = here.storage.undo, []
+    for _ in range(6):
+        write_on()
+        sizes.append(undo.bytes_allocated)
+    assert max(sizes[3:]) <= max(sizes[:3])
+    numbers = np.flatnonzero(held.manifest.chunks["purpose"] == UNDO).tolist()
+    assert numbers and sum(map(len, held.chunks.read(numbers))) > 8_000
+    held.undo_hold = None
     here.checkpointer.drop_undo()
-    assert len(undo._segments) < kept
+    assert undo.bytes_allocated < sizes[-1]
+    with pytest.raises(Unavailable):
+        held.chunks.read(numbers)
 
 
 async def test_a_large_transaction_is_read_and_written_in_several_ticks_of_the_loop(world, tmp_path, monkeypatch):
@@ -113,7 +120,8 @@ def test_a_state_that_turns_out_void_is_forgotten_at_once_and_never_served(here:
         return work()
 
     source = source_of(here, tmp_path, on_loop)
-    assert source.choose(1) is None
+    with pytest.raises(Unavailable, match="no valid state"):
+        source.choose(1)
     assert forgotten.is_set(), "the loop waits for the lock, and its holder for the loop"
     again = source.choose(1)
     assert again is not None and source.choose(1) is again

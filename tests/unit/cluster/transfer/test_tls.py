@@ -97,7 +97,7 @@ def test_another_name_than_that_of_the_certificate_gets_nothing(world, pki, serv
     thread.join(60)
     assert len(reasons) >= 2 and said in " ".join(reasons)
     assert stranger.registry.rows()[0].done_bytes == 0 and client.core.manifest is None
-    assert stranger.registry.counters.received_bytes == 0
+    assert not any(stranger.registry.page_bytes.values())
 
 
 def test_those_who_say_nothing_keep_no_member_out(world, pki, served, monkeypatch):

@@ -17,7 +17,7 @@ from lastgood_server.cluster.transfer.undo_chunks import (
     BLOCK_RECORDS,
     decode_refs,
     encode_refs,
-    read_chunk,
+    read_chunks,
     undo_chunks,
 )
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
@@ -51,15 +51,18 @@ def window_of(lengths, first_lvc, seed=1):
 @given(st.lists(st.integers(1, 30_000), min_size=1, max_size=200), st.integers(1, 500), st.data())
 def test_what_a_window_drops_and_gets_leaves_the_chunks_between(lengths, first_lvc, data):
     frozen, read, records = window_of(lengths, first_lvc)
-    chunks = list(undo_chunks(frozen, read))
+    chunks = list(undo_chunks(frozen, [7], read))
     assert b"".join(chunk.raw for chunk in chunks) == b"".join(records[lvc] for lvc in sorted(records))
     assert all(0 < len(chunk.raw) <= CHUNK_BYTES for chunk in chunks)
-    for chunk in chunks:
-        assert read_chunk(frozen, read, chunk.place, len(chunk.raw)) == chunk.raw
+
+    def parts(wanted):
+        return [records[lvc][start : start + nbytes] for lvc, start, nbytes in wanted]
+
+    assert read_chunks(frozen, parts, [chunk.place for chunk in chunks]) == [chunk.raw for chunk in chunks]
     dropped = data.draw(st.integers(0, len(lengths) - 1))
     later, read_later, _ = window_of([*lengths[dropped:], 500, 500], first_lvc + dropped)
     held = {chunk_digest(chunk.raw) for chunk in chunks}
-    for chunk in undo_chunks(later, read_later):
+    for chunk in undo_chunks(later, [7], read_later):
         place = chunk.place
         touched = place.first_lvc % BLOCK_RECORDS or place.stop_lvc > first_lvc + len(lengths)
         if not touched and place.stop_lvc % BLOCK_RECORDS == 0:
@@ -78,7 +81,11 @@ def test_whole_pages_within_before_images_are_known(tmp_path):
     log = node.machine.registry.book.log
     frozen = node.machine.freeze(whole=True)
     chunks = list(
-        undo_chunks(frozen, lambda wanted: {n: b"".join(log.read(at) for at, _ in pieces) for n, pieces in wanted})
+        undo_chunks(
+            frozen,
+            frozen.spaces,
+            lambda wanted: {n: b"".join(log.read(at) for at, _ in pieces) for n, pieces in wanted},
+        )
     )
     found = [page_digest(memoryview(c.raw)[at : at + PAGE]) for c in chunks for at in c.pages]
     whole = [3, 10, 11, 12, 20, 21, 22]

@@ -1,0 +1,114 @@
+"""A sender keeps a state for a copy only while the copy makes progress and the disk can afford it."""
+
+from __future__ import annotations
+
+import weakref
+
+import pytest
+
+from lastgood_server.cluster.threads import REAL_THREADS
+from lastgood_server.cluster.transfer.frames import GetManifest, TransferHello
+from lastgood_server.cluster.transfer.pins import LINGER_S, STALL_S, TIGHT_S, WORK_S, Pins
+from lastgood_server.cluster.transfer.source import StateSource
+from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from tests.unit.cluster.transfer.nodes import new_registry
+from tests.unit.node.durable import DurableNode
+
+
+class Wire:
+    closed = False
+
+    def close(self):
+        self.closed = True
+
+
+class Sender:
+    """The pins of a node, under a clock that moves by hand."""
+
+    def __init__(self, folder):
+        self.node, self.time, self.tight = DurableNode(str(folder), []), 0.0, False
+        self.node.apply(CreateSpaceOp("s"), now_ms=1)
+        self.write()
+        source = StateSource(
+            machine=self.node.machine, on_loop=lambda work: work(), term_at=lambda index: 1, undo=self.node.storage.undo
+        )
+        self.pins = Pins(
+            source,
+            new_registry(),
+            lambda: self.time,
+            REAL_THREADS,
+            lambda checkpoint: self.tight and checkpoint.changes != source.changes,
+        )
+
+    def write(self):
+        self.node.apply(Tx("s", [(0, b"x")]), now_ms=2)
+
+    def connect(self, transfer="t"):
+        checkpoint, wire = self.pins.choose("n2", GetManifest(1, b"")), Wire()
+        kept = self.pins.keep(TransferHello("c", "n2", transfer, "install"), wire, checkpoint, False)
+        return kept, wire, weakref.ref(checkpoint)
+
+    def wait(self, seconds):
+        self.time += seconds
+        self.pins.sweep()
+
+
+@pytest.fixture
+def sender(tmp_path):
+    return Sender(tmp_path)
+
+
+@pytest.mark.parametrize(("pings", "seconds"), [(False, STALL_S), (True, WORK_S)])
+def test_without_progress_the_state_is_released(sender, pings, seconds):
+    kept, wire, state = sender.connect()
+    for _ in range(int(seconds)):
+        kept.pinged_at = sender.time if pings else kept.pinged_at
+        sender.wait(1)
+    assert state() is not None and sender.pins.receivers() == {"n2"}
+    sender.wait(1)
+    assert state() is None and wire.closed and not sender.node.storage.undo.held_segments
+    assert (kept.tracked.row.state, kept.tracked.row.reason) == ("waiting", f"no progress for {seconds + 1:.0f} s")
+    sender.pins.leave(kept, wire, "closed")
+    sender.wait(LINGER_S + 1)
+    assert kept.tracked.row.state == "failed"
+
+
+def test_a_tight_disk_takes_an_outdated_state_back_but_ever_later(sender):
+    """So a copy ends even if the disk stays tight."""
+    sender.tight = True
+    _, _, state = sender.connect()
+    sender.wait(10 * TIGHT_S)
+    assert state() is not None  # nothing has changed, so it takes no room
+    sender.write()
+    sender.wait(0)
+    assert state() is None
+    _, _, state = sender.connect()
+    sender.write()
+    sender.wait(2 * TIGHT_S)
+    assert state() is not None
+    sender.wait(1)
+    assert state() is None
+
+
+def test_a_receiver_that_has_stopped_gets_a_newer_state_although_another_has_the_old_one(sender):
+    (first, _, state), (_, _, shared) = sender.connect("a"), sender.connect("b")
+    assert state() is shared()
+    sender.write()
+    sender.pins.release(first, "no room")
+    assert sender.connect("a")[2]().manifest.index > state().manifest.index
+
+
+def test_undo_records_are_let_go_when_all_receivers_have_them(sender):
+    (first, _, _), (second, _, _) = sender.connect("a"), sender.connect("b")
+    sender.pins.got_chunks(first)
+    assert sender.node.storage.undo.held_segments
+    sender.pins.got_chunks(second)
+    assert not sender.node.storage.undo.held_segments
+
+
+def test_what_was_made_for_a_receiver_that_hung_up_is_there_for_a_while(sender):
+    made = weakref.ref(sender.pins.choose("n2", GetManifest(1, b"")))
+    sender.write()
+    assert sender.pins.choose("n2", GetManifest(1, b"")) is made()
+    sender.wait(STALL_S + 1)
+    assert made() is None
