@@ -99,6 +99,7 @@ class Fetcher:
         self._client: BulkClient | None = None
         self.tracked: Tracked | None = None  # row of the running transfer
         self._active = False
+        self._undo_tail = 0  # when the install began; no checkpoint begins until it ends
         self._older: Base | None = None  # set by `accept_older`
         progress = ProgressFile(disk, folder)
         self._store = TransferStore(
@@ -124,7 +125,7 @@ class Fetcher:
         FailStop, InvariantViolation, OSError of this node's disk, NewerLevel for a state that needs a newer build.
         """
         invariant(not self._active, "one install at a time", index=want.index)
-        self._active, self._older = True, None
+        self._active, self._older, self._undo_tail = True, None, self._checkpointer.storage.undo.tail
         # At normal priority: a lower one would yield to all other programs too, and hardly help the loop.
         spawn = partial(self._threads.spawn, name="install")
         post = asyncio.get_running_loop().call_soon_threadsafe
@@ -312,7 +313,6 @@ class Fetcher:
         manifest names, NoRoom, and Needless."""
         self._check_room(manifest, 0)
         appended: list[tuple[int, int]] = []
-        tail: int = self._on_loop(lambda: self._checkpointer.storage.undo.tail)
         try:
             frozen = self._build(manifest, appended)
             found = ContentDigest().of(frozen)
@@ -320,7 +320,7 @@ class Fetcher:
                 raise Damaged(f"state {found.hex()} at {frozen.meta.applied_index}, named {manifest.content.hex()}")
             run = self._commit(frozen, manifest)
         except (Damaged, NoRoom, HeapFull, Needless):
-            self._release_undo(appended, tail)
+            self._release_undo(appended)
             raise
         self._store.remove_file()  # durably, before any of its slots can be used again
         self._on_loop(lambda: self._finish(run))
@@ -329,8 +329,8 @@ class Fetcher:
         self._end("done", f"no member has {lost} of its pages; `lastgood verify` names them" if lost else None)
         return Base(manifest.index, manifest.term, manifest.prev_index, manifest.prev_term, manifest.content)
 
-    def _release_undo(self, appended: list[tuple[int, int]], tail: int) -> None:
-        """Releases undo records of a failed install, which were appended after `tail`, and frees their space."""
+    def _release_undo(self, appended: list[tuple[int, int]]) -> None:
+        """Releases undo records of a failed install, and frees their space."""
         undo = self._checkpointer.storage.undo
 
         def release(pieces: list[tuple[int, int]]) -> None:
@@ -339,7 +339,7 @@ class Fetcher:
 
         for start in range(0, len(appended), PIECES_A_TICK):
             self._on_loop(partial(release, appended[start : start + PIECES_A_TICK]))
-        self._on_loop(partial(self._checkpointer.drop_undo_since, tail))
+        self._on_loop(partial(self._checkpointer.drop_undo_since, self._undo_tail))
 
     def _release_slots(self) -> None:
         """Ends the transfer: releases its slots, a few in each tick of the loop."""

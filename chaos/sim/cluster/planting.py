@@ -34,7 +34,7 @@ UPDATES: Final = {"updates": 15.0}
 WIDE: Final = {"updates": 15.0, "many": 15.0, "update_spaces_max": 1}
 BUILDS: Final = {"builds": True}
 CHANGING: Final = {"operator": 1.0}
-SHORT: Final = {**BUSY, "journal_bytes_max": 32 * 1024, "segment_bytes": 8192, "checkpoint_bytes": 2048}
+SHORT: Final[dict[str, Any]] = {**BUSY, "journal_bytes_max": 32 * 1024, "segment_bytes": 8192, "checkpoint_bytes": 2048}
 
 
 class Plant(NamedTuple):

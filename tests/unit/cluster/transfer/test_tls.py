@@ -103,7 +103,7 @@ def test_another_name_than_that_of_the_certificate_gets_nothing(world, pki, serv
 def test_those_who_say_nothing_keep_no_member_out(world, pki, served, monkeypatch):
     """64 silent connections were enough to keep installs away for as long as somebody held them."""
     monkeypatch.setattr(bulk_server, "HELLO_S", 0.05)
-    monkeypatch.setattr(bulk_server, "SEND_MS", 60_000)
+    monkeypatch.setattr(bulk_server, "HANDSHAKE_MS", 60_000)
     source, held, server = served
     with ExitStack() as silent:
         for _ in range(bulk_server.GREETING_MAX):
