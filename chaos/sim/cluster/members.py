@@ -22,6 +22,7 @@ AGAIN_S: Final = 0.1
 LOOK_S: Final = 0.05
 PATIENCE_S: Final = 1.0  # for one answer
 MACHINES_MAX: Final = 5  # from here on a machine is added only in exchange for another
+FORGOTTEN: Final = 0.2  # share of the removed machines that nobody takes away
 # Smaller and greater than the founders' names, and these too: names decide who dials, and who gives way in elections.
 NAMES: Final = ("a", "m", "n0", "n1", "n10", "n2", "n3", "n4", "n5", "n6", "z")
 PLANS: Final = {
@@ -171,7 +172,13 @@ class Operator:
         self.world.after(self.rng.choice([0.0, 0.0, 0.2, 0.6]), node.start)
 
     def _retire(self, node: SimNode) -> Steps:
-        """The process of a removed member runs on for a while, and must not disturb the others."""
+        """A removed member runs on for a while, or is forgotten and comes back with what it knew. It must not disturb
+        the others."""
+        has_room = len(self.world.nodes) < MACHINES_MAX
+        if self.rng.random() < FORGOTTEN and has_room and node.name not in self.roster.damaged:
+            self.checker.counts["forgotten"] += 1
+            self.world.after(self.rng.uniform(0.0, 1.5), node.switch_on)
+            return
         yield self.rng.choice([0.0, 0.1, 1.0])
         self.world.remove_node(node.name)
         self.checker.forget(node.name)
