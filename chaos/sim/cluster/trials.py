@@ -99,9 +99,11 @@ class Trials:
         return -1 if member is None else member.since
 
     def _majority(self, whole: list[SimNode], chosen: list[SimNode]) -> list[SimNode]:
-        """Adds the first of `whole` to `chosen` until these are a majority, also of each configuration that is not yet
-        committed: a node follows the newest one in its log."""
-        for found in self._roster.in_play:
+        """Adds the first of `whole` to `chosen` until these are a majority. If one of them has a later configuration in
+        its log, it goes by that, committed or not, so they have to be a majority of that too."""
+        committed = self._roster.committed
+        held = [node.replica.configuration for node in chosen if node.replica is not None]
+        for found in [committed, *(later for later in held if later is not None and later.number > committed.number)]:
             for node in whole:
                 enough = 2 * sum(one.name in found.voters for one in chosen) > len(found.voters)
                 if not enough and node.name in found.voters and node not in chosen:
