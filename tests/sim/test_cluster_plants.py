@@ -81,6 +81,7 @@ QUICK = {
 HISTORIES = {
     "stands-by-name": "1 one cluster",
     "founds-again": "1 one cluster",
+    "join-ignored": "1 one cluster",
     "empty-nodes-elect": "1 one cluster",
     "deposed-appends": "1 one leader",
     "greater-name-dials": "10 majority",

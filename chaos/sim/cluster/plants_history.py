@@ -1,8 +1,9 @@
-"""Planted bugs that need a history of members, a long entry or a slow disk. Release 0.4.0 had each of them."""
+"""Planted bugs that need a history of members, a long entry or a slow disk."""
 
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any, Final
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
@@ -14,7 +15,7 @@ from lastgood_server.cluster.consensus.frames import Hello
 from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.network import DEAD_S, PeerSession, RaftNetwork
 from lastgood_server.cluster.consensus.read_index import ReadIndex
-from lastgood_server.cluster.consensus.replica import Replica
+from lastgood_server.cluster.consensus.replica import Replica, ReplicaConfig
 from lastgood_server.cluster.consensus.wire import Wire
 from lastgood_server.node.log.members import Configuration
 
@@ -50,6 +51,13 @@ def founds_again(patches: Patches) -> None:
         return peer in self.contacts() if stranger else admits(self, peer, incarnation, told)
 
     patches.set(Membership, "admits", only_with_this_disk)
+
+
+@planted("history", {"isolate": 1.0}, nodes=1, sizes=_plans(add=1.0, renew=2.0))
+def join_ignored(patches: Patches) -> None:
+    """An empty node that hears no member founds a cluster, although its file has `join = true`."""
+    settings = ReplicaConfig.settings
+    patches.set(ReplicaConfig, "settings", lambda config: replace(settings(config), join=False))
 
 
 @planted("history", CALM, nodes=1, sizes=_plans(early=1.0))

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 LOOK_S: Final = 0.05
 ELECT_S: Final = 15.0  # for a majority to elect a leader and commit a write: dead connections, a copy, split votes
+CUTS_SHARE: Final = 0.35  # of the bare majorities have the other voters running
 FOUND_S: Final = NodeConfig.founding_wait_ms / 1000 + 1.2  # an empty node that would found a cluster has done so
 WRITE_S: Final = 3.0
 SLOW_SYNC_S: Final = 1.0
@@ -48,7 +49,8 @@ class Trials:
 
     # ---------------------------------------------------------------- a bare majority
     def bare_majority(self) -> None:
-        """Any majority of the voters with whole disks elects a leader and commits, while the other voters are off."""
+        """Any majority of the voters with whole disks and links elects a leader and commits. The other voters are off,
+        or any of their links are cut."""
         world, rng = self._world, self._rng
         whole = [node for node in world.nodes.values() if node.name not in self._roster.damaged]
         rng.shuffle(whole)
@@ -56,19 +58,33 @@ class Trials:
             whole.sort(key=lambda node: (not node.switched_off, -self._since(node)))
         voters = [node for node in world.nodes.values() if node.name in self._roster.committed.voters]
         chosen = self._majority(whole, [])
-        world.trace(f"trial: only {'+'.join(node.name for node in chosen)} of the voters run")
+        cuts = rng.random() < CUTS_SHARE
+        world.trace(f"trial: a majority of {'+'.join(node.name for node in chosen)}, others {'cut' if cuts else 'off'}")
         self._checker.counts["bare majorities"] += 1
         for node in voters:
-            if node not in chosen:
+            if node in chosen:
+                if rng.random() < 0.3:
+                    node.crash()  # it forgets what it has only heard
+            elif cuts:
+                self._cut_some_links(node.name)
+            else:
                 node.switch_off()
-            elif rng.random() < 0.3:
-                node.crash()  # it forgets what it has only heard
 
         def start_enough() -> None:
             for node in self._majority(whole, chosen):
                 node.switch_on()
+                for other in chosen:
+                    world.network.mend(node.name, other.name)
 
         self._require_commit(chosen, start_enough)
+        world.network.heal()
+
+    def _cut_some_links(self, name: str) -> None:
+        for other in self._world.names:
+            for source, target in ((name, other), (other, name)):
+                if other != name and self._rng.random() < 0.4:
+                    self._world.trace(f"cut {source} -> {target}")
+                    self._world.network.cut(source, target)
 
     def _require_commit(self, nodes: list[SimNode], meanwhile: Callable[[], None]) -> None:
         """These nodes have to elect a leader that commits a write."""
