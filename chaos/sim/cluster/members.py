@@ -231,6 +231,7 @@ class Operator:
         yield from self._leave(node)
         self._empty(node)
         self._start_soon(node)
+        yield self.rng.choice([0.0, 0.0, 1.0])  # meanwhile no member calls it
         yield from self._join(node)
 
     def _replace(self) -> Steps:

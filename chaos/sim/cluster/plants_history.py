@@ -53,7 +53,7 @@ def founds_again(patches: Patches) -> None:
     patches.set(Membership, "admits", only_with_this_disk)
 
 
-@planted("history", {"isolate": 1.0}, nodes=1, sizes=_plans(add=1.0, renew=2.0))
+@planted("history", CALM, nodes=1, sizes=_plans(add=1.0, renew=2.0))
 def join_ignored(patches: Patches) -> None:
     """An empty node that hears no member founds a cluster, although its file has `join = true`."""
     settings = ReplicaConfig.settings
