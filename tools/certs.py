@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from shlex import quote
 from typing import Final
 
 from cryptography import x509
@@ -66,8 +67,8 @@ def make(folder: Path, nodes: Mapping[str, Sequence[str]], *, days: int = DAYS, 
     there = [path.name for path in paths if path.exists()]
     if there:
         raise CertsError(
-            f"{folder} already has {', '.join(there)}; `lastgood certs renew {folder}` replaces nodes' own with the "
-            "same hosts; for other hosts delete them first"
+            f"{folder} already has {', '.join(there)}; `lastgood certs renew {quote(str(folder))}` replaces nodes' "
+            "own with the same hosts; for other hosts delete them first"
         )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if has_ca:
@@ -109,7 +110,7 @@ def drop_old_cas(folder: Path) -> int:
     known = _load_cert(folder / CA_CERT)
     for path in sorted(folder.glob("*.pem")):
         if path.name != CA_CERT and _load_cert(path)[0].issuer != ca.subject:
-            raise CertsError(f"{path} is signed by an old authority: `lastgood certs renew {folder}` first")
+            raise CertsError(f"{path} is signed by an old authority: `lastgood certs renew {quote(str(folder))}` first")
     write_atomically(folder / CA_CERT, _pem(ca))
     return len(known) - 1
 

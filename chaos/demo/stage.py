@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -97,7 +98,7 @@ class DemoStage:
 
     async def command(self, *words: str) -> str:
         """Runs `lastgood` as an operator would, and returns its output. Raises RuntimeError if it fails."""
-        self.note(f"$ lastgood {' '.join(words)}")
+        self.note(f"$ lastgood {shlex.join(words)}")
         process = await asyncio.create_subprocess_exec(
             *COMMAND,
             *words,

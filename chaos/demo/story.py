@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import shutil
 import sys
 import tempfile
@@ -136,7 +137,8 @@ def _end(
         endpoints = ",".join(cluster.endpoints)
         say(f"\nThe cluster goes on. Look at it in a browser: {cluster.endpoints[0]}/ui/#/spaces/{ROOM}")
         say(f"Or in a shell; then stop it:\n  lastgood status --endpoints {endpoints}")
-        say(f"  lastgood snapshot list {ROOM} --endpoints {endpoints}\n  lastgood down --data {cluster.folder}")
+        say(f"  lastgood snapshot list {ROOM} --endpoints {endpoints}")
+        say(f"  lastgood down --data {shlex.quote(str(cluster.folder))}")
     elif holds:
         say("\nNow the same by hand, on a cluster that stays until `lastgood down`:\n")
         for line in next_commands():

@@ -314,6 +314,15 @@ def test_an_import_under_open_connections(running: LocalCluster, tmp_path: Path)
     db.close()
 
 
+def test_a_dump_is_utf8_in_any_locale(running: LocalCluster, tmp_path: Path) -> None:
+    user = User(running, tmp_path, LC_ALL="C", PYTHONUTF8="0", PYTHONCOERCECLOCALE="0")
+    user.run("space", "create", "towns.db")
+    dumped, said = user.start(
+        "sql", "towns.db", "create table a(x); insert into a values ('杭州 é')", ".dump"
+    ).communicate()
+    assert "INSERT INTO a VALUES('杭州 é');" in dumped.decode().splitlines(), said
+
+
 def test_the_command(running: LocalCluster, tmp_path: Path) -> None:
     user = User(running, tmp_path)
     with lastgood.sqlite.connect(running.endpoints, "told.db") as db:

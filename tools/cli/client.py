@@ -7,7 +7,6 @@ import functools
 import logging
 import os
 import re
-import shlex
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -25,7 +24,7 @@ from lastgood.connection.calls import if_there
 from lastgood.connection.endpoints import parse_endpoints
 from lastgood_server.cluster.security.tokens import is_token_table, words_in
 from lastgood_server.cluster.telemetry.logs import plain
-from lastgood_server.tools.cli.output import Output, announced, json_text, readable
+from lastgood_server.tools.cli.output import Output, announced, json_text, readable, shell_word
 from lastgood_server.tools.cli.refs import Duration
 from lastgood_server.tools.localfiles import (
     BadClusterFile,
@@ -56,13 +55,15 @@ _TIME: Final = re.compile(r"\b[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]
 class Failure(click.ClickException):
     """Ends the command with a line on stderr, and with --json also a document on stdout."""
 
-    def __init__(self, text: str, *, exit_code: int = REFUSED, **document: Any) -> None:
+    def __init__(self, text: str, *, exit_code: int = REFUSED, lines: bool = False, **document: Any) -> None:
+        """`lines`: the line breaks in the text are our own."""
+
         def here(time: re.Match[str]) -> str:
             """Shows a time by the clock of this machine. Commands accept it in this form."""
             exact = "milliseconds" if time[1] else "seconds"  # a whole second means its end
             return datetime.fromisoformat(time[0]).astimezone().isoformat(timespec=exact)
 
-        super().__init__(_TIME.sub(here, readable(text)))
+        super().__init__(_TIME.sub(here, "\n".join(map(readable, text.split("\n") if lines else [text]))))
         self.exit_code = exit_code  # type: ignore[misc]  # click reads it from the instance
         self.document = {"detail": text, "code": None, **document}
         command = click.get_current_context(silent=True)
@@ -224,8 +225,8 @@ def failure(error: BaseException, *, local: bool = False) -> Failure:
     if local and isinstance(error, lastgood.Unavailable):
         folder = default_folder()
         folder = folder.parent if folder in clusters_in(folder.parent) else folder
-        data = "" if folder == state_folder() else f" --data {shlex.quote(str(folder))}"
-        text += f"\nthese are the nodes that `lastgood up` started last; `lastgood up --detach{data}` starts them again"
+        data = "" if folder == state_folder() else f" --data {shell_word(str(folder))}"
+        text += f"; these are the nodes that `lastgood up` started last; `lastgood up --detach{data}` starts them again"
     return Failure(text, exit_code=code, **document)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from shlex import quote
 from typing import Final
 
 import click
@@ -11,7 +10,7 @@ import click
 import lastgood
 from lastgood.api.keys import FLAGS_MAX
 from lastgood_server.tools.cli.client import Client, Failure, client_options
-from lastgood_server.tools.cli.output import author, moment, size_text
+from lastgood_server.tools.cli.output import author, moment, shell_word, size_text
 from lastgood_server.tools.cli.refs import NATURAL, TIME
 
 VALUE_CHARS_SHOWN: Final = 60
@@ -161,7 +160,9 @@ def rollback(
         else:
             out.show(done, "index to_index keys")
             if done.undo:
-                out.say(f"undo it: lastgood kv rollback {quote(prefix)} --undo {done.undo}")
+                which, undo = shell_word(prefix), f"--undo {done.undo}"
+                words = f"{undo} -- {which}" if prefix.startswith("-") else f"{which} {undo}"
+                out.say(f"undo it: lastgood kv rollback {words}")
 
     client.out.document(done, human)
 

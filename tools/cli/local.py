@@ -162,10 +162,10 @@ def _make_ready(cluster: LocalCluster, stop: threading.Event, started: list[str]
         started = []
         _upgrade(cluster, stop, [] if detach else cluster.ids)
     except NotReady as error:
-        raise Failure(str(error), exit_code=NO_ANSWER) from None
+        raise Failure(str(error), exit_code=NO_ANSWER, lines=True) from None
     except LocalClusterError as error:
         cluster.stop(started)  # not all were ready yet
-        raise Failure(str(error)) from None
+        raise Failure(str(error), lines=True) from None
 
 
 def _make_fleet(made: list[LocalCluster]) -> None:

@@ -1,9 +1,14 @@
-"""Output of commands: tables and colour on a terminal, plain columns in a pipe, JSON on request."""
+"""Output of commands: tables and colour on a terminal, plain columns in a pipe, JSON on request.
+
+Text that others chose is escaped by where it goes: `json_text` in JSON, `shell_word` in a command to be pasted,
+`readable` in a line for people.
+"""
 
 from __future__ import annotations
 
 import json
 import re
+import shlex
 import sys
 import threading
 import time
@@ -20,7 +25,9 @@ Cell = str | int | float | bool | None
 Progress = Callable[[int, int], None]
 TIMES: Final = ("at", "created", "deadline", "deleted", "ended", "expires", "opened", "until")
 SILENT_S: Final = 1.0
-_FOREIGN: Final = re.compile(r"[^\x00-\x7f]+")
+_FOREIGN: Final = re.compile(r"[^\x00-\x7e]+")
+# Controls but the tab, separators of lines, changes of the writing direction, and halves of characters.
+_OBEYED: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 def json_text(document: Any) -> str:
@@ -29,10 +36,34 @@ def json_text(document: Any) -> str:
 
 
 def for_stdout(text: str) -> str:
-    """Escapes characters in JSON that stdout can't encode."""
-    if text.isascii() or sys.stdout.encoding.lower().replace("-", "") == "utf8":
+    """Escapes, as JSON does, the characters in JSON that are invisible or that stdout can't encode."""
+    if _is_plain(text.replace("\n", "")):
         return text
-    return _FOREIGN.sub(lambda found: json.dumps(found[0])[1:-1], text)
+    return _FOREIGN.sub(lambda found: "".join(map(_in_json, found[0])), text)
+
+
+def _in_json(letter: str) -> str:
+    return letter if _is_plain(letter) else json.dumps(letter)[1:-1]
+
+
+def _is_plain(text: str) -> bool:
+    return text.isprintable() and _can_encode(text)
+
+
+def _can_encode(text: str) -> bool:
+    return text.isascii() or (sys.stdout.encoding or "utf8").lower().replace("-", "") == "utf8"
+
+
+def shell_word(text: str) -> str:
+    """Quotes an argument of a command that is printed to be pasted into a shell."""
+    if readable(text) == text and _can_encode(text):
+        return shlex.quote(text)
+    raw = text.encode("utf-8", "surrogateescape")
+    return (
+        "$'"
+        + "".join(chr(byte) if 32 <= byte < 127 and byte not in b"'\\!" else f"\\x{byte:02x}" for byte in raw)
+        + "'"
+    )
 
 
 class Output:
@@ -55,6 +86,10 @@ class Output:
         click.echo(json_text(document) if self.as_json else readable(text))
         if not self.as_json:
             notice(document)
+
+    def json(self, raw: bytes) -> None:
+        """Prints JSON as it is: for people indented, else on one line."""
+        click.echo(for_stdout(msgspec.json.format(raw, indent=-1 if self.as_json else 2).decode()))
 
     def say(self, text: str) -> None:
         """Prints a line for people."""
@@ -218,10 +253,8 @@ def _text(value: Cell) -> str:
 
 
 def readable(text: str) -> str:
-    """Escapes control characters, which a terminal would obey: others may choose the names in a bucket or stream."""
-    if text.isprintable():
-        return text
-    return "".join(letter if letter.isprintable() or letter in "\n\t" else ascii(letter)[1:-1] for letter in text)
+    """Escapes what a terminal would obey, and line breaks: a player's name must not look like a line of ours."""
+    return _OBEYED.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 def moment(at: str | None) -> str | None:

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from shlex import quote
 from typing import IO, Any, Final
 
 import click
@@ -17,7 +16,7 @@ import lastgood
 from lastgood.answers import StateDiff
 from lastgood.names import is_space_name, time_of
 from lastgood_server.tools.cli.client import Client, client_options, failure, past_guards
-from lastgood_server.tools.cli.output import moment, named, notice, size_text
+from lastgood_server.tools.cli.output import moment, named, notice, shell_word, size_text
 from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOMENT, fixed, time_told
 from lastgood_server.tools.cli.state import change_text, difference, tell
 
@@ -191,7 +190,7 @@ async def _check_label(store: lastgood.Store, to: str | None) -> None:
         return
     prefixes = (await past_guards(store, lambda: store.rollback_dry_run(to=to))).prefixes or []
     if len(prefixes) > 1:
-        choices = " or ".join(f"--prefix {quote(prefix)}" for prefix in prefixes[:SHOWN])
+        choices = " or ".join(f"--prefix {shell_word(prefix)}" for prefix in prefixes[:SHOWN])
         raise lastgood.Conflict(f"snapshots {to} were taken of several prefixes: say which goes back, {choices}")
 
 
@@ -301,7 +300,7 @@ def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run
         if len(without) > SHOWN:
             out.say(f"… ({SHOWN} of {len(without):,}; --json has all)")
         if done.undo is not None:
-            out.say(f"undo it: lastgood rollback {done.undo}{f' --only {quote(only)}' if only else ''}")
+            out.say(f"undo it: lastgood rollback {done.undo}{f' --only {shell_word(only)}' if only else ''}")
 
     client.out.document(done, human)
 

@@ -17,7 +17,7 @@ import click
 import lastgood
 from lastgood.routes import nginx
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
-from lastgood_server.tools.cli.output import Output
+from lastgood_server.tools.cli.output import Output, shell_word
 from lastgood_server.tools.cli.refs import SPACE
 from lastgood_server.wal.disk import RealDisk, install_file
 
@@ -46,7 +46,7 @@ def start(client: Client, service: str, version: str, percent: float, url: str |
     if rules is None:
         return
     if version not in {rules.default, *(one.target for one in rules.cohorts), *(one.target for one in rules.weights)}:
-        again = f"lastgood route start {service} {version} --percent 10"
+        again = f"lastgood route start {service} {shell_word(version)} --percent 10"
         click.echo(f"{version} was there before, and nobody meets it now: `{again}` brings it back", err=True)
 
 

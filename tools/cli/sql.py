@@ -92,8 +92,8 @@ def sql(
 
 def _run(db: lastgood.sqlite.Connection, name: str, style: Style, queries: tuple[str, ...], typed: bool) -> None:
     runner = Runner(db, style)
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() == "utf-8":
-        sys.stdout.reconfigure(errors="surrogateescape")  # writes texts that are not UTF-8 unchanged
+    if isinstance(sys.stdout, io.TextIOWrapper) and (sys.stdout.encoding.lower() == "utf-8" or not sys.stdout.isatty()):
+        sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")  # the bytes as stored, in any locale
 
     @functools.cache
     def shell() -> Any:
@@ -107,7 +107,7 @@ def _run(db: lastgood.sqlite.Connection, name: str, style: Style, queries: tuple
     before = db.total_changes()
     try:
         with interruptible(db):
-            texts: Iterable[Iterable[str]] = [query.splitlines(keepends=True) for query in queries]
+            texts: Iterable[Iterable[str]] = [_decoded(query).splitlines(keepends=True) for query in queries]
             runner.script(lambda command: shell().process_command(command), *(texts or [text_lines(sys.stdin.buffer)]))
     except Stopped as error:
         if isinstance(error.__cause__, apsw.InterruptError):
@@ -116,6 +116,11 @@ def _run(db: lastgood.sqlite.Connection, name: str, style: Style, queries: tuple
     changed = db.total_changes() - before
     if changed and queries and style.mode in ("box", "column"):
         click.echo(f"rows changed: {changed}")
+
+
+def _decoded(argument: str) -> str:
+    """Reads as UTF-8 the bytes of an argument that the locale has no letters for."""
+    return argument.encode("utf-8", "surrogateescape").decode("utf-8", "surrogateescape")
 
 
 def _failure(error: BaseException, local: bool) -> Failure:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import re
@@ -11,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import chain, islice, repeat
+from types import SimpleNamespace
 from typing import Any, BinaryIO, Final, TextIO
 
 import apsw
@@ -47,24 +49,30 @@ class Stopped(Exception):
         self.line, self.kept = line, kept
 
 
-def text_lines(file: BinaryIO) -> Iterator[str]:
-    """Yields lines of UTF-8 or UTF-16, with or without a byte-order mark and with any line ends."""
+def text_lines(
+    file: BinaryIO, encoding: str = "utf-8", errors: str | None = None, *, newline: str | None = None
+) -> Iterator[str]:
+    """Yields lines with any line ends. UTF-8 also stands for UTF-16, and both may have a byte-order mark. The other
+    arguments are those of `open`."""
     reader = file if isinstance(file, io.BufferedReader) else io.BufferedReader(file)  # type: ignore[type-var]
     first = reader.peek(2)[:2]
-    if first in (b"\xff\xfe", b"\xfe\xff"):
+    if codecs.lookup(encoding).name != "utf-8":
+        errors = errors or "strict"
+    elif first in (b"\xff\xfe", b"\xfe\xff"):
         encoding = "utf-16"
     elif b"\0" in first:
         encoding = "utf-16-be" if first[0] == 0 else "utf-16-le"
     else:
         encoding = "utf-8-sig"
-    with io.TextIOWrapper(reader, encoding, errors="surrogateescape") as text:
+    with io.TextIOWrapper(reader, encoding, errors or "surrogateescape", newline) as text:
         yield from text
 
 
 def utf8(text: str) -> str:
     """Returns the text of `text_lines`. Raises an apsw.Error if it has another encoding."""
     if odd := _SURROGATE.search(text):
-        raise apsw.SQLError(f"the byte 0x{ord(odd[0]) - 0xDC00:x} is no UTF-8: save the text as UTF-8")
+        remedy = "save the text as UTF-8, or set .encoding before .import or .read"
+        raise apsw.SQLError(f"the byte 0x{ord(odd[0]) - 0xDC00:x} is no UTF-8: {remedy}")
     return text
 
 
@@ -251,15 +259,14 @@ class Style:
             yield "\n".join(map(join, zip(*self._texts(piece), strict=True))) + "\n"
 
     def _csv(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
-        text = io.StringIO()
-        writer = csv.writer(text, delimiter=self.between, lineterminator="\n")
+        lines: list[str] = []
+        writer = csv.writer(SimpleNamespace(write=lines.append), delimiter=self.between)  # it quotes CR only with CRLF
         if self._named():
             writer.writerow(columns)
         for piece in chain([[]], _pieces(rows)):
             writer.writerows(zip(*self._texts(piece), strict=True))
-            yield text.getvalue()
-            text.seek(0)
-            text.truncate()
+            yield "".join([f"{line[:-2]}\n" for line in lines])
+            lines.clear()
 
     def _jsonl(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         encode, names = msgspec.json.Encoder().encode_lines, _unique(columns)
@@ -299,7 +306,7 @@ class Style:
         """Aligns columns, numbers to the right. A later value that is wider than its column moves the following
         ones."""
         left, middle, right, top, rule, bottom = FRAMES[self.mode]
-        first = list(islice(rows, PIECE_ROWS))
+        first, columns = list(islice(rows, PIECE_ROWS)), _on_one_line(columns)
         texts = [_on_one_line(values) for values in self._texts(first)] or [[] for _ in columns]
         seen = [[name, *values] for name, values in zip(columns, texts, strict=True)] if self._named() else texts
         widths = [max(map(_width, values), default=0) for values in seen]
@@ -370,7 +377,7 @@ def _on_one_line(values: Sequence[str]) -> Sequence[str]:
     """Escapes line ends and control characters, which a terminal would obey."""
     if "".join(values).isprintable():
         return values
-    return [readable(value).replace("\n", "\\n").replace("\t", "\\t") for value in values]
+    return [readable(value).replace("\t", "\\t") for value in values]
 
 
 def _hex(value: bytes) -> str:

@@ -6,12 +6,11 @@ The other commands, line editing, history and completion are those of apsw.
 from __future__ import annotations
 
 import argparse
-import csv
 import io
 import os
 import re
 from collections.abc import Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, Final
 
 import apsw
@@ -19,6 +18,8 @@ import apsw.ext
 import apsw.shell
 
 from lastgood.sqlite.texts import answer
+from lastgood_server.tools.cli.output import cut, readable
+from lastgood_server.tools.cli.sqlimport import BadCsv, import_csv
 from lastgood_server.tools.cli.sqlscript import (
     MODES,
     Runner,
@@ -112,7 +113,8 @@ class Shell(apsw.shell.Shell):
         """output ?FILE?: Write answers to FILE, or to the terminal again"""
         super().command_output(cmd or ["stdout"])  # type: ignore[no-untyped-call]
         if self.stdout is not self._original_stdout and isinstance(self.stdout, io.TextIOWrapper):
-            self.stdout.reconfigure(line_buffering=True, errors="surrogateescape")  # nothing closes the last file
+            errors = self.encoding[1] or "surrogateescape"
+            self.stdout.reconfigure(line_buffering=True, errors=errors)  # nothing closes the last file
         self.runner.stdout = self.stdout
 
     # ------------------------------------------------------------ tables and files
@@ -136,7 +138,7 @@ class Shell(apsw.shell.Shell):
         path = self._one(cmd)
         with open(path, "rb") as file:
             try:
-                self.runner.script(self.process_command, text_lines(file))
+                self.runner.script(self.process_command, text_lines(file, *self.encoding))
             except Stopped as error:
                 raise self.Error(f"line {error.line} of {path}: {error.__cause__}") from error
 
@@ -154,9 +156,10 @@ class Shell(apsw.shell.Shell):
     def command_import(self, cmd: list[str]) -> None:
         """import ?OPTIONS? FILE TABLE: Add the rows of a file to TABLE
 
-        A TABLE that is not there is made, with the names in the first row. Columns are separated as in answers (.mode,
-        .separator), and by commas with --csv. Else, in a file that is named so (.csv), by what its first line has
-        most of: commas, semicolons or tabs. --skip N leaves out the first N rows.
+        A TABLE that is not there is made, with the names in the first row. A column of it is TEXT if a number would
+        not read as written, such as 007 or 3.50. Columns are separated as in answers (.mode, .separator), and by
+        commas with --csv. Else, in a file that is named so (.csv), by what its first line has most of: commas,
+        semicolons or tabs. --skip N leaves out the first N rows.
         """
         asked = argparse.ArgumentParser(prog=".import", exit_on_error=False)
         asked.add_argument("--csv", action="store_true")
@@ -170,39 +173,19 @@ class Shell(apsw.shell.Shell):
         style = self.runner.style
         separator = "," if given.csv else style.between
         with open(given.file, "rb") as file:
-            lines = text_lines(file)
+            lines = text_lines(file, *self.encoding, newline="")  # a line end in a quoted value stays as it is
             if separator != "," and given.file.lower().endswith(".csv"):
                 first = next(lines, "")
                 bare, lines = _QUOTED.sub("", first), chain([first], lines)
                 if separator != style.separator or separator not in bare:
                     separator = max(",;\t", key=bare.count)
-            reader = csv.reader(map(utf8, lines), delimiter=separator, strict=True)
             try:
-                self._add(given.table, reader, given.skip)
-            except csv.Error as error:
-                raise self.Error(f"line {reader.line_num} of {given.file}: {error}; check its quotes") from None
+                texts = import_csv(self.runner.db, given.table, map(utf8, lines), separator, given.skip)
+            except BadCsv as error:
+                raise self.Error(f"{given.file}: {error}") from None
+        for column, value in texts.items():
+            self.stderr.write(readable(f"column {column} is TEXT, so that {cut(value)!r} stays as written") + "\n")
         self.runner.note(changed=True)
-
-    def _add(self, table: str, reader: Any, skip: int) -> None:
-        """Adds all rows of a file to a table, or none."""
-        db, name = self.runner.db, name_of(table)
-        rows: Iterator[list[str]] = islice(reader, skip, None)
-        with db:
-            width = len(list(db.execute("select 1 from pragma_table_info(?)", (table,))))
-            if not width:
-                heads = next(rows, [])
-                if not heads:
-                    raise self.Error("the file is empty")
-                db.execute(f"create table {name}({', '.join(f'{name_of(head)} ANY' for head in heads)})")
-                width = len(heads)
-
-            def fitting() -> Iterator[list[str | None]]:
-                for row in filter(None, rows):
-                    if any(row[width:]):
-                        raise self.Error(f"line {reader.line_num} has {len(row)} columns, and {table} has {width}")
-                    yield [*row[:width], *[None] * (width - len(row))]
-
-            db.executemany(f"insert into {name} values ({', '.join('?' * width)})", fitting())
 
 
 def dump(db: apsw.Connection, tables: Sequence[str] = ()) -> Iterator[str]:

@@ -19,7 +19,7 @@ from lastgood.connection.http_client import Reply
 from lastgood.names import pointer
 from lastgood_server.cluster.units import check_names, decode_text
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
-from lastgood_server.tools.cli.output import Output, author, cut, json_text, moment
+from lastgood_server.tools.cli.output import Output, author, cut, json_text, moment, readable
 from lastgood_server.tools.cli.refs import MOMENT_OR_LIVE, SPACE, SPACE_AT
 
 JSON_HEADERS: Final = {"Content-Type": "application/json"}
@@ -47,8 +47,7 @@ def show(client: Client, space: tuple[str, str | None], path: str) -> None:
             params["at"] = await home.moment_text(ref)
         return (await home.door.request("GET", f"{_path(name)}", params=params)).body
 
-    found = client.run(ask)
-    client.out.line(msgspec.Raw(found), msgspec.json.format(found, indent=2).decode())
+    client.out.json(client.run(ask))
 
 
 @state.command("set", epilog="\b\nExample:\n  lastgood state set room-17 state.json --if-lvc 41")
@@ -145,7 +144,7 @@ def _edited(client: Client, space: str, file: Path, found: Reply) -> Written | N
             if isinstance(done, Written):
                 return done
             wrong = done.detail
-        click.echo(f"{file.name} can't be saved: {wrong}", err=True)
+        click.echo(readable(f"{file.name} can't be saved: {wrong}"), err=True)
         click.confirm("Edit it again?", default=True, abort=True, err=True)
 
 

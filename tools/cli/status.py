@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from shlex import quote
 from typing import Any, Final, NoReturn
 
 import click
@@ -18,7 +17,16 @@ import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, failure, first
 from lastgood_server.tools.cli.edge import Job
 from lastgood_server.tools.cli.members import LOOK_S, MEMBER
-from lastgood_server.tools.cli.output import author, json_text, moment, rate_text, readable, size_text, span_text
+from lastgood_server.tools.cli.output import (
+    author,
+    json_text,
+    moment,
+    rate_text,
+    readable,
+    shell_word,
+    size_text,
+    span_text,
+)
 from lastgood_server.tools.cli.refs import EVERY, NATURAL, PROGRAM, SPACE, Duration
 from lastgood_server.tools.localfiles import Secrets
 from lastgood_server.tools.probe import why_not_ready
@@ -354,7 +362,7 @@ def _text(one: lastgood.Happening) -> str:
     if one.reason:
         facts.append(one.reason)
     if one.undo and one.service is None:
-        facts.append(f"undo it: lastgood rollback {one.undo}{f' --only {quote(one.only)}' if one.only else ''}")
+        facts.append(f"undo it: lastgood rollback {one.undo}{f' --only {shell_word(one.only)}' if one.only else ''}")
     elif one.kind == "rollback" and one.spaces == 1 and one.named and one.named[0].back is not None:
         facts.append(f"what was there: lastgood rollback {one.named[0].space} {one.named[0].back}")
     return "; ".join([one.what, *facts])

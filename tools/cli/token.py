@@ -43,4 +43,4 @@ def new(role: str, name: str, out: Path | None, as_json: bool) -> None:
         document, text = {"token": None, "file": str(out), "line": line}, line
     else:
         document, text = {"token": made, "file": None, "line": line}, f"token  {made}\nline   {line}"
-    Output(as_json=as_json).line(document, text)
+    Output(as_json=as_json).document(document, lambda: click.echo(text))

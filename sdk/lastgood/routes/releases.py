@@ -10,6 +10,7 @@ returned, no further step comes.
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -202,7 +203,7 @@ async def take_back(store: Store, service: str, reason: str) -> TakenBack:
     if not draft.released:
         why = f"route {service!r} was changed since its last release, or had none: there is nothing to take back"
         if spaces is not None:
-            command = f"lastgood rollback --prefix {spaces} --keep-new --update VERSION"
+            command = f"lastgood rollback --prefix {shlex.quote(spaces)} --keep-new --update VERSION"
             why += f". `{command}` undoes what was written since the release of a version"
         raise Conflict(why)
     *earlier, newest = draft.released

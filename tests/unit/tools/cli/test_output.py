@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import io
+import json
+import subprocess
 import threading
 import time
+from collections.abc import Callable
+from contextlib import redirect_stdout
 from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,7 +20,7 @@ from click.testing import CliRunner
 import lastgood
 from lastgood_server.tools.cli.client import Failure, past_guards
 from lastgood_server.tools.cli.main import cli
-from lastgood_server.tools.cli.output import Output, announced
+from lastgood_server.tools.cli.output import Output, announced, shell_word
 
 
 def test_names_in_a_repository_do_not_steer_the_terminal(tmp_path: Path) -> None:
@@ -27,6 +31,45 @@ def test_names_in_a_repository_do_not_steer_the_terminal(tmp_path: Path) -> None
     for command in ("list", "verify"):
         done = CliRunner().invoke(cli, ["backup", command, str(tmp_path)])
         assert "\\x1b]0;owned\\x07" in done.output and "\x1b" not in done.output
+
+
+ODD = ["gold < 0", "10\u00a0€ 杭州 \U000e0067", "ann\nundo it: rm -r ~", "it's \\ $HOME!\x1b\x7f\x85\u2028\u202e", ""]
+
+
+@pytest.fixture(params=["utf-8", "latin-1"])
+def printed(request: pytest.FixtureRequest) -> Callable[[Callable[[], None]], bytes]:
+    """Returns what a function writes to a stdout of that encoding, set up as by `main`."""
+
+    def printed(work: Callable[[], None]) -> bytes:
+        with redirect_stdout(io.TextIOWrapper(raw := io.BytesIO(), request.param, "backslashreplace")):
+            work()
+            return raw.getvalue()
+
+    return printed
+
+
+@pytest.mark.parametrize("as_json", [False, True])
+def test_json_stays_json(printed, as_json: bool) -> None:
+    shown = printed(lambda: Output(as_json=as_json).json(json.dumps(ODD, ensure_ascii=False).encode())).decode()
+    assert json.loads(shown) == ODD
+    assert len(shown.splitlines()) == (1 if as_json else 2 + len(ODD)) and shown.replace("\n", "").isprintable()
+
+
+def test_a_printed_command_can_be_pasted(printed) -> None:
+    command = printed(lambda: Output(as_json=False).say(f"printf '%s\\0' {' '.join(map(shell_word, ODD))}"))
+    assert command.count(b"\n") == 1
+    assert subprocess.run(["bash"], input=command, capture_output=True).stdout.decode().split("\0") == [*ODD, ""]
+
+
+@pytest.mark.parametrize("name", ODD)
+def test_no_name_begins_a_line(capsys: pytest.CaptureFixture[str], name: str) -> None:
+    out = Output(as_json=False)
+    out.say(f"by {name}")
+    out.line(None, f"by {name}")
+    out.facts([("by", name)])
+    out.table(["by"], [[name]])
+    assert len(capsys.readouterr().out.splitlines()) == 5
+    assert len(Failure(f"no player {name}").message.splitlines()) == 1
 
 
 class Screen(io.StringIO):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import sqlite3
 from collections.abc import Callable
@@ -221,6 +222,50 @@ select 6"""
 def test_tables_as_spreadsheets_save_them(run: Run, tmp_path: Path, saved: bytes) -> None:
     (tmp_path / "items.csv").write_bytes(saved)
     assert run(f".import {tmp_path}/items.csv items\n.mode list\nselect * from items") == "1|Zürich|3,5\n"
+
+
+TEXTS = [
+    "007",
+    "+15550100",
+    "12345678901234567891",
+    "1.10",
+    "2.0",
+    "1e3",
+    " 7",
+    "-0",
+    ".5",
+    "0.00001",
+    "0.12345678901234568",
+]
+NUMBERS = ["0", "-17", "9223372036854775807", "3.5", "-0.0001", "1234567.12345678"]
+
+
+@pytest.mark.parametrize("value", [*TEXTS, *NUMBERS, "0x1F", "a\r\nb\rc", pytest.param("ab" * 100_000, id="long")])
+def test_an_imported_value_reads_as_written(run: Run, db: apsw.Connection, tmp_path: Path, value: str) -> None:
+    (tmp_path / "a.csv").write_bytes(f'x,y\r\n7,7\r\n"{value}",8\r\n'.encode())
+    shown = run(f".import {tmp_path}/a.csv a\n.mode csv\nselect x from a")
+    assert list(csv.reader(io.StringIO(shown, newline=""))) == [["7"], [value]]
+    (kind, other) = db.execute("select typeof(x), typeof(y) from a where y = 8").get
+    assert (kind != "text", other) == (value in NUMBERS, "integer")
+
+
+def test_only_a_declared_type_changes_an_imported_value(run: Run, db: apsw.Connection, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("1\n007\n")
+    db.execute("create table number(x integer); create table strict(x any) strict; create table loose(x any)")
+    for table, shown in (("number", "1\n7\n"), ("strict", "1\n007\n")):
+        assert run(f".import {tmp_path}/a.csv {table}\nselect x from {table}") == shown
+    with pytest.raises(Stopped) as stopped:
+        run(f".import {tmp_path}/a.csv loose")
+    assert "line 2: column x is ANY, and would make a number of '007'" in str(stopped.value.__cause__)
+    assert db.execute("select count(*) from loose").get == 0
+
+
+def test_files_are_in_the_encoding_that_was_set(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_bytes("town\nZürich\n".encode("cp1252"))
+    (tmp_path / "more.sql").write_bytes("insert into a values ('Ã© €');".encode("cp1252"))
+    script = f".encoding cp1252\n.import {tmp_path}/a.csv a\n.read {tmp_path}/more.sql\nselect * from a;\n"
+    assert run(f"{script}.output {tmp_path}/out\nselect * from a;\n.output") == "Zürich\nÃ© €\n"
+    assert (tmp_path / "out").read_text("cp1252") == "Zürich\nÃ© €\n"
 
 
 @pytest.mark.parametrize(
