@@ -10,6 +10,7 @@ process runs `main`, gets tasks on stdin and answers on stdout, each message aft
 from __future__ import annotations
 
 import asyncio
+import gc
 import resource
 import subprocess
 import sys
@@ -22,6 +23,7 @@ import msgspec
 LENGTH: Final = Struct(">I")
 MEMORY_BYTES_MAX: Final = 2 << 30
 SECONDS_MAX: Final = 10.0  # for one task
+GC_OBJECTS: Final = 100_000  # states have no cycles, and the collector would look at them again and again
 IDLE_S: Final = 60.0  # an idle process ends after this time
 
 # `wanted`: the process needs bytes of the database. All but this and `ok` are error codes of the API.
@@ -186,6 +188,8 @@ def main(memory_bytes_max: int, tasks: Any, work: Callable[[Any], bytes]) -> Non
         (resource.RLIMIT_CORE, 0),
     ):
         resource.setrlimit(limit, (most, most))
+    gc.freeze()
+    gc.set_threshold(GC_OBJECTS)
     decoder = msgspec.msgpack.Decoder(tasks)
     _send(sys.stdout.buffer, b"")
     while True:

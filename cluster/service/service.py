@@ -119,7 +119,8 @@ class NodeService:
             if op == "getSpace" and args.holder is not None:  # only the leader knows which holders are alive
                 self._change(op, self._holding.settled_space, args, reply, forwarded)
             elif local is not None:
-                waiting = local(args, reply)
+                if (waiting := local(args, reply)) is None:
+                    return None
                 return self._start(op, waiting, reply) if isinstance(waiting, Coroutine) else waiting
             elif op == "getCluster":
                 self._cluster(args, reply, forwarded)

@@ -33,7 +33,7 @@ from lastgood_server.cluster.service.ranges import ANY, if_none_match_holds, liv
 from lastgood_server.cluster.service.reads import Reads, result_of
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.reads.pinned import PinnedVersion, pin_live
-from lastgood_server.node.reads.small_spaces import SmallSpace, read_small
+from lastgood_server.node.reads.small_spaces import SmallSpace, read_small, read_small_snapshot
 
 JSON_HEADERS: Final = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages are half empty
@@ -83,11 +83,8 @@ class States:
         at = args.at
         if at is None:
             self._barrier.run(args.consistency, partial(self._show_present, args, reply), reply)
-        elif is_snapshot(at):
-            wanted = requests.GetSnapshotData(space=args.space, snapshot=at, consistency=args.consistency)
-            self._reads.with_snapshot(
-                wanted, lambda pinned, root: self._show(args, reply, pinned, snapshot_etag(root)), reply
-            )
+        elif at.startswith("@") or is_snapshot(at):
+            self._barrier.run(args.consistency, partial(self._show_snapshot, args, at, reply), reply)
         else:
             return self._show_past(args, at, reply)
         return None
@@ -98,6 +95,14 @@ class States:
         if found is None or not self._show_at_once(args, reply, found, _etag(found), found.content):
             pinned = unwrap(pin_live(registry, args.space, for_long=True))
             self._show(args, reply, pinned, _etag(pinned))
+
+    def _show_snapshot(self, args: requests.GetState, at: str, reply: Reply) -> None:
+        found = read_small_snapshot(self._host.machine.registry, args.space, at)
+        if found is None or not self._show_at_once(args, reply, found[0], snapshot_etag(found[1]), found[0].content):
+            wanted = requests.GetSnapshotData(space=args.space, snapshot=at, consistency="stale")  # after the barrier
+            self._reads.with_snapshot(
+                wanted, lambda pinned, root: self._show(args, reply, pinned, snapshot_etag(root)), reply
+            )
 
     async def _show_past(self, args: requests.GetState, at: str, reply: Reply) -> None:
         pinned = await self._reads.pin(args.space, at, args.consistency)

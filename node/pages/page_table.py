@@ -366,6 +366,8 @@ class Table:
 def slot_of(leaves: Leaves, page: int) -> int:
     """Returns the slot of a page, 0 for an absent one."""
     leaf = leaves.get(page >> 8)
+    if type(leaf) is Small:  # without making its block
+        return int.from_bytes(leaf.numbers[4 * (page & 255) :][:4], "little")
     return 0 if leaf is None else leaf.slot_of[page & 255]
 
 

@@ -53,6 +53,11 @@ def test_over_http(api: Client, space: str) -> None:
     api.good("POST", f"/v1/spaces/{space}/rollback", {"to": "@good"})
     assert api.good("GET", place) == GOOD
     assert api.good("GET", f"{place}?at=lvc:2") == BAD
+    root = api.good("GET", f"/v1/spaces/{space}/snapshots/@good")["root"]
+    for at in ("@good", "1") * 3:  # each node once before it knows the root, and once after
+        then = api.ask("GET", f"{place}?at={at}")
+        assert (then.body, then.headers["etag"], then.headers["x-lastgood-lvc"]) == (GOOD, f'"{root}"', "1")
+    assert api.ask("GET", f"{place}?at=@unknown").status == 404
 
 
 def space_uid(api: Client, space: str) -> int:
