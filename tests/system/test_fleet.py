@@ -234,6 +234,9 @@ async def test_an_undo_changes_what_its_rollback_changed_and_nothing_else(fleet)
         await (await store.fleet()).only("b").snapshot_many(prefix="inn-", label="b-alone")
         with pytest.raises(lastgood.NotFound, match=r"cluster [ac]"):
             await store.rollback(to="@b-alone")
+        done = await store.rollback("inn-", to="@b-alone", only="gold")
+        stay = {inn.name for inn in inns if inn.store.name != "b"}
+        assert {told.partition(":")[0] for told in done.without} == stay and list(done.missing) == ["a", "c"]
 
 
 async def test_an_update_is_one_whichever_space_or_id_names_it(fleet):

@@ -435,11 +435,28 @@ class Steps:
             return Nothing(error.detail) if of_update or chooses(args) else None
         elif not await member.stream.ask(requests.ListSpaces(prefix=args.prefix, limit=1)):
             return Nothing(error.detail)
-        if chooses(args):  # spaces that never had the label or update stay, and one cluster would name them too
-            return Nothing(error.detail, has_spaces=True, is_told=of_update or moment.startswith("@"))
-        # The label of updates over named spaces means only the spaces that had one.
+        # The label of updates over named spaces means only the spaces that had one. 0.4.0 may have forgotten it.
+        is_sure = "known" in error.extra
+        if chooses(args):  # one cluster, too, would name the spaces that lack the moment
+            return Nothing(error.detail, has_spaces=True, is_told=not is_sure if of_update else moment.startswith("@"))
         is_label = of_update and not isinstance(args.update, int)
-        return Nothing(error.detail, has_spaces=True, is_told="known" not in error.extra) if is_label else None
+        return Nothing(error.detail, has_spaces=True, is_told=not is_sure) if is_label else None
+
+    async def _answer(
+        self, args: requests.PostRollbacks, found: dict[str, SpacesRolledBack], missing: dict[str, str]
+    ) -> SpacesRolledBack:
+        """Returns one answer for all clusters. That of a selective rollback names the spaces that stay."""
+        done = _sum_up(found, missing)
+        for name, why in missing.items() if chooses(args) else ():
+            if name in self._fleet.down:  # it will follow
+                continue
+            member = self._fleet.members[name]
+            stay = self._here(member, args.names or None)
+            with suppress(*OPEN):
+                asked = requests.ListSpaces(prefix=args.prefix, limit=PAGE)
+                stay = stay or [one.name for one in await member.stream.ask(asked)]
+            done = replace(done, without=[*(done.without or ()), *(f"{space}: {why}" for space in stay)])
+        return done
 
     async def _for(self, member: Member, args: Any) -> Any:
         """Returns the part of a request that concerns one cluster, None if there is none. Raises NotFound if the
@@ -481,13 +498,13 @@ class Steps:
 
     async def rollback(self, args: requests.PostRollbacks) -> SpacesRolledBack:
         if args.dry_run:
-            return _sum_up(*await self._look(args))
+            return await self._answer(args, *await self._look(args))
         async with self._lock("rollback", args) as held:
             looked, missing = await self._look(args)
             down = missing.keys() & self._fleet.down.keys()
             if chooses(args) and not down and not any(one.changed for one in looked.values()):
                 await held.free()
-                return replace(_sum_up(looked, missing), dry_run=False)
+                return replace(await self._answer(args, looked, missing), dry_run=False)
             if args.steps:
                 found = await self._first_then_others(held)
             else:
@@ -507,7 +524,7 @@ class Steps:
                 raise one
             elif one is not None and one.is_told:
                 missing[name] = one.why
-        return replace(_sum_up(looked, missing), undo=_undo(held.step), dry_run=False)
+        return replace(await self._answer(args, looked, missing), undo=_undo(held.step), dry_run=False)
 
     async def _look(self, args: requests.PostRollbacks) -> tuple[dict[str, SpacesRolledBack], dict[str, str]]:
         """Runs a dry run in each cluster. Returns the results, and the clusters whose spaces they lack, with the
