@@ -113,6 +113,10 @@ class FleetDoor:
         if home != here.name:
             if await self._is_of_old_sdk(request, asked):
                 return None
+            update = _update_of(asked) if isinstance(asked, requests.PostRollbacks) else None
+            update = asked.id if isinstance(asked, _ENDING) else update
+            if update is not None and view.part_of(update) is not None:  # the first cluster would refuse it too
+                raise _over_many(here, asked)
             what = f"space {space!r} is" if space else "keys are" if isinstance(asked, OF_FIRST) else "this is"
             raise self._elsewhere(request, target, here, home, f"{what} in cluster {home} of the fleet")
         own = await here.own_request(asked)

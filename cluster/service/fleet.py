@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
@@ -117,15 +116,17 @@ class FleetView:
         if cluster == name or update <= found.copied:
             return own
         if cluster == found.first:
-            if (part := next((one for one in self._updates() if whole_of(_keys(one)) == update), None)) is not None:
-                return part.id
+            if (part := self.part_of(update)) is not None:
+                return part
             if update in self._host.machine.registry.updates.open:  # events have the cluster's own ids
                 return update
         raise ProblemError("not_found", f"cluster {name} has no part of update {update}, or it ended long ago")
 
-    def _updates(self) -> Iterator[UpdateInfo]:
+    def part_of(self, update: int) -> int | None:
+        """Returns the id of this cluster's part of an update of the first cluster, None if it knows none."""
         book = self._host.machine.registry.updates
-        return chain(book.open.values(), book.ended.values())
+        known = chain(book.open.values(), book.ended.values())
+        return next((one.id for one in known if whole_of(_keys(one)) == update), None)
 
     def may_have_parts(self, own: int) -> bool:
         """Tells whether other clusters may have, or have had, parts of an update of this one."""
