@@ -44,7 +44,7 @@ type Refused struct {
 
 func (r *Refused) Error() string { return "lastgood: " + r.Code + ": " + r.Detail }
 
-// Client talks to one cluster. Many goroutines may use it.
+// Client talks to one cluster, or to a fleet. Many goroutines may use it.
 type Client struct {
 	Nodes   []string     // URLs of all nodes
 	Program string       // the author that `lastgood changed` shows
@@ -117,10 +117,11 @@ func (c *Client) attempt(ctx context.Context, node string, r request, body []byt
 	for name, value := range r.header {
 		asked.Header.Set(name, value)
 	}
-	client := c.HTTP
-	if client == nil {
-		client = pooled
+	client := *pooled
+	if c.HTTP != nil {
+		client = *c.HTTP
 	}
+	client.CheckRedirect = follow
 	response, err := client.Do(asked)
 	if err != nil {
 		return got, false, err
@@ -133,6 +134,19 @@ func (c *Client) attempt(ctx context.Context, node string, r request, body []byt
 	refused := &Refused{Detail: response.Status}
 	_ = json.Unmarshal(got.body, refused) // the answer of a proxy has only its status
 	return got, response.StatusCode < 500 && response.StatusCode != http.StatusTooManyRequests, refused
+}
+
+// follow lets the token go along when a node of a fleet redirects to the cluster of the room. Without TLS it goes to
+// no other host.
+func follow(next *http.Request, via []*http.Request) error {
+	if len(via) > 1 {
+		return http.ErrUseLastResponse
+	}
+	token := via[0].Header.Get("Authorization")
+	if token != "" && (next.URL.Scheme == "https" || next.URL.Hostname() == via[0].URL.Hostname()) {
+		next.Header.Set("Authorization", token)
+	}
+	return nil
 }
 
 // change has an idempotency key, so it happens once, however often it is sent.

@@ -38,7 +38,7 @@ export function connect(nodes, { program = 'node', token, patienceMs = 30_000 } 
       signal?.addEventListener('abort', stop);
       let cause;
       try {
-        const answer = await fetch(`${nodes[asked]}/v1${path}`, { method, headers, body, signal: attempt.signal });
+        const answer = await following(`${nodes[asked]}/v1${path}`, { method, headers, body, signal: attempt.signal });
         const value = await answer.json();
         if (answer.status < 500 && answer.status !== 429) return { ok: answer.ok, value, headers: answer.headers, repeated };
         cause = new Refused(value);
@@ -55,6 +55,16 @@ export function connect(nodes, { program = 'node', token, patienceMs = 30_000 } 
   }
 
   return { room: (name) => new Room(call, name).open() };
+}
+
+// In a fleet a node redirects to the cluster of the room. `fetch` itself would drop the token on the way.
+async function following(url, options) {
+  const answer = await fetch(url, { ...options, redirect: 'manual' });
+  if (answer.status !== 307) return answer;
+  await answer.arrayBuffer();
+  const next = new URL(answer.headers.get('location'), url), { authorization, ...others } = options.headers;
+  const trusted = next.protocol === 'https:' || next.hostname === new URL(url).hostname;
+  return fetch(next, { ...options, headers: trusted ? options.headers : others });
 }
 
 function must(answer) {

@@ -12,7 +12,10 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+from click.testing import CliRunner
 
+from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import Client
 from tests.waiting import until
 
@@ -21,8 +24,9 @@ DRIVERS = Path(__file__).parent / "clients"
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "clients"
 
 
-@pytest.fixture(params=["node", "go"])
-def command(request, tmp_path):
+@pytest.fixture(scope="module", params=["node", "go"])
+def command(request, tmp_path_factory):
+    tmp_path = tmp_path_factory.mktemp(request.param)
     if shutil.which(request.param) is None:
         pytest.skip(f"{request.param} is not on the PATH")
     if request.param == "node":
@@ -128,3 +132,25 @@ def test_a_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, c
         relay.listener.shutdown(socket.SHUT_RDWR)
     values = [one["value"] for one in api.good("GET", f"{base}/state/log?path=/gold")["values"]]
     assert values[::-1] == [1, 2, 10, 11, 12, 11, 12, 11, 12, 13, 14, 15, 20, 2, 3]
+
+
+def test_a_client_with_a_token_reaches_its_room_at_any_cluster_of_a_fleet(command, tmp_path, monkeypatch):
+    with (
+        LocalCluster.create(tmp_path / "a", nodes=1, secure=True).up() as a,
+        LocalCluster.create(tmp_path / "b", nodes=1, secure=True, secure_like=a.folder).up() as b,
+    ):
+        trust = a.trust()
+        words = f"a={a.endpoints[0]}", f"b={b.endpoints[0]}", "--cacert", trust.cafile, "--token-file", trust.token_file
+        assert CliRunner().invoke(cli, ["fleet", "create", *words]).exit_code == 0
+        monkeypatch.setenv("TOKEN", trust.token)
+        for name in ("NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE"):
+            monkeypatch.setenv(name, trust.cafile)
+        for gold, cluster in ((0, a), (2, b)):  # one of them redirects
+            with driven(command, "room-1", cluster.endpoints) as do:
+                assert do("load earn guard earn end") == [
+                    str(gold),
+                    str(gold + 1),
+                    "guarded",
+                    str(gold + 2),
+                    "confirmed",
+                ]

@@ -62,7 +62,7 @@ func serve() error {
 
 func main() {
 	var err error
-	if room, err = (&lastgood.Client{Nodes: os.Args[2:], Program: "game"}).Room(ctx, os.Args[1]); err != nil {
+	if room, err = (&lastgood.Client{Nodes: os.Args[2:], Program: "game", Token: os.Getenv("TOKEN")}).Room(ctx, os.Args[1]); err != nil {
 		panic(err)
 	}
 	_ = serve()

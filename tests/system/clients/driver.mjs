@@ -3,7 +3,7 @@ import { createInterface } from 'node:readline';
 import { connect, Outdated } from '../../../examples/clients/lastgood.mjs';
 
 const [name, ...nodes] = process.argv.slice(2);
-const room = await connect(nodes, { program: 'game' }).room(name);
+const room = await connect(nodes, { program: 'game', token: process.env.TOKEN }).room(name);
 const lines = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 const versions = room.watch();
 let state;
