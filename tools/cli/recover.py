@@ -67,7 +67,7 @@ def recover(folder: Path, cluster_id: str | None, yes: bool, as_json: bool) -> N
     finally:
         lock.release()
     document = {"cluster_id": new, "node": seen.node_id, "last_term": seen.last_term, "last_index": seen.last_index}
-    text = f'recovered: write cluster_id = "{new}" and no other peers into the settings of {seen.node_id}; start it'
+    text = f'recovered: write cluster_id = "{new}" and join = true into the settings of {seen.node_id}; start it'
     Output(as_json=as_json).line(document, text)
 
 

@@ -16,7 +16,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false # they would look like settings: LASTGOOD_…
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 330 # for preStop, and half a minute to stop
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -37,6 +37,9 @@ spec:
             - {name: http, containerPort: 7801}
             - {name: raft, containerPort: 7811}
             - {name: bulk, containerPort: 7821}
+          envFrom:
+            # Made by hand once the cluster is there, with LASTGOOD_JOIN=true: a pod that has lost its volume founds no other.
+            - configMapRef: {name: lastgood-cluster, optional: true}
           env:
             - name: LASTGOOD_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -68,9 +71,11 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # New connections go elsewhere before the node, at SIGTERM, hands over its leadership and answers what is open.
+          # The node stays while the others need it for their majority. Then new connections get time to go elsewhere,
+          # before the node, at SIGTERM, hands over its leadership and answers what is open.
           lifecycle:
-            preStop: {exec: {command: [sleep, "3"]}}
+            preStop:
+              exec: {command: [sh, -c, 'lastgood safe-to-restart "$LASTGOOD_ID" --wait 5m; sleep 3']}
           resources:
             requests: {cpu: 250m, memory: 512Mi}
           securityContext:

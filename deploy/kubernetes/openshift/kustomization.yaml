@@ -12,3 +12,15 @@ patches:
         template:
           spec:
             securityContext: {runAsUser: null, runAsGroup: null, fsGroup: null}
+  - target: {kind: CronJob, name: lastgood-backup}
+    patch: |-
+      apiVersion: batch/v1
+      kind: CronJob
+      metadata:
+        name: lastgood-backup
+      spec:
+        jobTemplate:
+          spec:
+            template:
+              spec:
+                securityContext: {runAsUser: null, runAsGroup: null, fsGroup: null}

@@ -1,21 +1,26 @@
 #!/usr/bin/env bash
-# Puts into secrets/ what kustomization.yaml makes a Secret of: an authority, a certificate for each node and the tokens.
-# Run again after a year, or with NAMESPACE= for another namespace than `default`, and apply the folder again.
+# Puts into secrets/ what kustomization.yaml makes a Secret of: an authority, the tokens, and a certificate for each of up
+# to seven nodes. Run it again before a year is over, or for another namespace: that replaces only the nodes' certificates.
 set -euo pipefail
 cd "$(dirname "$0")"
-LASTGOOD=${LASTGOOD:-lastgood} NAMESPACE=${NAMESPACE:-default}
+LASTGOOD=${LASTGOOD:-lastgood}
+: "${NAMESPACE:?name the namespace of the cluster: NAMESPACE=games $0}"
 umask 077
 mkdir -p secrets
-if [ -e secrets/ca.pem ]; then
-  "$LASTGOOD" certs renew secrets
-  exit
-fi
 names=localhost,127.0.0.1,lastgood,lastgood.$NAMESPACE,lastgood.$NAMESPACE.svc,lastgood.$NAMESPACE.svc.cluster.local
 nodes=()
-for node in lastgood-{0..2}; do
+for node in lastgood-{0..6}; do
   nodes+=(--node "$node=$node.lastgood-nodes,$node.lastgood-nodes.$NAMESPACE.svc.cluster.local,$names")
 done
-"$LASTGOOD" certs secrets "${nodes[@]}"
-for role in read write admin; do
-  "$LASTGOOD" token new --role "$role" --name "kubernetes-$role" --out "secrets/$role.token"
-done >secrets/tokens
+# Beside the old ones, which stay if this fails.
+new=$(mktemp -d secrets/new.XXXXXX)
+trap 'rm -r "$new"' EXIT
+[ ! -e secrets/ca.pem ] || cp secrets/ca.pem secrets/ca.key "$new"
+"$LASTGOOD" certs "$new" "${nodes[@]}" >/dev/null
+mv "$new"/* secrets
+if [ ! -s secrets/tokens ]; then
+  for role in read write admin; do
+    "$LASTGOOD" token new --role "$role" --name "kubernetes-$role" --out "secrets/$role.token"
+  done >secrets/tokens
+fi
+echo "$PWD/secrets has the certificates for namespace $NAMESPACE, and the tokens"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
@@ -12,9 +14,10 @@ from typing import Any
 
 import pytest
 import yaml
+from cryptography import x509
 
 from lastgood_server.cluster.config import load_config
-from lastgood_server.tools.certs import make, utc_now
+from lastgood_server.tools.certs import hosts_of, make, utc_now
 from tests.root.pods import environment_of
 
 ROOT = Path(__file__).parents[3]
@@ -41,8 +44,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     copied = tmp_path_factory.mktemp("manifests") / "kubernetes"
     shutil.copytree(FOLDER, copied, ignore=shutil.ignore_patterns("secrets"))
     secrets = copied / "secured/secrets"
-    make(secrets, {f"lastgood-{number}": ["lastgood"] for number in range(3)}, now=utc_now())
-    for name in ("tokens", "admin.token"):
+    make(secrets, {f"lastgood-{number}": ["lastgood"] for number in range(7)}, now=utc_now())
+    for name in ("tokens", "admin.token", "write.token"):
         (secrets / name).write_text("")
     return copied
 
@@ -75,7 +78,7 @@ def test_a_secured_node_finds_its_files(folder: Path) -> None:
     pod = objects["StatefulSet/lastgood"]["spec"]["template"]["spec"]
     (mount,) = (one["mountPath"] for one in pod["containers"][0]["volumeMounts"] if one["name"] == "secrets")
     there = {f"{mount}/{name}" for name in objects["Secret/lastgood"]["data"]}
-    given = environment_of(objects["StatefulSet/lastgood"]["spec"], "lastgood-2", "games")
+    given = environment_of(objects["StatefulSet/lastgood"]["spec"], "lastgood-6", "games")  # it has grown
     named = {value for value in given.values() if value.startswith(f"{mount}/")}
     named |= set(re.findall(rf"{mount}/[\w.-]+", objects["ConfigMap/lastgood"]["data"]["node.toml"]))
     assert len(named) == 5 and named <= there
@@ -117,6 +120,40 @@ def test_a_platform_that_gives_the_user_meets_no_fixed_one(name: str, folder: Pa
     (own / "kustomization.yaml").write_text(yaml.safe_dump(listed))
     pod = build("own", tmp_path)["StatefulSet/lastgood"]["spec"]["template"]["spec"]
     assert pod["securityContext"].keys() == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
+
+
+@pytest.mark.parametrize("name", ["three", "secured"])
+def test_the_backup_is_a_client_that_may_reach_a_bucket(name: str, folder: Path, tmp_path: Path) -> None:
+    shutil.copytree(folder, tmp_path / "kubernetes")
+    (tmp_path / "own").mkdir()
+    listed = {"resources": [f"../kubernetes/{name}", "../kubernetes/backup"], "components": ["../kubernetes/openshift"]}
+    (tmp_path / "own/kustomization.yaml").write_text(yaml.safe_dump(listed))
+    objects = build("own", tmp_path)
+    pod = objects["CronJob/lastgood-backup"]["spec"]["jobTemplate"]["spec"]["template"]
+    nodes = objects["NetworkPolicy/lastgood"]["spec"]["podSelector"]["matchLabels"]
+    labels = pod["metadata"]["labels"]
+    assert labels["lastgood-client"] == "true" and not nodes.items() <= labels.items()
+    assert "runAsUser" not in pod["spec"]["securityContext"]
+    settings = objects["ConfigMap/lastgood-client"]["data"]
+    assert settings["LASTGOOD_ENDPOINTS"].startswith("https:") == (name == "secured")
+    if name == "secured":
+        given = {item["key"] for item in pod["spec"]["volumes"][0]["secret"]["items"]}
+        needed = {Path(settings[f"LASTGOOD_{what}"]).name for what in ("CACERT", "TOKEN_FILE")}
+        assert needed == given <= objects["Secret/lastgood"]["data"].keys()
+
+
+def test_certificates_follow_the_namespace_and_the_authority_stays(tmp_path: Path) -> None:
+    script = shutil.copy(FOLDER / "secured/prepare.sh", tmp_path)
+    secrets = tmp_path / "secrets"
+    make(secrets, {"lastgood-0": ["lastgood.before.svc"]}, now=utc_now())
+    (secrets / "tokens").write_text("as they were")
+    authority = (secrets / "ca.pem").read_bytes()
+    told = {"NAMESPACE": "games", "LASTGOOD": str(Path(sys.executable).with_name("lastgood"))}
+    subprocess.run([script], env=os.environ | told, check=True, capture_output=True)
+    assert ((secrets / "ca.pem").read_bytes(), (secrets / "tokens").read_text()) == (authority, "as they were")
+    for node in ("lastgood-0", "lastgood-6"):
+        hosts = hosts_of(x509.load_pem_x509_certificate((secrets / f"{node}.pem").read_bytes()), node)
+        assert "lastgood.games.svc" in hosts and "lastgood.before.svc" not in hosts
 
 
 def scanned(finished: datetime, severities: list[str]) -> dict[str, Any]:
