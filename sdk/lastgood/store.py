@@ -211,6 +211,7 @@ class Store:
                 chance=self._chance,
                 trust=self._trust,
                 allegiance=allegiance,
+                watching=self._stream.watching,
             )
             own(self)
         return self

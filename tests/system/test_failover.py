@@ -1,6 +1,6 @@
 """Clients and followers go on as soon as another node leads, and stay with a leader that is only slow.
 
-All other ways out take a minute here, longer than the calls' deadlines, so no test has to measure a time.
+All other ways out take a minute or more here, longer than the tests wait, so no test has to measure a time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from lastgood_server.chaos.network.proxied import Fabric
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
-PATIENT = lastgood.Timing(timeout_s=120, heartbeat_s=120, connect_s=120, stall_s=120, unreachable_s=120)
+PATIENT = lastgood.Timing(timeout_s=600, heartbeat_s=120, connect_s=120, stall_s=120, unreachable_s=120)
 SETTINGS = {"election_ms_max": 1500, "leader_fallback_ms": 60_000, "request_timeout_ms": 60_000}
 SOON_S = 30
 names = (f"room-{number}" for number in itertools.count())
@@ -53,9 +53,10 @@ async def test_calls_leave_a_silent_leader_and_are_applied_once(net, frozen):
         await asyncio.gather(room.write(0, b"x"), same_room.write(0, b"x"))
         (cluster.pause if frozen else fabric.isolate)(leader)
         async with asyncio.timeout(SOON_S), lastgood.connect(urls, timing=PATIENT) as newcomer:
-            *done, _ = await asyncio.gather(room.write(0, b"y"), same_room.write(0, b"y"), newcomer.space(room.name))
-        assert sorted(one.lvc for one in done) == [3, 4]
-        assert (await room.info()).lvc == 4
+            writes = room.write(0, b"y"), same_room.write(0, b"y"), room.write(0, bytes(5 << 20))  # the last by HTTP
+            *done, _ = await asyncio.gather(*writes, newcomer.space(room.name))
+        assert sorted(one.lvc for one in done) == [3, 4, 5]
+        assert (await room.info()).lvc == 5
 
 
 async def test_a_slow_leader_is_not_left(net):

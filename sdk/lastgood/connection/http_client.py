@@ -10,7 +10,7 @@ import re
 import socket
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
@@ -19,6 +19,7 @@ import msgspec
 from aiohttp.abc import AbstractStreamWriter
 
 from lastgood.connection.endpoints import Allegiance, Endpoints, Trust, why_not
+from lastgood.connection.lookout import LATE_S
 from lastgood.connection.stream import Timing
 from lastgood.connection.tracing import onward
 from lastgood.errors import LastgoodError, NoAnswer, NoLeader, ProtocolError, Unavailable, UnknownOutcome, from_problem
@@ -92,12 +93,22 @@ class _Attempt:
         self._now = asyncio.get_running_loop().time
         self._patience_s = patience_s
         self._deadline = deadline
+        self._moved_at = self._now()
         self._silence = asyncio.timeout_at(self._until())
 
     def _until(self) -> float:
-        return min(self._deadline, self._now() + self._patience_s)
+        return min(self._deadline, self._moved_at + self._patience_s)
+
+    def hurry(self) -> None:
+        """Goes on only while there is progress, because the node may be a leader that was replaced."""
+        self._patience_s = min(self._patience_s, LATE_S)
+        self._set_timer()
 
     def _moved(self) -> None:
+        self._moved_at = self._now()
+        self._set_timer()
+
+    def _set_timer(self) -> None:
         with suppress(RuntimeError):  # the attempt has ended, and the sender of the body does not know yet
             self._silence.reschedule(self._until())
 
@@ -124,6 +135,26 @@ class _Attempt:
             raise
 
 
+class _Course:
+    """Chooses the node for each attempt of one request: the current one, unless another has told of a new leader."""
+
+    def __init__(self, endpoints: Endpoints) -> None:
+        self._endpoints = endpoints
+        self._attempt: _Attempt | None = None
+        self._url = self._told = ""
+
+    def begin(self, attempt: _Attempt) -> str:
+        if self._told:
+            self._endpoints.prefer(self._told)
+        self._attempt, self._url, self._told = attempt, self._endpoints.current, ""
+        return self._url
+
+    def turn_to(self, url: str) -> None:
+        self._told = url
+        if self._attempt is not None and url != self._url:
+            self._attempt.hurry()
+
+
 class HttpClient:
     """Sends requests, and tries the next endpoint on failure. A change must have an `Idempotency-Key`, so that
     retries are safe."""
@@ -137,7 +168,10 @@ class HttpClient:
         chance: random.Random,
         trust: Trust,
         allegiance: Allegiance,
+        watching: Callable[[Callable[[str], None]], AbstractContextManager[None]] = lambda tell: nullcontext(),
     ) -> None:
+        """`watching`: see `Stream.watching`."""
+        self._watching = watching
         self._endpoints = endpoints
         self._http = http
         self._trust = trust
@@ -181,12 +215,14 @@ class HttpClient:
             raise Unavailable(f"{_AT_ONCE} others were under way until the deadline") from None
         try:
             headers = {**(headers or {}), **onward()}
-            return await self._try(method, path, body, changing, deadline, params=params, headers=headers)
+            course = _Course(self._endpoints)
+            with self._watching(course.turn_to):
+                return await self._try(method, path, body, changing, deadline, course, params=params, headers=headers)
         finally:
             self._places.release()
 
     async def _try(
-        self, method: str, path: str, body: bytes | None, changing: bool, deadline: float, **rest: Any
+        self, method: str, path: str, body: bytes | None, changing: bool, deadline: float, course: _Course, **rest: Any
     ) -> Reply:
         loop = asyncio.get_running_loop()
         started, cluster = loop.time(), self._allegiance.told
@@ -194,9 +230,9 @@ class HttpClient:
         led_at = started  # last time that the answer was not "no leader is known"
         last: LastgoodError = Unavailable("no endpoint was tried")
         while True:
-            url = self._endpoints.current
             patience_s = self._patience_s(attempts, deadline - loop.time())
             attempt = _Attempt(patience_s, deadline)
+            url = course.begin(attempt)
             try:
                 # Connecting gets less than `patience_s`, so a timeout of `patience_s` implies a connection.
                 connecting = aiohttp.ClientTimeout(total=None, sock_connect=min(self._timing.connect_s, patience_s / 2))

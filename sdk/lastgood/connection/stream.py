@@ -11,8 +11,8 @@ import asyncio
 import contextvars
 import random
 import socket
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -190,6 +190,8 @@ class Stream:
         self._changer: asyncio.Task[None] | None = None  # task that looks for another link
         self._lookout = Lookout(http, trust, timing.connect_s, self._heed)
         self._heeding = asyncio.Lock()
+        self._beside: dict[Callable[[str], None], float] = {}  # see `watching`, with the time when each began
+        self._told_term, self._untold = 0, ""  # the newest leader's term, and a URL that none of these has got yet
         self._context = contextvars.copy_context()  # not the context of the caller that happens to wake it
         own(self)
 
@@ -552,14 +554,37 @@ class Stream:
         if self._link is not None and self._used:
             self._ask_leader()
         self._used = False
-        if self._calls.any_began_before(now - LATE_S):
+        if self._is_late():
             self._look_out()
         if self._calls.queue:
             self._wake()
-        if self._calls.busy and self._ticker is None:  # asking for the leader may have set it
+        if (self._calls.busy or self._beside) and self._ticker is None:  # asking for the leader may have set it
             self._ticker = self._loop.call_later(self._timing.tick_s, self._tick)
 
     # ------------------------------------------------------------ the leader is another one
+
+    @contextmanager
+    def watching(self, tell: Callable[[str], None]) -> Iterator[None]:
+        """Counts the block as a call that goes by HTTP. `tell` gets the URL of a node that knows a new leader."""
+        self._beside[tell] = self._now()
+        self._tell_beside()
+        if self._link is not None and not self._closed:
+            self._ask_leader()  # the link's term may be old
+            self._ticker = self._ticker or self._loop.call_later(self._timing.tick_s, self._tick)
+        try:
+            yield
+        finally:
+            del self._beside[tell]
+
+    def _tell_beside(self) -> None:
+        if self._untold and self._beside:
+            url, self._untold = self._untold, ""
+            for tell in self._beside:
+                tell(url)
+
+    def _is_late(self) -> bool:
+        moment = self._now() - LATE_S
+        return self._calls.any_began_before(moment) or any(began < moment for began in self._beside.values())
 
     def _look_out(self) -> None:
         """Asks for a leader that the links' nodes don't know. A sole endpoint may be a balancer before all nodes."""
@@ -576,8 +601,11 @@ class Stream:
             for link in self._links.values():
                 if link.node in (seen.leader, seen.told_by):
                     link.term = max(link.term, seen.term)
-            if self._closed or not self._calls.any_began_before(self._now() - LATE_S):
+            if self._closed or not self._is_late():
                 return
+            if seen.term > self._told_term:
+                self._told_term, self._untold = seen.term, seen.url
+                self._tell_beside()
             behind = [link for link in self._links.values() if link.node and link.term < seen.term]
             if self._link is None or self._link in behind:
                 if await self._connect(seen.url) is not None:

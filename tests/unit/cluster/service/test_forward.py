@@ -105,6 +105,20 @@ async def test_what_the_old_leader_was_sent_it_may_still_answer(leader: Any) -> 
     assert forwarder._retired == {} or all(link.closed for link in forwarder._retired)
 
 
+@pytest.mark.parametrize(("heard", "status"), [(True, 200), (False, 504)])
+async def test_a_former_leader_is_waited_for_only_while_it_is_heard(leader: Any, heard: bool, status: int) -> None:
+    forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=20)
+    leader.held = asyncio.Event()
+    asked = asyncio.ensure_future(ask(forwarder, 10))
+    while not leader.seen:
+        await asyncio.sleep(0.001)
+    forwarder.follow("n3", lambda node: heard)
+    await asyncio.sleep(2 * forward.LAST_WORDS_S)
+    leader.held.set()
+    assert (await asked).status == status
+    await forwarder.close()
+
+
 async def test_bytes_on_their_way_are_bounded(leader: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward, "OPEN_BYTES_MAX", 1000)
     forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=20)
