@@ -60,6 +60,17 @@ def test_a_restart_is_safe_only_if_those_who_stay_reach_each_other(tmp_path: Pat
         user.run("safe-to-restart", "n1", "--wait", 60)
 
 
+def test_a_node_behind_a_stale_name_dials_the_others(started, tmp_path: Path, nowhere: str) -> None:
+    def peers_of(node_id: str, nodes) -> list[Peer]:
+        return [Peer(one.id, nowhere if one.id == "n2" != node_id else one.raft, one.bulk, one.http) for one in nodes]
+
+    cluster = started(peers_of=peers_of)
+    user = User(cluster, tmp_path)
+    user.run("safe-to-restart", "n1", "--wait", 60)
+    cluster.stop(["n1"])
+    user.run("space", "create", "room")
+
+
 def test_a_leader_with_a_wrong_url_gets_requests_and_can_be_corrected(started, tmp_path: Path, nowhere: str) -> None:
     cluster = started(nodes=1)
     user, first = User(cluster, tmp_path), cluster.endpoints[0]
