@@ -53,6 +53,7 @@ PYTHON: Final = {
     r"win_\w+_finalize aggr_exception_in_finalize": "what fails in `finalize` is an error of the statement",
     r"TransactionTests\.test_(locking|raise_timeout)": "of two connections of one thread, the first to commit counts",
     r"modifying_progress": "a copy is of one moment",
+    r"test_trace_expanded_sql": "inside `with db:` the transaction begins before a change of the schema",
     r"optimized_unicode": "gone since Python 3.12",
 }
 
