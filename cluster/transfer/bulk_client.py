@@ -17,7 +17,7 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
 from lastgood_server.cluster.transfer.local_pages import FrozenLocal
-from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
+from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, Manifest, chunk_digest, decode_manifest
 from lastgood_server.cluster.transfer.receiver import FetchRequest, PeerState, Receiver, Work
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.store import TransferStore
@@ -106,7 +106,7 @@ class FrameReader:
     def _control(self, header: Header) -> None:
         said = frames.decode_control(header.kind, self._wire.receive_body(header))
         if isinstance(said, frames.Welcome):
-            self._client.on(Receiver.welcomed, said.pages_bytes)
+            self._client.welcomed(said)
         elif isinstance(said, frames.RefusedBody):
             self._client.on(Receiver.refused, said.code, said.detail)
 
@@ -179,17 +179,18 @@ class BulkClient:
         transfer: str,
         peers: Callable[[], Sequence[PeerAddress]],
         store: TransferStore,
-        freeze_local: Callable[[], FrozenLocal],
+        local: FrozenLocal,
         registry: TransferRegistry,
         link: TransferContext,
         check_needed: Callable[[], None] = lambda: None,
     ) -> None:
-        """`peers()`: in the order in which to try them. `freeze_local`: returns this node's own data; called in a
-        worker thread. `check_needed` raises Needless, which ends the transfer."""
+        """`peers()`: in the order in which to try them. `local`: this node's own data. `check_needed` raises
+        Needless, which ends the transfer."""
         self._check_needed = check_needed
         self._settings = link.settings
         self._store = store
-        self._freeze_local = freeze_local
+        self._local = local
+        self._takes_spaces = False  # the present peer leaves out spaces that this node has
         self._registry = registry
         self._bucket = link.bucket
         self._now = link.now
@@ -262,6 +263,8 @@ class BulkClient:
     def close(self) -> None:
         """Makes `run` end soon. Any thread."""
         self.closed.set()
+        if (wire := self._wire) is not None:
+            wire.close()  # before the lock, whose holder may be sending
         with self._changed:
             if self._wire is not None:
                 self._wire.close()
@@ -279,8 +282,14 @@ class BulkClient:
         self._say(frames.encode_control(FrameKind.HELLO, self._hello))
 
     def ask_manifest(self, index_min: int, have: bytes) -> None:
+        """Requests a manifest. The list of this node's spaces is sent only for a new one: a peer that no longer has
+        the manifest `have` says so first."""
         self.tracked.update(peer=self.core.link.peer)
-        self._say(frames.encode_control(FrameKind.GET_MANIFEST, frames.GetManifest(index_min, have)))
+        spaces = self._local.offered if self._takes_spaces else b""
+        for at in range(0, 0 if have else len(spaces), frames.SPACES_FRAME_BYTES):
+            self._say(frames.encode_frame(FrameKind.HAVE_SPACES, 0, spaces[at : at + frames.SPACES_FRAME_BYTES]))
+        asked = frames.GetManifest(index_min, have, spaces and chunk_digest(spaces))
+        self._say(frames.encode_control(FrameKind.GET_MANIFEST, asked))
 
     def ask(self, request: int, ask: FetchRequest, codec: PageCodec) -> None:
         """Sends a request. `codec`: compression of the requested pages."""
@@ -426,6 +435,10 @@ class BulkClient:
     def _verified_bytes(self) -> int:
         return sum(link.verified_bytes for link in self.core.links.values())
 
+    def welcomed(self, welcome: frames.Welcome) -> None:
+        self._takes_spaces = welcome.takes_spaces
+        self.on(Receiver.welcomed, welcome.pages_bytes)
+
     def peer_works(self, nbytes: int) -> None:
         """Notes that the peer prepares its manifest, or has sent `nbytes` of it."""
         self._bucket.spend(nbytes)
@@ -526,7 +539,7 @@ class BulkClient:
 
     def _compare(self, round_: int, manifest: Manifest) -> None:
         self._report()
-        self.on(Receiver.compared, round_, self._store.compare(manifest, self._freeze_local()))
+        self.on(Receiver.compared, round_, self._store.compare(manifest, self._local))
         self._report()
 
     def _plan(self, round_: int) -> None:

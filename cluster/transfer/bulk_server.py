@@ -9,7 +9,7 @@ import ssl
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -18,7 +18,7 @@ from lastgood_server.cluster.threads import REAL_THREADS, Threads, done_elsewher
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import Damaged, FrameKind, Header, PageCodec
 from lastgood_server.cluster.transfer.local_pages import NO_SLOT
-from lastgood_server.cluster.transfer.manifest import UNDO, Manifest, encode_leaf, encode_manifest
+from lastgood_server.cluster.transfer.manifest import UNDO, Manifest, chunk_digest, encode_leaf, encode_manifest
 from lastgood_server.cluster.transfer.pins import PinnedTransfer, Pins
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource, Unavailable
@@ -134,6 +134,7 @@ class ServingSession:
         self._hello: frames.TransferHello | None = None
         self.kept: PinnedTransfer | None = None  # None before the receiver has asked for a manifest
         self._open = True
+        self._spaces = bytearray()  # digests of the receiver's spaces, until it asks for a manifest
         self._stops_for = ""  # why the receiver can't go on, as it has told
         self._counted = 0  # sent bytes that are counted in the metrics
 
@@ -169,7 +170,7 @@ class ServingSession:
             self._wire.send(frames.encode_control(FrameKind.REFUSED, refusal))
             raise Damaged(refusal.detail)
         self._hello = hello
-        welcome = frames.Welcome(server.node, tuple(frames.CODEC_NAMES), frames.PAGES_BYTES_MAX)
+        welcome = frames.Welcome(server.node, tuple(frames.CODEC_NAMES), frames.PAGES_BYTES_MAX, takes_spaces=True)
         self._wire.send(frames.encode_control(FrameKind.WELCOME, welcome))
         server.greeted(self._wire)
 
@@ -209,6 +210,12 @@ class ServingSession:
         pages: list[bytes | None] = self._while_waiting(header.request, find, name="bulk-find")
         self._wire.send(frames.encode_frame(FrameKind.FOUND_PAGES, header.request, frames.encode_found(pages)))
 
+    def _note_spaces(self, header: Header, digests: bytes) -> None:
+        if len(self._spaces) + len(digests) > frames.SPACES_BYTES_MAX:
+            raise Damaged(f"more than {frames.SPACES_BYTES_MAX} bytes of digests of spaces")
+        self._spaces += digests
+        self._wire.send(frames.encode_wait(header.request, len(self._spaces)))
+
     def _choose(self, header: Header, asked: frames.GetManifest) -> None:
         checkpoint = self._pin(header.request, asked)
         if checkpoint is not None:
@@ -225,16 +232,26 @@ class ServingSession:
         hello, pins = self._hello, self._server.pins
         if hello is None:
             raise Damaged("request before a hello")
+        spaces, self._spaces = bytes(self._spaces), bytearray()
+        checkpoint = pins.known_to(asked)
+        if checkpoint is None and asked.without != (spaces and chunk_digest(spaces)):
+            self._refuse("gone", "a new manifest needs the list of the receiver's spaces")
+            return None
         try:
-            choose = partial(pins.choose, hello.node, asked)
-            checkpoint: PinnedCheckpoint = self._while_waiting(request, choose, name="bulk-choose")
+            choose = partial(pins.choose, hello.node, asked.index_min, spaces)
+            checkpoint = checkpoint or cast(
+                "PinnedCheckpoint", self._while_waiting(request, choose, name="bulk-choose")
+            )
         except Unavailable as error:
-            self._wire.send(frames.encode_control(FrameKind.REFUSED, frames.RefusedBody("not_yet", str(error))))
+            self._refuse("not_yet", str(error))
             return None
         self.kept = pins.keep(hello, self._wire, checkpoint, asked.have != b"")
         if not checkpoint.pages.prepared:  # during the transfer of leaves
             self._server.threads.spawn(checkpoint.pages.prepare, name="bulk-index")
         return checkpoint
+
+    def _refuse(self, code: str, detail: str) -> None:
+        self._wire.send(frames.encode_control(FrameKind.REFUSED, frames.RefusedBody(code, detail)))
 
     def _send_manifest(self, request: int, manifest: Manifest, *, unchanged: bool) -> None:
         if unchanged:
@@ -357,9 +374,11 @@ _DECODE: Final[Mapping[FrameKind, Callable[[bytes], Any]]] = {
     FrameKind.GET_CHUNKS: frames.decode_chunk_asks,
     FrameKind.GET_REFS: frames.decode_chunk_asks,
     FrameKind.FIND_PAGES: frames.decode_wants,
+    FrameKind.HAVE_SPACES: bytes,
 }
 _ANSWERS: Final[dict[FrameKind, Callable[[ServingSession, Header, Any], None]]] = {
     FrameKind.HELLO: ServingSession._greet,
+    FrameKind.HAVE_SPACES: ServingSession._note_spaces,
     FrameKind.GET_MANIFEST: ServingSession._choose,
     FrameKind.GET_HOLDINGS: ServingSession._choose_pages,
     FrameKind.GET_LEAVES: ServingSession._send_leaves,

@@ -162,12 +162,14 @@ class Fetcher:
         if not self._active and self._store.exists:
             self._store.discard()
 
-    def freeze_local(self) -> FrozenLocal:
-        """Freezes this node's own data, for comparison with the manifest. Worker thread."""
+    def freeze_local(self, *, trusted: bool = True) -> FrozenLocal:
+        """Freezes this node's own data, for comparison with the manifest. Worker thread. `trusted`: unchanged spaces
+        may stay as they are, if the state is valid."""
         while True:
             frozen = self._on_loop(self._freeze_some)
             if frozen is not None:
-                return FrozenLocal(frozen, self._checkpointer.storage.undo, self._on_loop, self._threads)
+                undo, offers = self._checkpointer.storage.undo, trusted and not self._is_invalid()
+                return FrozenLocal(frozen, undo, self._on_loop, self._threads, offers=offers)
             if self._machine.busy:
                 self._pause(BUSY_RETRY_S)
 
@@ -220,6 +222,7 @@ class Fetcher:
         """Returns the transfer's row. It is made before the progress file, for which there may be no room."""
         if self.tracked is None:
             self.tracked = list_incoming(self._registry, self._link, self._store.transfer or self._new_id())
+            self.tracked.doing = "this node looks at its own state"
         return self.tracked
 
     def _end(self, state: str, reason: str | None = None) -> None:
@@ -280,7 +283,7 @@ class Fetcher:
             transfer=name,
             peers=peers,
             store=store,
-            freeze_local=self.freeze_local,
+            local=self.freeze_local(trusted=not avoid),
             registry=self._registry,
             link=self._link,
             check_needed=partial(self._check_needed, want),
@@ -407,7 +410,8 @@ class Fetcher:
             return positions
 
         try:
-            frozen = build_frozen(wire, leaves.__getitem__, stream.take, append, partial(self._pack, wire.meta))
+            local = None if self._is_invalid() else store.local.frozen
+            frozen = build_frozen(wire, leaves.__getitem__, stream.take, append, partial(self._pack, wire.meta), local)
         except (msgspec.MsgspecError, ValueError, LookupError) as error:
             raise Damaged(f"a state whose digests hold and that does not fit together: {error}") from error
         if not stream.at_end:

@@ -33,6 +33,8 @@ FRAME_BYTES: Final = 256 * 1024  # page bytes that every sender can answer in on
 # … and that this sender can; WELCOME says so. Nearly a MiB would fill the window, and a single connection would stand
 # still while its answer is verified.
 PAGES_BYTES_MAX: Final = 512 * 1024
+SPACES_FRAME_BYTES: Final = 64 * 1024  # of HAVE_SPACES; each frame is answered, so that a slow link is not silent
+SPACES_BYTES_MAX: Final = 64 << 20  # of all these frames: four million spaces
 BODY_BYTES_MAX: Final = 1024 * 1024  # for any frame; a header with more is damaged
 LEAF_ASK: Final = np.dtype([("leaf", "<u4"), ("since", "<u8")])
 # Request for a page that a node has lost: its digest, and where its bytes were last seen (uid 0 = unknown).
@@ -64,6 +66,7 @@ class FrameKind(enum.IntEnum):
     PAGES = 22
     GET_REFS = 23  # chunks of undo records, with digests in place of whole pages
     REFS = 24
+    HAVE_SPACES = 25  # digests of small spaces that the receiver has, before GET_MANIFEST; answered by WAIT
 
 
 class PageCodec(enum.IntEnum):
@@ -95,19 +98,21 @@ class TransferHello(msgspec.Struct, frozen=True):
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     """First answer of the sender. `codecs`: compression that it supports; older senders, which don't tell, have these
-    two. `pages_bytes`: most page bytes that it answers in one frame."""
+    two. `pages_bytes`: most page bytes that it answers in one frame. `takes_spaces`: it understands HAVE_SPACES."""
 
     node: str
     codecs: tuple[str, ...] = ("raw", "lz4")
     pages_bytes: int = FRAME_BYTES
+    takes_spaces: bool = False
 
 
-class GetManifest(msgspec.Struct, frozen=True):
+class GetManifest(msgspec.Struct, frozen=True, omit_defaults=True):
     """Request for a checkpoint: the one with digest `have` if the sender still has it, else its newest from `index_min`
-    on."""
+    on. `without`: digest of the list of spaces that the receiver has, which the checkpoint only needs to name."""
 
     index_min: int
     have: bytes
+    without: bytes = b""
 
 
 class GetHoldings(msgspec.Struct, frozen=True):

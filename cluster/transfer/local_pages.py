@@ -11,10 +11,13 @@ import numpy as np
 
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
+from lastgood_server.cluster.transfer.frames import SPACES_BYTES_MAX
 from lastgood_server.cluster.transfer.manifest import (
     LeafEntries,
+    Manifest,
     chunk_digest,
     entries_of,
+    leaf_row,
 )
 from lastgood_server.cluster.transfer.undo_chunks import (
     Place,
@@ -26,13 +29,14 @@ from lastgood_server.cluster.transfer.undo_chunks import (
 )
 from lastgood_server.cluster.transfer.wire import OnLoop
 from lastgood_server.node.pages.digest import page_digest
-from lastgood_server.node.pages.heap import HASHED, U8, U32, Heap, RottenSlot, distinct, readable, runs_of
-from lastgood_server.node.pages.page_table import Leaf
+from lastgood_server.node.pages.heap import HASHED, U8, U32, Heap, distinct, readable, runs_of
+from lastgood_server.node.pages.page_table import Leaf, Small
 from lastgood_server.node.state.image import (
     FrozenState,
+    SpaceImage,
 )
-from lastgood_server.node.state.packed import Borrowed
-from lastgood_server.node.state.roots import hash_leaf
+from lastgood_server.node.state.packed import Packed, packed_digest, stored_images
+from lastgood_server.node.undo.window import Entry
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.undo_log import UndoLog
 
@@ -143,7 +147,9 @@ class PinnedPages:
         with self._lock:
             table = self._tables.get(heap.page_size)
             if table is None:
-                slots = distinct(np.concatenate([leaf.slots for leaf in self._leaves if leaf.heap is heap]))
+                own = (leaf for leaf in self._leaves if leaf.heap is heap)
+                joined = b"".join([leaf.numbers if isinstance(leaf, Small) else leaf.slots.tobytes() for leaf in own])
+                slots = distinct(np.frombuffer(joined, np.uint32))
                 slots = slots[(slots != NO_SLOT) & (heap.flags[slots] & HASHED != 0)]
                 table = self._tables[heap.page_size] = DigestIndex(heap.digests[slots], slots)
             return table
@@ -153,26 +159,54 @@ class PinnedPages:
 # Data that the receiver already has, as a transfer looks it up: leaves by digest, leaves by place, pages by digest.
 
 log = get_log("cluster.transfer")
+FEW_UNDO_BYTES: Final = 16 << 10  # no more records of a changed small space come again: looking for them takes longer
+LENGTHS: Final = Entry._fields.index("length")
 
 
 class FrozenLocal(PinnedPages):
     """Frozen state of the receiver before the transfer. Nothing in it is written or reused as long as this object
     lives.
 
-    Made in a worker thread, because it hashes all leaves that have no digest yet. Rotten leaves count as missing.
+    Worker threads only: it hashes what has no digest yet. Rotten pages count as missing.
     """
 
-    def __init__(self, frozen: FrozenState, undo: UndoLog, on_loop: OnLoop, threads: Threads) -> None:
-        leaves = readable_leaves(frozen)
-        super().__init__(frozen.meta.applied_index, leaves, threads)
-        self._frozen = frozen
+    def __init__(self, frozen: FrozenState, undo: UndoLog, on_loop: OnLoop, threads: Threads, *, offers: bool) -> None:
+        """`offers`: its packed spaces may become part of the new state as they are."""
+        self._found: list[Leaf] = []
+        super().__init__(frozen.meta.applied_index, self._found, threads)
+        self.frozen = frozen
         self._read_pieces = partial(read_pieces, undo, on_loop)
         self._read_parts = partial(read_parts, undo, on_loop)
-        self._undo: dict[bytes, Place] | None = None  # chunk digest -> its place; None before the first `has_undo`
+        images = stored_images(frozen.spaces)
+        offered = {uid: image for uid, image in images.items() if offers and isinstance(image, Packed)}
+        self.offered = b"".join(map(packed_digest, offered.values()))[:SPACES_BYTES_MAX]  # for HAVE_SPACES
+        self._closed = set(offered)  # spaces that are looked into only if a manifest has leaves of them
+        self._unopened = [uid for uid in images if uid not in offered]
+        self._opened: dict[int, SpaceImage] = {}
+        self._undo_unread: list[int] = []  # opened spaces whose undo records are not in `_undo` yet
+        self._undo: dict[bytes, Place] = {}  # chunk digest -> its place
         self._undo_pages: dict[bytes, tuple[bytes, int]] = {}  # page digest -> its chunk's digest, offset in it
         self._last_read: tuple[bytes, bytes] = (b"", b"")  # chunk and its bytes
-        self._readable = {id(leaf) for leaf in leaves}
-        self._by_content = {hash_leaf(leaf.heap, leaf) + entries_of(leaf).meta_digest(): leaf for leaf in leaves}
+        self._by_content: dict[bytes, Leaf] = {}
+
+    def open_for(self, manifest: Manifest) -> None:
+        """Makes the data findable that may be of use for `manifest`. Spaces that have not changed are left closed."""
+        changed = self._closed.intersection(manifest.leaves["uid"].tolist())
+        self._closed -= changed
+        uids, self._unopened = [*self._unopened, *sorted(changed)], []
+        seen: set[int] = set()
+        for uid in uids:
+            image = self._opened[uid] = self.frozen.spaces[uid]
+            if uid not in changed or sum(memoryview(image.window.columns[LENGTHS]).cast("I")) > FEW_UNDO_BYTES:
+                self._undo_unread.append(uid)
+            for leaf in _leaves_of(image):
+                if id(leaf) not in seen:
+                    seen.add(id(leaf))
+                    self._found.append(leaf)
+                    self._by_content[leaf_row(leaf, uid, 0)[1]] = leaf
+                    self.heaps[leaf.heap.page_size] = leaf.heap
+        if uids:
+            self._tables.clear()
 
     def leaf(self, digest: bytes, meta: bytes) -> Leaf | None:
         """Leaf with these digests; None if this node lacks it."""
@@ -181,19 +215,19 @@ class FrozenLocal(PinnedPages):
     def older_leaf(self, uid: int, leaf_no: int) -> tuple[int, LeafEntries] | None:
         """Returns the present entries of a space's leaf, and the LVC that they are of, so that only newer entries have
         to be requested. None if this node lacks that leaf."""
-        image = self._frozen.spaces.get(uid)
+        image = self._opened.get(uid)
         leaf = image.leaves.get(leaf_no) if image is not None else None
-        if image is None or leaf is None or not (id(leaf) in self._readable or isinstance(leaf, Borrowed)):
+        if image is None or leaf is None:
             return None
         return image.meta.lvc, entries_of(leaf)
 
     def has_undo(self, digest: bytes) -> bool:
-        """True if this node has the chunk of undo records with that digest. The first call reads and hashes all
-        records."""
-        if self._undo is None:
-            self._undo = {}
+        """True if this node has the chunk of undo records with that digest. The first call after `open_for` reads
+        and hashes the records of the opened spaces."""
+        if self._undo_unread:
+            uids, self._undo_unread = self._undo_unread, []
             try:
-                for chunk in undo_chunks(self._frozen, self._frozen.spaces, self._read_pieces):
+                for chunk in undo_chunks(self.frozen, uids, self._read_pieces):
                     self._add_undo(chunk)
             except Corrupt as error:
                 log.warning("transfer.undo_unreadable", reason=str(error))
@@ -201,15 +235,14 @@ class FrozenLocal(PinnedPages):
 
     def _add_undo(self, chunk: UndoChunk) -> None:
         digest = chunk_digest(chunk.raw)
-        if self._undo is not None:
-            self._undo[digest] = chunk.place
+        self._undo[digest] = chunk.place
         raw, size = memoryview(chunk.raw), chunk.page_size
         for at in chunk.pages:
             self._undo_pages[page_digest(raw[at : at + size])] = digest, at
 
     def undo(self, digests: Sequence[bytes]) -> list[bytes]:
         """Reads chunks of this node's undo records. The caller has to check each by its digest."""
-        return read_chunks(self._frozen, self._read_parts, [(self._undo or {})[digest] for digest in digests])
+        return read_chunks(self.frozen, self._read_parts, [self._undo[digest] for digest in digests])
 
     def undo_page(self, digest: bytes, page_size: int) -> memoryview | None:
         """Returns a page from this node's undo records; None if it is not there. The page is not verified: the
@@ -225,23 +258,6 @@ class FrozenLocal(PinnedPages):
         return memoryview(raw)[at : at + page_size]
 
 
-def readable_leaves(frozen: FrozenState) -> list[Leaf]:
-    """Hashes and returns the distinct leaves of a frozen state, except rotten ones. Worker thread."""
-    found: dict[int, Leaf] = {}
-    for leaf in _leaves_of(frozen):
-        if id(leaf) not in found:
-            try:
-                hash_leaf(leaf.heap, leaf)
-            except RottenSlot:
-                continue
-            found[id(leaf)] = leaf
-    return list(found.values())
-
-
-def _leaves_of(frozen: FrozenState) -> Iterator[Leaf]:
-    for image in frozen.spaces.values():
-        yield from image.leaves.values()
-        for snapshot in image.snapshots:
-            yield from snapshot.leaves.values()
-        for leaves in image.window.retained.values():
-            yield from leaves.values()
+def _leaves_of(image: SpaceImage) -> Iterator[Leaf]:
+    for leaves in (image.leaves, *(snapshot.leaves for snapshot in image.snapshots), *image.window.retained.values()):
+        yield from leaves.values()

@@ -3,6 +3,7 @@ a transfer sends them."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from struct import Struct as Layout
 from typing import Final
 
@@ -11,9 +12,15 @@ import msgspec
 import numpy as np
 
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES, domain, zero_page_digest
-from lastgood_server.node.pages.page_table import MARKS_AT, SLOTS_AT, Leaf
-from lastgood_server.node.state.roots import hash_leaf
+from lastgood_server.node.pages.digest import (
+    DIGEST_BYTES,
+    LEAF_PAGES,
+    absent_digests,
+    domain,
+    leaf_digest,
+)
+from lastgood_server.node.pages.page_table import MARKS_AT, SLOTS_AT, Leaf, Small
+from lastgood_server.node.state.roots import hash_leaf, page_digests_in
 from lastgood_server.wal.checks import invariant
 
 # ------------------------------------------------------------------
@@ -94,6 +101,14 @@ class Manifest(msgspec.Struct, frozen=True, eq=False):
     chunks: np.ndarray
     digest: bytes
 
+    def leaf_rows(self) -> Iterator[tuple[bytes, bytes, int, int, int, int]]:
+        """Yields digest, metadata digest, uid, leaf number, log2 of the page size and pages of each leaf."""
+        return _LEAF_ROW.iter_unpack(self.leaves.tobytes())
+
+    def chunk_rows(self) -> Iterator[tuple[bytes, int, int]]:
+        """Yields digest, size and purpose of each chunk."""
+        return _CHUNK_ROW.iter_unpack(self.chunks.tobytes())
+
 
 def build_manifest(
     *,
@@ -173,13 +188,15 @@ class LeafEntries(msgspec.Struct, frozen=True, eq=False):
     def meta_digest(self) -> bytes:
         """Digest of all columns but the page digests, which the leaf digest covers."""
         versions, marks = self.versions.astype("<u8", copy=False), self.marks.astype("<u4", copy=False)
-        return _meta((np.packbits(self.present).tobytes(), versions.tobytes(), marks.tobytes()))
+        return _meta((np.packbits(self.present).tobytes() + versions.tobytes() + marks.tobytes(),))
 
 
 def page_digests_of(entries: LeafEntries, page_size: int) -> np.ndarray:
     """Page digests of all 256 positions as the leaf digest covers them: an absent page counts as a page of zeros."""
-    zero = np.frombuffer(zero_page_digest(page_size), np.uint8)
-    return np.where(entries.present[:, None], entries.digests, zero)
+    found = np.frombuffer(absent_digests(page_size), np.uint8).reshape(ENTRIES, DIGEST_BYTES).copy()
+    (at,) = entries.present.nonzero()
+    found[at] = entries.digests[at]
+    return found
 
 
 def empty_entries() -> LeafEntries:
@@ -194,7 +211,7 @@ def empty_entries() -> LeafEntries:
 def encode_leaf(leaf_id: int, entries: LeafEntries, *, since: int = 0, compress: bool = True) -> bytes:
     """Packs the entries with a version above `since`; if `since` is 0, all that are not empty."""
     sent = entries.versions > since if since else entries.present | (entries.versions > 0) | (entries.marks > 0)
-    at = np.flatnonzero(sent)
+    (at,) = sent.nonzero()
     columns = b"".join(
         (
             at.astype(np.uint8).tobytes(),
@@ -277,13 +294,31 @@ def entries_of(leaf: Leaf) -> LeafEntries:
     block = leaf.block  # read once: a small leaf builds its block at each access
     slots = np.frombuffer(block, np.uint32, LEAF_PAGES, SLOTS_AT)
     present = slots != 0
-    digests = np.where(present[:, None], leaf.heap.digests.take(slots, 0), np.uint8(0))
+    digests = np.zeros((LEAF_PAGES, DIGEST_BYTES), np.uint8)
+    (at,) = present.nonzero()
+    digests[at] = leaf.heap.digests.take(slots[at], 0)
     versions, marks = np.frombuffer(block, np.uint64, LEAF_PAGES), np.frombuffer(block, np.uint32, LEAF_PAGES, MARKS_AT)
     return LeafEntries(present, versions, marks, digests)
 
 
 def leaf_row(leaf: Leaf, uid: int, leaf_no: int) -> tuple[bytes, bytes]:
     """Returns the manifest row of a frozen leaf, and its digest + metadata digest."""
-    digest, entries = hash_leaf(leaf.heap, leaf), entries_of(leaf)
-    meta, page_shift = entries.meta_digest(), leaf.heap.page_size.bit_length() - 1
-    return _LEAF_ROW.pack(digest, meta, uid, leaf_no, page_shift, np.count_nonzero(entries.present)), digest + meta
+    if isinstance(leaf, Small):
+        digest, meta, pages = _describe_small(leaf)
+    else:
+        digest, entries = hash_leaf(leaf.heap, leaf), entries_of(leaf)
+        meta, pages = entries.meta_digest(), int(np.count_nonzero(entries.present))
+    return _LEAF_ROW.pack(digest, meta, uid, leaf_no, leaf.heap.page_size.bit_length() - 1, pages), digest + meta
+
+
+def _describe_small(leaf: Small) -> tuple[bytes, bytes, int]:
+    """Digest, metadata digest and number of pages of a small leaf. Without NumPy this takes a quarter of the time, and
+    there is such a leaf for each small space."""
+    slots, heap = memoryview(leaf.numbers).cast("I").tolist(), leaf.heap
+    few = len(slots)
+    digest = leaf.digest or leaf_digest(
+        page_digests_in(heap, slots) + absent_digests(heap.page_size)[few * DIGEST_BYTES :]
+    )
+    present = sum(1 << (ENTRIES - 1 - at) for at, slot in enumerate(slots) if slot)
+    versions, marks = leaf.facts[: 8 * few].ljust(8 * ENTRIES, b"\0"), leaf.facts[8 * few :].ljust(4 * ENTRIES, b"\0")
+    return digest, _meta((present.to_bytes(ENTRIES // 8, "big") + versions + marks,)), present.bit_count()

@@ -77,16 +77,18 @@ class Pins:
             served = [kept for kept in self._kept.values() if kept.checkpoint is not None and kept.wires]
             return {*self._choosing, *(kept.tracked.row.peer or "" for kept in served)}
 
-    def choose(self, node: str, asked: GetManifest) -> PinnedCheckpoint:
-        """Returns the checkpoint that the receiver knows, if a transfer still uses it, else the newest. Raises
-        Unavailable."""
+    def known_to(self, asked: GetManifest) -> PinnedCheckpoint | None:
+        """Returns the checkpoint whose manifest the receiver has, if a transfer still uses it."""
         with self._lock:
-            for kept in self._kept.values():
-                if kept.checkpoint is not None and kept.checkpoint.is_known_to(asked):
-                    return kept.checkpoint
+            used = (kept.checkpoint for kept in self._kept.values() if kept.checkpoint is not None)
+            return next((checkpoint for checkpoint in used if checkpoint.is_known_to(asked)), None)
+
+    def choose(self, node: str, index_min: int, spaces: bytes) -> PinnedCheckpoint:
+        """Returns the newest checkpoint for `node`, as `StateSource.choose` does. Raises Unavailable."""
+        with self._lock:
             self._choosing.append(node)
         try:
-            made = self._source.choose(asked.index_min)
+            made = self._source.choose(index_min, spaces)
             self._unclaimed = made, self.now()
             return made
         finally:

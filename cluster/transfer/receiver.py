@@ -228,6 +228,7 @@ class Receiver:
         self._bucket = bucket
         self._window_bytes = window_bytes
         self._requests = 0
+        self._asked_have = False  # the last request for a manifest named a known one
         self._backlog: deque[FetchRequest] = deque()  # still to be sent
         self._absent: list[FetchRequest] = []  # data that the present peer lacks, to be requested from the next one
         self._members = members
@@ -300,7 +301,7 @@ class Receiver:
             self._ask_manifest(known.digest if known else b"")
 
     def _ask_manifest(self, have: bytes) -> None:
-        self.link.state = PeerState.WANTING
+        self.link.state, self._asked_have = PeerState.WANTING, bool(have)
         self._decide(self._client.ask_manifest, self.want.index, have)
 
     def link_lost(self) -> None:
@@ -317,7 +318,7 @@ class Receiver:
 
     def refused(self, code: str, detail: str) -> None:
         """Handles the peer's refusal (frames.RefusedBody)."""
-        if code == "gone" and self.link.serves:
+        if code == "gone" and (self.link.serves or self._asked_have):
             self._requeue()
             self._ask_manifest(b"")
         else:

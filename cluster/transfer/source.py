@@ -47,8 +47,10 @@ from lastgood_server.cluster.transfer.undo_chunks import (
 from lastgood_server.cluster.transfer.wire import OnLoop
 from lastgood_server.node.checkpoint.checkpointer import ContentDigest
 from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.state.image import FrozenState
+from lastgood_server.node.state.packed import Packed, packed_digest, stored_images
 from lastgood_server.node.undo.record import Pieces
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.undo_log import UndoHold, UndoLog
@@ -119,13 +121,17 @@ class PinnedCheckpoint:
         self.chunks = chunks
         self.undo_hold: UndoHold | None = None  # keeps the undo records, until the receivers have them
         self.changes: tuple[int, ...] = ()  # `StateSource.changes` when it was frozen
+        self.without = b""  # digest of the list of spaces that it only names
         self.shared = True  # further receivers may get it
         self.pages = PinnedPages(manifest.index, leaves, threads)
         self._leaves = leaves
 
     def is_known_to(self, asked: GetManifest) -> bool:
         """True if the receiver has its manifest, and can go on with it."""
-        return self.manifest.digest == asked.have and self.manifest.index >= asked.index_min
+        return (self.manifest.digest, self.without) == (
+            asked.have,
+            asked.without,
+        ) and self.manifest.index >= asked.index_min
 
     def entries(self, leaf_id: int) -> LeafEntries:
         return entries_of(self._leaves[leaf_id])
@@ -179,24 +185,26 @@ class StateSource:
         registry = self._machine.registry
         return registry.book.added, registry.events.seq, len(registry.by_uid), len(registry.gone)
 
-    def choose(self, index_min: int) -> PinnedCheckpoint:
-        """Returns a checkpoint of at least `index_min`. Raises Unavailable. Blocks: not for the loop."""
+    def choose(self, index_min: int, spaces: bytes = b"") -> PinnedCheckpoint:
+        """Returns a checkpoint of at least `index_min`. `spaces`: digests of packed spaces that the receiver has; those
+        that are still the same are only named. Raises Unavailable. Blocks: not for the loop."""
+        without = spaces and chunk_digest(spaces)
         with self._lock:
             served = self._served
             self._require_valid(served)
             pinned = served.checkpoint()
-            if pinned is not None and pinned.shared and pinned.manifest.index >= index_min:
+            if pinned and pinned.shared and pinned.without == without and pinned.manifest.index >= index_min:
                 return pinned
             del pinned  # it must not stay while the next one is made
             if (applied := self._machine.applied_index) < max(index_min, 1):
                 raise Unavailable(f"it has applied the log up to {applied}, and {max(index_min, 1)} is needed")
             try:
-                made = self._encode(self._freeze())
+                made = self._encode(self._freeze(), spaces)
             except Corrupt as error:
                 log.warning("transfer.source_failed", reason=str(error))
                 raise Unavailable(f"its undo log is damaged: {error}") from None
             self._require_valid(served)
-            served.checkpoint = weakref.ref(made)
+            made.without, served.checkpoint = without, weakref.ref(made)
             return made
 
     def _require_valid(self, served: _Served) -> None:
@@ -208,11 +216,12 @@ class StateSource:
         holder may wait for the loop."""
         self._served = _Served()
 
-    def _encode(self, taken: _Frozen) -> PinnedCheckpoint:
+    def _encode(self, taken: _Frozen, spaces: bytes) -> PinnedCheckpoint:
         frozen, book = taken.state, LeafBook(self._step)
         chunks = Chunks(partial(read_chunks, frozen, partial(read_parts, self._undo, self._on_loop)))
-        chunks.add_meta(encode_state(frozen, book))
-        for chunk in undo_chunks(frozen, frozen.spaces, self._read_pieces):
+        kept = self._unchanged(frozen, spaces)
+        chunks.add_meta(encode_state(frozen, book, kept))
+        for chunk in undo_chunks(frozen, frozen.spaces.keys() - kept, self._read_pieces):
             chunks.add_undo(chunk)
         manifest = build_manifest(
             index=frozen.meta.applied_index,
@@ -226,6 +235,16 @@ class StateSource:
         made = PinnedCheckpoint(manifest, book.leaves, chunks, self._threads)
         made.undo_hold, made.changes = taken.undo_hold, taken.changes
         return made
+
+    def _unchanged(self, frozen: FrozenState, spaces: bytes) -> set[int]:
+        """Uids of the packed spaces that have one of these digests."""
+        digests = {spaces[at : at + DIGEST_BYTES] for at in range(0, len(spaces), DIGEST_BYTES)}
+        found = set()
+        for uid, image in stored_images(frozen.spaces).items() if digests else ():
+            self._step()
+            if isinstance(image, Packed) and packed_digest(image) in digests:
+                found.add(uid)
+        return found
 
     def _freeze(self) -> _Frozen:
         while True:

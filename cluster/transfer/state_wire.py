@@ -7,7 +7,7 @@ undo records are ordered by space and LVC, and local data (roots, positions in t
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from operator import itemgetter
 from typing import Any, Final
 
@@ -43,7 +43,7 @@ from lastgood_server.node.state.image import (
     StateMeta,
     WindowImage,
 )
-from lastgood_server.node.state.packed import AnyImage, SpaceImages
+from lastgood_server.node.state.packed import AnyImage, Packed, SpaceImages, stored_images, summarize
 from lastgood_server.node.tables.events import EventRecord
 from lastgood_server.node.tables.keys import KvChange
 from lastgood_server.node.tables.rows import RowsImage, Table
@@ -114,11 +114,19 @@ class TablesStateWire(BulkStateWire, array_like=True, frozen=True):
     tables: dict[str, list[tuple[bytes, msgspec.Raw]]] = {}
 
 
+class LeanStateWire(TablesStateWire, array_like=True, frozen=True):
+    """State without the packed spaces that the receiver has unchanged. Sent only to one that has listed its spaces.
+
+    The digest of such a space covers its LVC and the bounds of its undo window, so it has the same undo records too."""
+
+    kept: bytes = b""  # their uids, u64 little-endian, ascending
+
+
 LATER: Final = {table.name: table for table in REPLICATED if table.level >= NAMES}
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_space: Final = msgspec.msgpack.Decoder(SpaceWire).decode
-_decode: Final = msgspec.msgpack.Decoder(TablesStateWire).decode
+_decode: Final = msgspec.msgpack.Decoder(LeanStateWire).decode
 
 
 class LeafBook:
@@ -157,11 +165,13 @@ class LeafBook:
         return known
 
 
-def encode_state(frozen: FrozenState, book: LeafBook) -> bytes:
-    """Packs a whole state without leaves and undo records. Adds its leaves to `book`."""
+def encode_state(frozen: FrozenState, book: LeafBook, kept: Set[int] = frozenset()) -> bytes:
+    """Packs a whole state without leaves and undo records. Adds its leaves to `book`. `kept`: uids of spaces that the
+    receiver has."""
     invariant(frozen.whole, "only a whole state travels", index=frozen.meta.applied_index)
     # Encoded one by one: there may be a million spaces.
-    spaces = [msgspec.Raw(_encode(_encode_space(uid, frozen.spaces[uid], book))) for uid in sorted(frozen.spaces)]
+    sent = sorted(frozen.spaces.keys() - kept)
+    spaces = [msgspec.Raw(_encode(_encode_space(uid, frozen.spaces[uid], book))) for uid in sent]
     rest: dict[str, Any] = {}
     if frozen.meta.raised.needs.level >= KV:
         rest = {"kv": _sorted(frozen, KV_ROW), "kv_log": [row for _, row in _sorted(frozen, KV_LOG)]}
@@ -174,8 +184,10 @@ def encode_state(frozen: FrozenState, book: LeafBook) -> bytes:
             name: [(table.names.encode(key), msgspec.Raw(_encode(row))) for key, row in _sorted(frozen, table)]
             for name, table in LATER.items()
         }
+    if kept:
+        kind, rest["kept"] = LeanStateWire, np.array(sorted(kept), "<u8").tobytes()
     events = _sorted(frozen, EVENT)
-    wire = (kind if "bulk" in rest else KvStateWire if rest else StateWire)(
+    wire = (kind if kept or "bulk" in rest else KvStateWire if rest else StateWire)(
         meta=msgspec.structs.replace(frozen.meta, blob_no=0),
         spaces=spaces,
         snapshot_events=[event for name, event in events if not name & 1],
@@ -208,7 +220,7 @@ def _encode_space(uid: int, image: SpaceImage, book: LeafBook) -> SpaceWire:
 # ---------------------------------------------------------------- decoding
 
 
-def decode_state(raw: bytes) -> TablesStateWire:
+def decode_state(raw: bytes) -> LeanStateWire:
     """Unpacks a state. Raises Damaged: as the digests were right, a version that this one does not know must have
     written it."""
     try:
@@ -224,9 +236,10 @@ Append = Callable[[list[bytes]], list[int]]  # writes blobs to this node's undo 
 class _Blobs:
     """Writes received undo records to this node's undo log, and numbers the blobs that have them."""
 
-    def __init__(self, append: Append) -> None:
-        self.pieces: dict[int, Pieces] = {}
-        self.next_no = 1
+    def __init__(self, append: Append, kept: dict[int, Pieces]) -> None:
+        """`kept`: blobs that are in the undo log already."""
+        self.pieces = kept
+        self.next_no = max(kept, default=0) + 1
         self._append = append
         self._waiting: list[tuple[int, bytes]] = []  # number of a blob, and a piece of it
         self._waiting_bytes = 0
@@ -276,11 +289,29 @@ def unpacked(images: list[SpaceImage]) -> list[AnyImage]:
     return [*images]
 
 
+def _kept(wire: LeanStateWire, local: FrozenState | None) -> tuple[dict[int, AnyImage], dict[int, Pieces]]:
+    """Returns the spaces of `local` that stay as they are, and the blobs that have their undo records."""
+    if not wire.kept:
+        return {}, {}
+    if local is None:
+        raise LookupError("it keeps spaces of a state that is not valid")
+    images = stored_images(local.spaces)
+    spaces = {uid: images[uid] for uid in np.frombuffer(wire.kept, "<u8").tolist()}
+    if not all(isinstance(image, Packed) for image in spaces.values()):
+        raise ValueError("it keeps a space that was not listed")
+    return spaces, {number: local.blobs[number] for number in np.unique(summarize(spaces).blobs).tolist()}
+
+
 def build_frozen(
-    wire: TablesStateWire, leaf_of: Callable[[int], Leaf], take: Take, append: Append, pack: Pack = unpacked
+    wire: LeanStateWire,
+    leaf_of: Callable[[int], Leaf],
+    take: Take,
+    append: Append,
+    pack: Pack = unpacked,
+    local: FrozenState | None = None,
 ) -> FrozenState:
     """Builds a whole state of this node: gets leaves by id, writes undo records to its undo log, and packs spaces with
-    `pack`.
+    `pack`. Takes the spaces that `wire` only names from `local`.
 
     Raises msgspec.MsgspecError, ValueError or LookupError if the parts contradict each other.
     """
@@ -288,8 +319,8 @@ def build_frozen(
     def table(raw: bytes) -> Leaves:
         return {int(leaf_no): leaf_of(int(leaf_id)) for leaf_no, leaf_id in np.frombuffer(raw, TABLE_ROW).tolist()}
 
-    blobs = _Blobs(append)
-    spaces: dict[int, AnyImage] = {}
+    spaces, kept_blobs = _kept(wire, local)
+    blobs = _Blobs(append, kept_blobs)
     made: list[SpaceImage] = []
 
     def pack_made() -> None:
@@ -332,6 +363,6 @@ def build_frozen(
     return FrozenState(
         meta=msgspec.structs.replace(wire.meta, blob_no=blobs.next_no),
         whole=True,
-        spaces=SpaceImages(spaces),
+        spaces=SpaceImages(dict(sorted(spaces.items(), key=itemgetter(0)))),
         tables={table.name: RowsImage(rows) for table, rows in tables.items()},
     )

@@ -278,6 +278,7 @@ def take_slots(on_loop: OnLoop, heap: Heap, count: int, check_room: Callable[[in
 
 CHUNKS_PER_REQUEST: Final = 256
 LEAVES_PER_REQUEST: Final = 64
+FEW_PAGES: Final = 8  # a leaf with no more is requested whole: completing an older one would save less than it costs
 
 
 class WantedLeaf(NamedTuple):
@@ -313,25 +314,23 @@ class Round:
         """Returns requests for all chunks and leaves that this node lacks. `chunks`: digests of those already
         received."""
         missing: dict[int, list[int]] = {META: [], UNDO: []}
-        for number, row in enumerate(self.manifest.chunks):
-            digest, purpose = row["digest"].tobytes(), int(row["purpose"])
+        for number, (digest, _, purpose) in enumerate(self.manifest.chunk_rows()):
             if digest not in chunks and not (purpose == UNDO and self.local.has_undo(digest)):
                 missing[purpose].append(number)
         leaves = []
-        for leaf_id, row in enumerate(self.manifest.leaves):
-            digest, meta = row["digest"].tobytes(), row["meta"].tobytes()
+        for leaf_id, (digest, meta, uid, leaf_no, _, pages) in enumerate(self.manifest.leaf_rows()):
             if digest + meta in self._received:
                 continue
             here = self.local.leaf(digest, meta)
             if here is not None:
                 self.local_leaves[leaf_id] = here
                 continue
-            lvc, entries = self.local.older_leaf(int(row["uid"]), int(row["leaf_no"])) or (0, None)
+            lvc, entries = (pages > FEW_PAGES and self.local.older_leaf(uid, leaf_no)) or (0, None)
             if entries is not None:
                 self.older[leaf_id] = entries
             leaves.append(WantedLeaf(leaf_id, since=lvc))
         # If this node has any leaves, it asks for undo records with digests in place of pages.
-        undo = FrameKind.GET_REFS if self.local_leaves or self.older else FrameKind.GET_CHUNKS
+        undo = FrameKind.GET_REFS if self.local.heaps else FrameKind.GET_CHUNKS
         asks = self.request_chunks(FrameKind.GET_CHUNKS, missing[META]) + self.request_chunks(undo, missing[UNDO])
         return asks + self.request_leaves(leaves)
 
@@ -342,8 +341,7 @@ class Round:
 
     def key(self, leaf_id: int) -> bytes:
         """Digest + metadata digest of a leaf."""
-        row = self.manifest.leaves[leaf_id]
-        return bytes(row["digest"].tobytes() + row["meta"].tobytes())
+        return self.manifest.leaves[leaf_id : leaf_id + 1].tobytes()[:KEY_BYTES]
 
     def wanted(self) -> dict[int, np.ndarray]:
         """Digests of the pages of all leaves that had to be received, in the order of the manifest, by page size."""
@@ -734,6 +732,7 @@ class TransferStore:
             self._searched = True
             for pool in self._pools.values():
                 self.fresh.add(pool, pool.find_written())
+        local.open_for(manifest)
         self.held = manifest  # also without room: what it does not name may have to go then
         if self.stale_bytes > self._stale_bytes_max:
             self.compact(manifest)
@@ -928,6 +927,11 @@ class TransferStore:
             self._received.pop(page_size, None)
 
     # ------------------------------------------------------------ the end
+
+    @property
+    def local(self) -> FrozenLocal:
+        """This node's own data, as it was compared."""
+        return self._current_round().local
 
     def lose(self, asks: Sequence[FetchRequest]) -> None:
         """Stores the pages of these requests as lost: their slots get the digests, but count as not verified. So every

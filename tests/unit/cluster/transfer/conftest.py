@@ -97,7 +97,7 @@ class Source:
         self.held = PinnedCheckpoint(manifest, leaves, chunks)
         return self.held
 
-    def choose(self, index_min):
+    def choose(self, index_min, spaces):
         self.chosen += 1
         if self.held is None or self.held.manifest.index < index_min:
             raise Unavailable("it has none")
@@ -113,6 +113,11 @@ class LocalLeaves(PinnedPages):
         for leaf in self.leaves.values():
             self.by_digest[hash_leaf(leaf.heap, leaf) + entries_of(leaf).meta_digest()] = leaf
         super().__init__(0, list(self.leaves.values()))
+
+    offered = b""
+
+    def open_for(self, manifest):
+        pass
 
     def leaf(self, digest, meta):
         return self.by_digest.get(digest + meta)
@@ -150,9 +155,6 @@ class Node:
         self.store.open()
         return self
 
-    def freeze_local(self):
-        return self.local
-
     def client(self, addresses, want, rate=0, settings=None, transfer="t1", now=time.monotonic):
         peers = [PeerAddress(f"n{at}", host, port) for at, (host, port) in enumerate(addresses, 1)]
         return BulkClient(
@@ -160,7 +162,7 @@ class Node:
             transfer=transfer,
             peers=lambda: peers,
             store=self.store,
-            freeze_local=self.freeze_local,
+            local=self.local,
             registry=self.registry,
             link=TransferContext("c", "me", TokenBucket(rate, time.monotonic), now, settings or PATIENT),
         )

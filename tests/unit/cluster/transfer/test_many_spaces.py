@@ -6,12 +6,16 @@ import pytest
 
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
-from lastgood_server.cluster.transfer import bulk_client
-from lastgood_server.cluster.transfer.bulk_client import FrameReader
+from lastgood_server.cluster.transfer import bulk_client, frames, state_wire
+from lastgood_server.cluster.transfer.bulk_client import BulkClient, FrameReader
 from lastgood_server.cluster.transfer.frames import HEADER, Damaged, decode_header, encode_wait
+from lastgood_server.cluster.transfer.manifest import leaf_row
 from lastgood_server.cluster.transfer.source import StateSource
-from lastgood_server.node.log.commands import CreateSpaceOp, Tx
-from tests.unit.cluster.transfer.nodes import Receiver
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, RollbackOp, Tx
+from lastgood_server.node.log.levels import THIS
+from lastgood_server.node.pages.page_table import Small, few_entries
+from lastgood_server.node.state.packed import retain
+from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
 from tests.unit.node.durable import DurableNode
 
 SPACES = 60
@@ -81,6 +85,76 @@ def test_undo_records_of_many_spaces_are_read_together(tmp_path, monkeypatch):
     blobs = here.machine.registry.book.blobs.values()
     assert reads == [position for blob in blobs for position, _ in blob.pieces] and len(reads) == 3
     assert turns.imaged[-1] == 0 and turns.imaged[-2] > 0  # one call for all
+
+
+def rooms(tmp_path, calls, monkeypatch):
+    """A sender of packed spaces, and a receiver that has missed changes of three."""
+    monkeypatch.setattr("lastgood_server.node.state.space_cache.OBJECTS_MAX", 1)
+    first = DurableNode(str(tmp_path / "first"), [], limits=WIDE)
+    first.apply(RaiseLevel(THIS), now_ms=1)
+    first.apply(*[CreateSpaceOp(f"s{number}") for number in range(SPACES)], now_ms=1)
+    for entry in range(3):
+        first.apply(*[Tx(f"s{number}", [(0, b"%d %d" % (number, entry))]) for number in range(SPACES)], now_ms=2)
+    receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
+    receiver.node.checkpoint()
+    first.apply(Tx("s7", [(0, b"later")]), DeleteSpaceOp("s8"), CreateSpaceOp("new"), now_ms=3)
+    first.checkpoint()
+    encoded, encode = [], state_wire._encode_space
+    monkeypatch.setattr(state_wire, "_encode_space", lambda *rest: encoded.append(rest[1].meta.name) or encode(*rest))
+    return first, receiver, encoded
+
+
+async def test_unchanged_spaces_stay_as_they_are_with_their_undo_records(world, tmp_path, calls, monkeypatch):
+    first, receiver, encoded = rooms(tmp_path, calls, monkeypatch)
+    await receiver.install(Sender(first, calls, world), 1)
+    assert sorted(encoded) == ["new", "s7", "s8"]
+    assert_only_windows_live(receiver.node)
+    receiver.node.close()
+    again = DurableNode(str(tmp_path / "second"), list(first.log), limits=WIDE)
+    for node in (first, again):
+        node.apply(RollbackOp("s3", to_lvc=1), RollbackOp("s7", to_lvc=1), now_ms=4)
+        node.checkpoint()
+    same(again, first)
+
+
+async def test_the_list_of_spaces_is_sent_again_to_a_sender_that_has_released_its_state(
+    world, tmp_path, calls, monkeypatch
+):
+    first, receiver, encoded = rooms(tmp_path, calls, monkeypatch)
+    sender, store = Sender(first, calls, world), receiver.fetcher._store
+    compare = store.compare
+
+    def released_once(manifest, local):
+        store.compare = compare
+        sender.server.drop_all()
+        return compare(manifest, local)
+
+    store.compare = released_once
+    await receiver.install(sender, 1)
+    assert sorted(encoded) == sorted(2 * ["new", "s7", "s8"])
+    same(receiver.node, first)
+
+
+@pytest.mark.parametrize("why", ["its own state is invalid", "the sender is of release 0.4"])
+async def test_all_spaces_are_copied_if(world, tmp_path, calls, monkeypatch, why):
+    first, receiver, encoded = rooms(tmp_path, calls, monkeypatch)
+    if "invalid" in why:
+        receiver.fetcher._is_invalid = lambda: True
+    else:
+        welcomed = BulkClient.welcomed
+        monkeypatch.setattr(BulkClient, "welcomed", lambda client, said: welcomed(client, frames.Welcome(said.node)))
+    await receiver.install(Sender(first, calls, world), 1)
+    assert len(encoded) == SPACES + 1
+    same(receiver.node, first)
+
+
+@pytest.mark.parametrize("positions", [[], [0], [1, 2], [0, 9, 31]])
+def test_a_small_leaf_has_the_row_of_an_ordinary_one(world, positions):
+    source = world.source()
+    source.write(0, positions, version=3)
+    slots, facts = few_entries(source.leaves[0].block)
+    retain(source.heap, slots)
+    assert leaf_row(Small(source.heap, slots, facts), 5, 6) == leaf_row(source.leaves[0], 5, 6)
 
 
 class Waiting:

@@ -88,14 +88,13 @@ def test_a_receiver_that_compares_for_long_says_so_to_its_sender_and_in_its_list
     node.registry.now = lambda: clock[0]
     shown = []
 
-    def slowly():
+    def slowly(manifest):
         clock[0] += PING_S
         (kept,) = server.pins._kept.values()
         assert wait_until(lambda: kept.pinged_at > 0, timeout_s=GIVE_UP_S)
         shown.extend(row.reason for row in node.registry.rows())
-        return node.local
 
-    node.freeze_local = slowly
+    node.local.open_for = slowly
     client = node.client([server.address], world.base_of(held), now=lambda: clock[0])
     client.run()
     assert shown == ["this node compares its state with that of n1"] and client.core.resumes == 0

@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from lastgood_server.cluster.threads import REAL_THREADS
-from lastgood_server.cluster.transfer.frames import GetManifest, TransferHello
+from lastgood_server.cluster.transfer.frames import TransferHello
 from lastgood_server.cluster.transfer.pins import LINGER_S, STALL_S, TIGHT_S, WORK_S, Pins
 from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
@@ -44,7 +44,7 @@ class Sender:
         self.node.apply(Tx("s", [(0, b"x")]), now_ms=2)
 
     def connect(self, transfer="t"):
-        checkpoint, wire = self.pins.choose("n2", GetManifest(1, b"")), Wire()
+        checkpoint, wire = self.pins.choose("n2", 1, b""), Wire()
         kept = self.pins.keep(TransferHello("c", "n2", transfer, "install"), wire, checkpoint, False)
         return kept, wire, weakref.ref(checkpoint)
 
@@ -107,8 +107,8 @@ def test_undo_records_are_let_go_when_all_receivers_have_them(sender):
 
 
 def test_what_was_made_for_a_receiver_that_hung_up_is_there_for_a_while(sender):
-    made = weakref.ref(sender.pins.choose("n2", GetManifest(1, b"")))
+    made = weakref.ref(sender.pins.choose("n2", 1, b""))
     sender.write()
-    assert sender.pins.choose("n2", GetManifest(1, b"")) is made()
+    assert sender.pins.choose("n2", 1, b"") is made()
     sender.wait(STALL_S + 1)
     assert made() is None

@@ -45,7 +45,7 @@ def client_of(node, held, world, server, tls, *, name="me", peer="n1"):
         transfer="t",
         peers=lambda: [PeerAddress(peer, *server.address)],
         store=node.store,
-        freeze_local=node.freeze_local,
+        local=node.local,
         registry=node.registry,
         link=TransferContext("c", name, TokenBucket(0, time.monotonic), time.monotonic, PATIENT, tls),
     )
