@@ -13,10 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.harness import machine, options, replace_table
-from benchmarks.transfer import cuts, delta, etcd, page, redis, rejoin, rsync
+from benchmarks.transfer import away, cuts, delta, etcd, page, redis, rejoin, rsync
 from benchmarks.transfer.measures import Results
 
-PARTS = ("rejoin", "cut", "delta")
+PARTS = ("rejoin", "cut", "delta", "away")
 
 
 def main(arguments: list[str]) -> int:
@@ -25,6 +25,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--size-mib", type=int, default=1024, help="of rejoin and delta (default 1024)")
     parser.add_argument("--cut-mib", type=int, default=256, help="of an install that is cut (default 256)")
     parser.add_argument("--changed", type=float, default=0.15, help="share of the pages of delta (default 0.15)")
+    parser.add_argument("--rooms", type=int, default=100_000, help="of away (default 100,000)")
     parser.add_argument("--page", type=Path, help="write the table into this file, docs/benchmarks.md")
     parser.add_argument("--draw-only", action="store_true", help="measure nothing: draw --page from --results")
     parser.add_argument("--ours-only", action="store_true", help="no peers")
@@ -81,6 +82,7 @@ def _works(results: Results, given: argparse.Namespace) -> dict[str, dict[str, C
             "lastgood": lambda: delta.run(results, folder, size, given.changed),
             "rsync": lambda: rsync.delta(results, folder, size, given.changed),
         },
+        "away": {"lastgood": lambda: away.run(results, folder, given.rooms)},
     }
 
 

@@ -15,6 +15,7 @@ from typing import Final
 
 import numpy as np
 
+from lastgood.files.hidden_spaces import PREFIX
 from lastgood_server.node.pages.digest import DIGEST_BYTES, digests_of, leaf_digest, root_digest
 from lastgood_server.node.pages.heap import HASHED, U32, Heap
 from lastgood_server.node.pages.page_table import Leaf, Leaves
@@ -100,7 +101,7 @@ class Hasher:
     def add(self, space: SpaceState, snapshot: SnapshotState) -> None:
         """Queues a new snapshot. Starts at once if there is much to hash. A full snapshot also compares its pages with
         the disk."""
-        if snapshot.facts.kind == "full" or snapshot.facts.dirty_pages > INLINE_PAGES_MAX:
+        if _reads_again(snapshot) or snapshot.facts.dirty_pages > INLINE_PAGES_MAX:
             self._queue_up(space.heap, snapshot)
 
     def _queue_up(self, heap: Heap, snapshot: SnapshotState) -> None:
@@ -162,7 +163,7 @@ class Hasher:
             heap, snapshot = self._queue.popleft()
             if (snapshot.dropped or snapshot.root is not None) and id(snapshot) not in self._waiting:
                 continue
-            if snapshot.facts.kind == "full" and snapshot.root is None:
+            if _reads_again(snapshot) and snapshot.root is None:
                 checks.append((heap, snapshot, _hashed_slots(heap, snapshot.leaves)))
             self.compute(heap, snapshot)
             done.append(snapshot)
@@ -182,6 +183,12 @@ class Hasher:
         if self._queue and not self._working:
             self._working = True
             self._submit(self._drain)
+
+
+def _reads_again(snapshot: SnapshotState) -> bool:
+    """True if the snapshot's pages are compared with the disk. Not those of a hidden space: every export and import has
+    one, whose first snapshot is full although nobody has asked for that."""
+    return snapshot.facts.kind == "full" and not snapshot.facts.space.startswith(PREFIX)
 
 
 def _hashed_slots(heap: Heap, leaves: Leaves) -> list[tuple[int, U32]]:

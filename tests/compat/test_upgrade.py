@@ -100,3 +100,26 @@ def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
         for node_id in new.ids:
             metrics = api.raw("GET", "/metrics", node=node_id).body.decode().splitlines()
             assert {"lastgood_audits_diverged_total 0.0", "lastgood_states_lost_total 0.0"} <= set(metrics)
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+def test_nodes_of_the_last_release_and_of_this_one_copy_each_other(tmp_path: Path) -> None:
+    with zipfile.ZipFile(WHEELS["0.4.0"]) as wheel:
+        wheel.extractall(tmp_path / "old")
+    settings = {"journal_bytes_max": 256 << 10, "checkpoint_bytes": 64 << 10, "checkpoint_interval_ms": 200}
+    made = LocalCluster.create(tmp_path / "c", settings=settings, env={"PYTHONPATH": str(tmp_path / "old")})
+    with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
+        rooms = [store.space(f"room-{number}", create=True) for number in range(4)]
+        for sender, receiver, release in (("n1", "n3", new), ("n3", "n2", old)):
+            store.move_leader(sender)
+            old.stop([receiver])
+            for _ in range(48):
+                lvc = rooms[0].write(0, content := os.urandom(64 << 10)).lvc
+            rooms[0].write(0, b"later")
+            release.start([receiver])
+            release.wait_ready(node_ids=[receiver], installed=True)
+            with lastgood.sync.connect(old.node(receiver).http) as there:
+                assert [row.state for row in there.transfers() if row.direction == "in"][:1] == ["done"]
+            api = Client({receiver: old.node(receiver).http})
+            assert api.raw("GET", f"/v1/spaces/room-0/data?at_lvc={lvc}", node=receiver).body == content

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from lastgood.files.hidden_spaces import PREFIX
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.node.apply.disk_reserve import slots_needed
 from lastgood_server.node.log.commands import (
@@ -337,6 +338,16 @@ def test_a_full_snapshot_reads_every_page_again():
     with pytest.raises(RottenPage, match="page 2"):
         rig.machine.read("a", 2 * PAGE, 5)
     assert rig.machine.read("a", PAGE, 5).data == b"xxxxx"
+
+
+def test_the_hidden_space_of_an_export_is_not_read_again():
+    rig, name = Rig(), PREFIX + 32 * "a"
+    rig.apply(CreateSpaceOp(name, policy={"ttl_s": 60}), Tx(name, [(0, b"x" * 64 * PAGE)]), TakeSnapshotsOp([name]))
+    rot(rig, name, 2)
+    rig.apply(TakeSnapshotsOp([name], kind="full"))
+    assert rig.machine.rotten_pages == 0
+    with pytest.raises(RottenPage, match="page 2"):
+        rig.machine.read(name, 2 * PAGE, 5)
 
 
 @pytest.mark.parametrize("rotten", [False, True])
