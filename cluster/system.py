@@ -25,7 +25,7 @@ from lastgood_server.wal.disk import Disk, RealDisk
 
 @dataclass(frozen=True)
 class System:
-    """Operating system as a node uses it. `now`: monotonic seconds; `wall_ms`: the wall clock, for display only. `rng`
+    """Operating system as a node uses it. `now`: monotonic seconds; `wall_ms`: for display and downtime. `rng`
     draws times, ids and the secret of the process. `dial_stream` None: WebSockets to other nodes, with proof that this
     node is a member.
 
@@ -50,7 +50,7 @@ class System:
 
 
 def wall_ms() -> int:
-    """Returns the wall clock in milliseconds, for display only."""
+    """Returns the wall clock in milliseconds."""
     return time.time_ns() // 1_000_000
 
 

@@ -80,5 +80,5 @@ class NodeClock:
         return self._last_s
 
     def wall_ms(self) -> int:
-        """For display only; an hour off on some nodes."""
+        """For display and downtime; an hour off on some nodes."""
         return int((self._origin_s * 3600 + self._timeline.now) * 1000) + 1_700_000_000_000
