@@ -21,7 +21,7 @@ from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups.begin import Begun, begin
 from lastgood_server.tools.backups.make import make
 from lastgood_server.tools.backups.objects import FolderObjects
-from lastgood_server.tools.backups.repository import Repository, moment_of, prefix_of
+from lastgood_server.tools.backups.repository import Repository, moment_of, prefix_of, seal_document
 from lastgood_server.tools.local import LocalCluster
 from tests.system.filling import fill
 from tests.system.users import User
@@ -141,6 +141,8 @@ def test_after_damage_there_are_sound_backups_again(user: User) -> None:
     rotten.unlink()
     told = user.run("backup", "verify", "bk", code=1)
     assert "2 of 2 backups are damaged" in told and "--full" in told, "the second one builds on the first"
+    assert "2 runs can't be restored" in told
+    assert "d: full backup" in user.run("backup", "run", "bk", "d"), "its chain is not whole"
     assert "unchanged" in user.run("backup", "run", "bk", "d")
     made = user.json("backup", "run", "bk", "d", "--full")
     assert user.json("backup", "restore", "bk", "d", "--drill")["backup"] == made["id"]
@@ -361,10 +363,13 @@ def test_all_spaces_come_back_at_once(user: User) -> None:
     assert {name: user.root(name) for name in names} == roots | {"all-1": played}
     assert restore("--replace") == set(names)
     assert {name: user.root(name) for name in names} == roots
-    # Backups of the first release have no notes of runs.
+    # Backups of the first release have no notes of runs, and name no cluster. Others without a run may not be all.
     for name in names:
         user.run("space", "delete", name)
     shutil.rmtree(user.folder / "bk" / "runs")
+    assert "no complete run" in user.run("backup", "restore", "bk", "--all", code=1)
+    for path in (user.folder / "bk").rglob("backup.json"):
+        path.write_bytes(seal_document(re.sub(rb',"cluster":.*', b"}", path.read_bytes().splitlines()[0])))
     assert restore() == {"all-2"}, "the last moment at which anything was backed up"
     for words in (["--all", "all-1"], [], ["all-1", "--prefix", ""], ["--all", "--space", "x"]):
         user.run("backup", "restore", "bk", *words, code=2)
@@ -566,7 +571,7 @@ def test_a_restore_of_all_names_what_only_other_runs_have(user: User) -> None:
     assert "right-1: restore each by its name" in user.run(*drill)
 
 
-def test_keys_stay_as_long_as_the_rules_of_any_run_say_and_damage_hides_none(user: User) -> None:
+def test_keys_stay_as_long_as_any_run_names_them_and_damage_hides_none(user: User) -> None:
     user.run("space", "create", "rules-1")
     for value in "abc":
         user.run("kv", "put", "rules", value)
@@ -575,7 +580,7 @@ def test_keys_stay_as_long_as_the_rules_of_any_run_say_and_damage_hides_none(use
         user.run("kv", "put", "rules", value)
         user.run("backup", "run", "bk", "rules-1", "--keep-last", "1")
     saved = sorted((user.folder / "bk" / "keys").glob("*/*/keys.json"))
-    assert len(saved) == 4
+    assert len(saved) == 5, "each is named by a run"
     saved[-1].write_bytes(b"rotten")
     restore = ("backup", "restore", "bk", "--keys", "rules", "--replace")
     assert "delete it to use the one before" in user.run(*restore, code=1)
@@ -600,6 +605,59 @@ def test_a_damaged_run_is_reported_and_a_stray_file_ignored(user: User) -> None:
     newest.write_bytes(b"rotten")
     assert "delete it to use the one before" in user.run(*drill, code=1)
     assert newest.name in user.run("backup", "verify", "bk", code=1)
+
+
+def test_a_run_that_is_not_whole_replaces_nothing_until_its_lost_backup_is_deleted(user: User) -> None:
+    for name in ("half-1", "half-2"):
+        user.run("space", "create", name)
+        change(user, name, b"then")
+    user.run("backup", "run", "bk", "--prefix", "half-")
+    assert "--prefix 'half-'" in user.run("backup", "list", "bk")
+    then = user.root("half-1")
+    change(user, "half-1", b"now")
+    now = user.root("half-1")
+    shutil.rmtree(user.folder / "bk" / "spaces" / "half-2")
+    restore = ("backup", "restore", "bk", "--all", "--prefix", "half-", "--replace")
+    assert "nothing was restored" in user.run(*restore, code=1) and user.root("half-1") == now
+    assert "1 of its 2 backups are gone or damaged, as half-2@" in user.run("backup", "verify", "bk", code=1)
+    user.run("backup", "delete", "bk", "half-2")
+    user.run("backup", "verify", "bk")
+    assert "backup of half-2 was deleted on request" in user.run(*restore) and user.root("half-1") == then
+
+
+def test_a_restore_keeps_the_limit_of_a_space_that_was_once_larger(user: User) -> None:
+    far = 65 << 30
+    with lastgood.sync.connect(user.endpoints) as store:
+        store.space("tiny", create=True, max_pages=3)
+        wide = store.space("wide", create=True, max_pages=(80 << 30) // 4096)
+        wide.write(far, b"far")
+        user.run("backup", "run", "bk", "wide", "tiny")
+        user.run("send", "wide", "wide.lgs")
+        wide.tx([(0, b"near")], size=4)
+        user.run("backup", "run", "bk", "wide")
+        for name, max_pages in (("wide", (80 << 30) // 4096), ("tiny", 3)):
+            user.run("backup", "restore", "bk", name, "--space", f"{name}-again")
+            assert store.space_info(f"{name}-again").max_pages == max_pages
+        assert store.space("wide-again").read() == b"near"
+        user.run("receive", "wide.lgs", "--space", "wide-sent")
+        store.space("wide-sent").write(far + (1 << 20), b"it can grow")
+        for name in ("tiny", "tiny-again", "wide", "wide-again", "wide-sent"):
+            store.space(name).delete()
+
+
+def test_all_streams_of_a_pipe_are_received(user: User) -> None:
+    fill(user.endpoints, "pipe", 1)
+    change(user, "pipe", b"more")
+    newest = user.json("snapshot", "create", "pipe", "--label", "last")["root"]
+    user.run("send", "pipe@one", "first.lgs")
+    user.run("send", "pipe@last", "second.lgs", "--from", "@one")
+    first, second = ((user.folder / name).read_bytes() for name in ("first.lgs", "second.lgs"))
+    user.run("receive", "first.lgs", "--space", "had-the-first")
+    (user.folder / "both.lgs").write_bytes(first + second)
+    for name in ("had-none", "had-the-first"):
+        assert user.run("receive", "both.lgs", "--space", name).count("received") == 2 and user.root(name) == newest
+    (user.folder / "more.lgs").write_bytes(first + b"and then something else")
+    user.run("receive", "more.lgs", "--space", "had-junk", code=1)
 
 
 def test_a_dash_is_a_pipe_or_part_of_a_value(user: User) -> None:

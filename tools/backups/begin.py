@@ -26,6 +26,7 @@ from lastgood_server.tools.backups.repository import (
     Intent,
     NoBackup,
     Origin,
+    Owner,
     Repository,
     SpaceInRun,
     backup_id,
@@ -81,6 +82,7 @@ class Begun:
     intent: Intent
     base: Backup | None
     went_on: bool
+    owner: Owner
 
 
 async def begin(
@@ -104,6 +106,7 @@ async def begin(
     """
     outcomes: dict[str, Begun | Made | Exception] = {}
     fresh: dict[str, lastgood.Space] = {}
+    owner = await owner_of(store)
 
     async def look(name: str) -> None:
         if name in same:
@@ -111,7 +114,7 @@ async def begin(
             return
         try:
             handle = await store.space(name)
-            found = await _go_on(repository, handle, now)
+            found = await _go_on(repository, handle, owner, now)
         except Exception as error:
             outcomes[name] = error
             return
@@ -142,8 +145,10 @@ async def begin(
         try:
             if failure is not None:
                 raise failure
-            base = await _base(repository, handle, full_every, latest.get(handle.name))
-            outcomes[handle.name] = Begun(handle, snapshot, *await _begin(repository, snapshot, base, now), False)
+            base = await _base(repository, handle, owner, full_every, latest.get(handle.name))
+            outcomes[handle.name] = Begun(
+                handle, snapshot, *await _begin(repository, snapshot, base, now), False, owner
+            )
         except Exception as error:
             outcomes[handle.name] = error
 
@@ -157,7 +162,8 @@ def _holds(same: Same | None, snapshot: lastgood.Snapshot, latest: Mapping[str, 
     """Tells whether the last backup has the state of the snapshot, and no full backup is due."""
     if same is None or latest[snapshot.space].depth > full_every:
         return False
-    return (same.backup.uid, same.backup.lvc) == (snapshot.uid, snapshot.lvc)
+    # With older disks a cluster counts the same LVCs again.
+    return (same.backup.uid, same.backup.lvc, same.backup.root) == (snapshot.uid, snapshot.lvc, snapshot.root)
 
 
 async def _cut(
@@ -217,7 +223,7 @@ async def _named(
     return found
 
 
-async def _go_on(repository: Repository, handle: lastgood.Space, now: Now) -> Begun | None:
+async def _go_on(repository: Repository, handle: lastgood.Space, owner: Owner, now: Now) -> Begun | None:
     """Returns the backup of this space that an earlier attempt has begun, if it can be finished."""
     found = await _begun(repository, handle, now())
     holder = holder_of(repository)
@@ -226,7 +232,7 @@ async def _go_on(repository: Repository, handle: lastgood.Space, now: Now) -> Be
         return None
     intent, snapshot, base = found
     await pin(handle, snapshot, holder)
-    return Begun(handle, snapshot, intent, base, True)
+    return Begun(handle, snapshot, intent, base, True, owner)
 
 
 async def _let_go(repository: Repository, handle: lastgood.Space, holder: str, now: datetime) -> None:
@@ -236,6 +242,20 @@ async def _let_go(repository: Repository, handle: lastgood.Space, holder: str, n
         begun = now - moment_of(snapshot.created) < BEGINNING
         if holder in snapshot.pins and not begun and not any(intent.is_of(snapshot) for intent in intents):
             await let_go(handle, snapshot, holder)
+
+
+async def owner_of(store: lastgood.Store) -> Owner:
+    """Returns the cluster that backups are of; of a fleet, its first one."""
+    fleet = await store.fleet()
+    return Owner.of(await (store if fleet is None else fleet.first).cluster())
+
+
+async def has_state_of(store: lastgood.Store, backup: Backup) -> bool:
+    """Tells whether a space has the root of its backup."""
+    handle = await store.space(backup.space)
+    snapshot = await handle.snapshot(label=LABEL, ttl_s=BEGINNING.total_seconds())
+    await _in_any_epoch(handle, partial(handle.delete_snapshot, snapshot))
+    return snapshot.root == backup.root
 
 
 async def living(store: lastgood.Store, name: str) -> Origin | None:
@@ -305,8 +325,12 @@ async def _begun(
             continue
         intent = msgspec.structs.replace(intent, begun=rfc3339(now))
         if await repository.begin(intent):
-            chain = await repository.lineage(handle.name, intent.base) if intent.base is not None else [None]
-            return intent, snapshot, chain[-1]
+            try:
+                chain = await repository.whole_lineage(handle.name, intent.base) if intent.base is not None else [None]
+            except (NoBackup, DamagedStream):
+                await repository.give_up(intent)
+            else:
+                return intent, snapshot, chain[-1]
     return None
 
 
@@ -350,24 +374,17 @@ def _intent(snapshot: lastgood.Snapshot, base: str | None, now: datetime) -> Int
 
 
 async def _base(
-    repository: Repository, handle: lastgood.Space, full_every: int, latest: SpaceInRun | None
+    repository: Repository, handle: lastgood.Space, owner: Owner, full_every: int, latest: SpaceInRun | None
 ) -> Backup | None:
-    """Returns the backup to build on, None if a full one is due."""
-    if latest is not None:
-        with suppress(NoBackup, DamagedStream):  # then search for another one
-            chain = await repository.lineage(handle.name, latest.backup)
-            if chain[-1].uid == handle.uid:  # else another space had the name
-                return chain[-1] if len(chain) < full_every and chain[-1].page_size == handle.page_size else None
-    origin = await living(handle.store, handle.name)
-    backups = await repository.backups(handle.name)
-    doomed = await repository.doomed(handle.name)
-    for backup in reversed([one for one in backups if one.origin == origin]):
-        if backup.page_size != handle.page_size:
-            return None
-        try:
-            chain = repository.chain(backup, backups)
-        except NoBackup:
-            return None
-        if not doomed & {one.id for one in chain}:
-            return backup if len(chain) < full_every else None
-    return None
+    """Returns the backup to build on; None if a full one is due, or the chain of the last one is not whole."""
+    last = None if latest is None else await repository.look_up(handle.name, latest.backup)
+    if last is None or last.uid != handle.uid:  # another space had the name
+        origin, doomed = await living(handle.store, handle.name), await repository.doomed(handle.name)
+        own = [one for one in await repository.backups(handle.name) if one.origin == origin and one.may_be_of(owner)]
+        last = next((one for one in reversed(own) if one.id not in doomed), None)
+    if last is None or last.page_size != handle.page_size:
+        return None
+    try:
+        return last if len(await repository.whole_lineage(handle.name, last.id)) < full_every else None
+    except (NoBackup, DamagedStream):
+        return None

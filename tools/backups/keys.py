@@ -2,17 +2,18 @@
 
     keys/<cluster>/<id>/part-…  keys.json      a backup; keys.json is written last and makes it valid
 
-Keys are few and small compared to spaces, so each backup has all of them. A run that finds no change adds none.
+Keys are few and small compared to spaces, so each backup has all of them. A run without a change names the last.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from blake3 import blake3
+from msgspec import UNSET
 
 import lastgood
 from lastgood.answers import Found
@@ -25,14 +26,15 @@ from lastgood_server.tools.backups.repository import (
     VERSION,
     Dated,
     Keep,
+    NoBackup,
     Owner,
     Repository,
+    Run,
     decode_document,
     ended_by,
     kept,
     moment_of,
-    new_id,
-    owner_among,
+    next_id,
     seal_document,
 )
 from lastgood_server.tools.streams.format import DamagedStream
@@ -65,6 +67,10 @@ class KeysBackup(msgspec.Struct, frozen=True, kw_only=True):
     def prefix(self) -> str:
         return f"{FOLDER}{self.space}/{self.id}/"
 
+    @property
+    def part_names(self) -> list[str]:
+        return [f"{self.prefix}part-{number:05}" for number in range(len(self.parts))]
+
 
 class Saved(NamedTuple):
     """The newest backup, and whether this run has made it."""
@@ -91,18 +97,10 @@ async def _shelf(repository: Repository, folder: str = "") -> tuple[list[KeysBac
     return sorted(found, key=lambda one: one.id), damaged
 
 
-async def owner_of(store: lastgood.Store) -> Owner:
-    """Returns the cluster that backups are of; of a fleet, its first one."""
-    fleet = await store.fleet()
-    return Owner.of(await (store if fleet is None else fleet.first).cluster())
-
-
 async def save(
-    store: lastgood.Store, repository: Repository, keep: Keep, now: datetime, *, anew: bool = False
+    store: lastgood.Store, repository: Repository, owner: Owner, now: datetime, *, anew: bool = False
 ) -> Saved | None:
-    """Backs up all keys if any has changed, or if `anew`, and deletes old backups. Returns None if there never were
-    keys."""
-    owner = await owner_of(store)
+    """Backs up all keys, unless the last backup has them and not `anew`. Returns None if there never were keys."""
     folder = _folder(owner.folder)
     before, _ = await _shelf(repository, f"{folder}/")
     found = await if_there(store.kv.list(""))
@@ -110,17 +108,13 @@ async def save(
         found = Found(found.index, [one for one in found.entries if not one.key.startswith(FLEET_KEYS)])
     if found is None or not (before or found.entries):  # also if the nodes are of an older release
         return None
-    if before and before[-1].index == found.index and not anew:
+    cut = _cut([(one.key, one.value, one.flags) for one in found.entries], PART_BYTES)
+    parts = [blake3(msgspec.msgpack.encode(rows)).hexdigest(16) for rows in cut]
+    if before and before[-1].parts == parts and not anew and await _is_whole(repository, before[-1]):
         return Saved(before[-1], False)
-    identity = new_id(now)
-    parts: list[str] = []
-    for rows in _cut([(one.key, one.value, one.flags) for one in found.entries], PART_BYTES):
-        body = msgspec.msgpack.encode(rows)
-        await repository.objects.put(f"{FOLDER}{folder}/{identity}/part-{len(parts):05}", body)
-        parts.append(blake3(body).hexdigest(16))
     made = KeysBackup(
         version=VERSION,
-        id=identity,
+        id=next_id(now, before[-1].id if before else None),
         space=folder,
         cluster=owner.name,
         cluster_key=owner.key,
@@ -128,13 +122,54 @@ async def save(
         keys=len(found.entries),
         parts=parts,
     )
+    for name, rows in zip(made.part_names, cut, strict=True):
+        await repository.objects.put(name, msgspec.msgpack.encode(rows))
     await repository.objects.put(f"{made.prefix}keys.json", seal_document(msgspec.json.encode(made)))
-    stay = kept([Dated(one.id, moment_of(one.id[:16]), None) for one in (*before, made)], keep, identity)
-    for old in [one for one in before if one.id not in stay]:
-        await repository.objects.delete(f"{old.prefix}keys.json")
-        for number in range(len(old.parts)):
-            await repository.objects.delete(f"{old.prefix}part-{number:05}")
     return Saved(made, True)
+
+
+async def _is_whole(repository: Repository, saved: KeysBackup) -> bool:
+    return set(saved.part_names) <= {one.name async for one in repository.objects.find(saved.prefix)}
+
+
+async def prune(repository: Repository, made: KeysBackup, keep: Keep, runs: Iterable[Run]) -> None:
+    """Deletes the backups of a cluster's keys that neither the rules nor these runs keep."""
+    shelf, _ = await _shelf(repository, f"{made.space}/")
+    stay = kept([Dated(one.id, moment_of(one.id[:16]), None) for one in shelf], keep, made.id)
+    stay |= {found.id for run in runs if (found := _of_run(shelf, run)) is not None}
+    for old in [one for one in shelf if one.id not in stay]:
+        for name in (f"{old.prefix}keys.json", *old.part_names):
+            await repository.objects.delete(name)
+
+
+def _of_run(shelf: Sequence[KeysBackup], run: Run) -> KeysBackup | None:
+    """Finds the keys of a run. Older releases did not name them, but saved them right before the run ended."""
+    own = [one for one in shelf if run.owner.has(one.owner)]
+    found = [one for one in own if (one.id <= run.id if run.keys is UNSET else one.id == run.keys)]
+    return found[-1] if found else None
+
+
+async def of_run(repository: Repository, run: Run) -> KeysBackup | None:
+    """Returns the keys of a run; None if it has none, or an older release's are gone. Raises NoBackup,
+    DamagedStream."""
+    if run.keys is None:
+        return None
+    if run.keys is UNSET:
+        shelf, damaged = await _shelf(repository)
+        found = _of_run(shelf, run)
+        _raise_if_newer(damaged, found, run.owner, lambda identity: identity <= run.id)
+        return found
+    shelf, damaged = await _shelf(repository, f"{_folder(run.owner.folder)}/{run.keys}/")
+    for error in damaged.values():
+        raise error
+    if not shelf or not await _is_whole(repository, shelf[0]):
+        raise NoBackup(f"{repository.objects.place}: the keys of run {run.id} are gone, backup {run.keys}")
+    return shelf[0]
+
+
+async def owners(repository: Repository) -> set[Owner]:
+    """Returns the clusters that have backups of keys."""
+    return {one.owner for one in (await _shelf(repository))[0]}
 
 
 def _cut(rows: _Rows, most: int) -> list[_Rows]:
@@ -150,29 +185,34 @@ def _cut(rows: _Rows, most: int) -> list[_Rows]:
     return runs
 
 
-async def newest(
-    repository: Repository, cluster: str | None, living: Owner, at: datetime | None = None
-) -> KeysBackup | None:
-    """Returns the newest backup of a cluster's keys, see `owner_among`. `at`: the newest at that time. Raises
-    SeveralSpaces, and DamagedStream if an unreadable one may be newer."""
+async def newest(repository: Repository, owner: Owner, at: datetime | None = None) -> KeysBackup | None:
+    """Returns the newest backup of a cluster's keys. `at`: the newest at that time. Raises DamagedStream if an
+    unreadable one may be newer."""
+
+    def is_in_time(identity: str) -> bool:
+        return at is None or ended_by(identity, at)
+
     shelf, damaged = await _shelf(repository)
-    found: KeysBackup | None = None
-    if any(cluster is None or cluster in one.owner for one in shelf):
-        owner = owner_among([one.owner for one in shelf], cluster, living, repository.objects.place)
-        own = [one for one in shelf if owner.has(one.owner) and (at is None or ended_by(one.id, at))]
-        found = own[-1] if own else None
+    own = [one for one in shelf if owner.has(one.owner) and is_in_time(one.id)]
+    found = own[-1] if own else None
+    _raise_if_newer(damaged, found, owner, is_in_time)
+    return found
+
+
+def _raise_if_newer(
+    damaged: Mapping[str, DamagedStream], found: KeysBackup | None, owner: Owner, is_in_time: Callable[[str], bool]
+) -> None:
+    """Raises the error of an unreadable backup of this cluster that would have been chosen instead."""
     for name, error in damaged.items():
         folder, _, identity = name.removeprefix(FOLDER).removesuffix("/keys.json").partition("/")
-        is_newer = found is None or (folder == found.space and identity > found.id)
-        if is_newer and (at is None or ended_by(identity, at)):
+        is_own = folder in (_folder(owner.folder), _folder(owner.name))
+        if is_own and is_in_time(identity) and (found is None or identity > found.id):
             raise DamagedStream(f"{error}; it may have the keys that you mean: delete it to use the one before")
-    return found
 
 
 async def read(repository: Repository, saved: KeysBackup) -> AsyncIterator[_Rows]:
     """Yields all keys of a backup, part by part. Raises DamagedStream, NoObject."""
-    for number, digest in enumerate(saved.parts):
-        name = f"{saved.prefix}part-{number:05}"
+    for name, digest in zip(saved.part_names, saved.parts, strict=True):
         body = await repository.objects.get(name)
         if blake3(body).hexdigest(16) != digest:
             raise DamagedStream(f"{name} does not have the bytes that keys.json says")

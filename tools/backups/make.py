@@ -22,10 +22,18 @@ from lastgood_server.node.pages.heap import runs_of
 from lastgood_server.node.reads.pinned import DIGEST_ROW
 from lastgood_server.tools.backups.begin import Begun, Made, Now, holder_of, let_go, now_utc, without_base, working
 from lastgood_server.tools.backups.objects import NoObject, Objects, ObjectTooLarge
-from lastgood_server.tools.backups.parts import PartsSource, open_parts, part_name, parts_of, put_stream
+from lastgood_server.tools.backups.parts import PartsSource, open_parts, put_stream
 from lastgood_server.tools.backups.progress import told
-from lastgood_server.tools.backups.repository import VERSION, Backup, Repository, life_of, prefix_of, rfc3339
-from lastgood_server.tools.streams.format import FRAME_BYTES, DamagedStream, NewerStream, StreamHead
+from lastgood_server.tools.backups.repository import (
+    VERSION,
+    Backup,
+    Repository,
+    life_of,
+    prefix_of,
+    rfc3339,
+    table_name,
+)
+from lastgood_server.tools.streams.format import DamagedStream, NewerStream, StreamHead
 from lastgood_server.tools.streams.incoming import Received, receive
 from lastgood_server.tools.streams.outgoing import (
     Moved,
@@ -38,7 +46,7 @@ from lastgood_server.tools.streams.outgoing import (
     look_at,
     rows_of,
 )
-from lastgood_server.tools.streams.sinks import Pages, Progress, StateEnd
+from lastgood_server.tools.streams.sinks import Pages, Progress, StateEnd, enough_pages
 from lastgood_server.wal.checks import invariant
 
 HELD_BYTES_MAX: Final = 48 << 20
@@ -61,7 +69,7 @@ async def make(
         begun, outgoing = await _look_at(repository, begun, now)
         async with working(repository, begun.intent, now):
             backup = await _store(store, repository, begun, outgoing, codec, progress, now)
-        await repository.commit(backup, _objects_of(backup))
+        await repository.commit(backup, {*backup.parts, *backup.table_names})
     except lastgood.NotFound:
         # Another client has finished the same backup first, and deleted the snapshot.
         ready = [one for one in await repository.backups(handle.name) if one.id == begun.intent.id]
@@ -103,8 +111,8 @@ async def _store(
         )
         teller.told.resumes = int(there > 0)
     head = outgoing.head
-    born = (await handle.info()).created
-    before = begun.base
+    info = await handle.info()
+    born, before = info.created, begun.base
     life = before.life if before is not None else life_of(await repository.backups(handle.name), head.uid, born)
     return Backup(
         version=VERSION,
@@ -127,14 +135,10 @@ async def _store(
         pages=head.pages,
         bytes=nbytes,
         tables=tables,
+        cluster=begun.owner.name,
+        cluster_key=begun.owner.key,
+        max_pages=info.max_pages,
     )
-
-
-def _objects_of(backup: Backup) -> set[str]:
-    """Returns the names of all objects that the backup needs."""
-    frames = -(-backup.pages // (FRAME_BYTES // backup.page_size))
-    parts = {part_name(backup.prefix, number) for number in range(parts_of(frames))}
-    return parts | {table_name(backup.prefix, number) for number in range(backup.tables)}
 
 
 def _base(repository: Repository, backup: Backup) -> StreamBase:
@@ -192,7 +196,7 @@ def _agree(backup: Backup, head: StreamHead) -> None:
 class Chain:
     """A full backup and those that build on it, read one after the other as a single stream."""
 
-    def __init__(self, sources: list[PartsSource], *, drill: bool = False) -> None:
+    def __init__(self, sources: list[PartsSource], *, drill: bool = False, max_pages: int | None = None) -> None:
         """A drill gets an identity of its own: it must not share its space with a restore of the same backup,
         because it deletes that at the end."""
         last = sources[-1].head
@@ -205,6 +209,7 @@ class Chain:
         self.identity = bytes(identity.digest(16))
         self.frames_in_all = sum(source.frames_in_all for source in sources)
         self.bytes_in_all = sum(source.bytes_in_all for source in sources)
+        self.max_pages = max_pages or enough_pages(max(source.head.size for source in sources), last.page_size)
         self._sources = sources
 
     @property
@@ -259,7 +264,7 @@ async def restore(
     Raises the exceptions of `receive`, NoBackup, NoObject.
     """
     chain = await repository.lineage(backup.space, backup.id)
-    source = Chain(await _open_all(repository, chain), drill=drill)
+    source = Chain(await _open_all(repository, chain), drill=drill, max_pages=backup.max_pages)
     async with told(store, "restore", source, repository.objects.place, progress) as teller:
         whole, received = await receive(
             store, source, name=name, replace=replace, publish=not drill, progress=teller.progress
@@ -281,10 +286,6 @@ HEAD: Final = Layout(">4sHHI16s")  # magic version 0 rows digest
 ROWS_MAX: Final = 4096
 invariant(HEAD.size == 28, "docs/format.md, digests of a backup", size=HEAD.size)
 _TABLE: Final = blake3(derive_key_context="lastgood 2026 backup digests v1")
-
-
-def table_name(prefix: str, number: int) -> str:
-    return f"{prefix}digests-{number:08d}"
 
 
 def encode_table(rows: Rows) -> bytes:

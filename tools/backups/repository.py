@@ -2,20 +2,20 @@
 
     spaces/<space>/<id>/part-… digests-… backup.json      a backup; backup.json is written last and makes it valid
     intents/<space>/<id>.json                              a client is making this backup, or was killed meanwhile
-    runs/<runs>/<id>.json                                  which backups are of one moment: `runs.py`
+    runs/<runs>/<id>.json                                  a run: its cluster, its backups and its keys (`runs.py`)
     doomed/<space>/<id>.json                               a client is deleting the backups named here
 
 Any number of clients may work at once, without locks or conditional writes. The storage must only list an object
 once it was stored. A client that makes a backup stores an intent, which names the base, before it checks whether
 the base is being deleted. A client that deletes stores its mark before it checks whether a backup builds on what it
-deletes. So at least one of the two notices the other.
+deletes. So at least one of the two notices the other. The same holds for a run and the backups that it names.
 """
 
 from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple, TypeVar
@@ -23,11 +23,15 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 from blake3 import blake3
 from isal.isal_zlib import crc32
+from msgspec import UNSET, UnsetType
 
 import lastgood
 from lastgood.files import in_parallel
+from lastgood_server.node.tables.lineage import JUMP
+from lastgood_server.node.writes.catalogue import SPACE_BYTES_DEFAULT
 from lastgood_server.tools.backups.objects import Found, NoObject, Objects, ObjectTooLarge
-from lastgood_server.tools.streams.format import DamagedStream, NewerStream
+from lastgood_server.tools.backups.parts import part_name, parts_of
+from lastgood_server.tools.streams.format import FRAME_BYTES, DamagedStream, NewerStream
 
 STALE: Final = timedelta(days=7)
 """After so long an unfinished backup counts as abandoned. Streams that arrive in a cluster are kept for as long."""
@@ -35,6 +39,8 @@ PUT_MAX: Final = timedelta(days=1)
 """Longer than any upload of a single object."""
 AT_ONCE: Final = 8  # objects read or deleted at a time
 T = TypeVar("T")
+Needed = Callable[[str], Awaitable[Set[str]]]
+"""Returns the ids of the backups of a space that runs name now."""
 
 
 class BackupList(NamedTuple):
@@ -105,9 +111,17 @@ class Repository:
         backups = sorted(found, key=lambda one: (one.life, one.lvc, one.snapshot, one.id))
         return BackupList(backups, {name.split("/")[2]: error for name, error in damaged.items()})
 
-    async def backup(self, space: str, identity: str | None, living: Origin | None = None) -> Backup:
-        """Returns one backup, by default the newest: of the `living` space if it has any, else of the only space of
-        that name.
+    async def backup(
+        self,
+        space: str,
+        identity: str | None,
+        living: Origin | None = None,
+        *,
+        owner: Owner | None = None,
+        runs: Iterable[Run] = (),
+    ) -> Backup:
+        """Returns one backup, by default the newest. If several spaces or clusters have backups of that name, those of
+        the `living` space and of the cluster `owner` are meant. `runs`: the last ones.
 
         Raises NoBackup, SeveralSpaces, and DamagedStream if the backup can't be read, or an unreadable one may be
         newer.
@@ -117,14 +131,12 @@ class Repository:
             backups = [one for one in backups if one.id == identity]
             damaged = {one: error for one, error in damaged.items() if one == identity}
         else:
-            backups = [one for one in backups if one.origin == living] or backups
-            newest = {one.origin: one for one in backups}
-            if len(newest) > 1:
-                names = ", ".join(f"{space}@{one.id} (created {one.born})" for one in newest.values())
-                raise SeveralSpaces(
-                    f"{self.objects.place} has backups of {len(newest)} different spaces named {space}; "
-                    f"name the one that you mean: {names}"
-                )
+            newest = newest_of_each(backups, runs)
+            meant = [key for key in newest if key[0] == living] or list(newest)
+            meant = [key for key in meant if owner and key[1] and owner.has(key[1])] or meant
+            backups = list({newest[key].id: newest[key] for key in meant}.values())
+            if len(backups) > 1:
+                raise self._several(space, {key: newest[key] for key in meant})
         later = max((one for one in damaged if not backups or one > backups[-1].id), default=None)
         if later is not None:
             other = f"; it may be the newest one: name another, as {space}@{backups[-1].id}" if backups else ""
@@ -133,6 +145,16 @@ class Repository:
             what = f"no backup {identity} of {space}" if identity is not None else f"no backup of {space}"
             raise NoBackup(f"{self.objects.place} has {what}")
         return backups[-1]
+
+    def _several(self, space: str, newest: Mapping[tuple[Origin, Owner | None], Backup]) -> SeveralSpaces:
+        names = ", ".join(
+            f"{space}@{one.id} (created {one.born}{f', cluster {of.name}' if of else ''})"
+            for (_, of), one in newest.items()
+        )
+        return SeveralSpaces(
+            f"{self.objects.place} has backups of {len(newest)} different spaces named {space}; "
+            f"name the one that you mean: {names}"
+        )
 
     def chain(self, backup: Backup, backups: Sequence[Backup]) -> list[Backup]:
         """Returns the backup with all backups that it builds on, the full one first. Raises NoBackup."""
@@ -169,6 +191,16 @@ class Repository:
             step = one.base if one not in found else None
             found.append(one)
         return self.chain(found[0], found)
+
+    async def whole_lineage(self, space: str, identity: str) -> list[Backup]:
+        """Returns the same as `lineage`, if all objects of the chain are there. Only `verify`
+        reads them. Raises NoBackup, DamagedStream."""
+        chain = await self.lineage(space, identity)
+        sizes = {one.name: one.nbytes async for one in self.objects.find(f"spaces/{space}/")}
+        for one in chain:
+            if lost := {f"{one.prefix}backup.json", *one.parts, *one.table_names} - sizes.keys():
+                raise NoBackup(f"{self.objects.place} has no {min(lost)}")
+        return chain
 
     async def look_up(self, space: str, identity: str) -> Backup | None:
         """Returns a backup if it exists now and can be read, else None."""
@@ -271,13 +303,20 @@ class Repository:
     # ------------------------------------------------------------ deleting
 
     async def prune(
-        self, origin: Origin, keep: Keep, now: datetime, *, made: str | None = None, spared: str | None = None
+        self,
+        origin: Origin,
+        keep: Keep,
+        now: datetime,
+        *,
+        made: str | None = None,
+        owner: Owner | None = None,
+        needed: Needed | None = None,
     ) -> list[str]:
         """Deletes old backups of this space by the rules in `keep`, and unfinished ones that were abandoned. Returns
         the ids.
 
-        It never deletes the backup that was just `made`, the `spared` one, nor any that is needed by one that stays or
-        is being made. Backups of other spaces with this name, perhaps of another cluster, have their own rules.
+        It never deletes the backup that was just `made`, one that is `needed` by a run, nor any on which one builds
+        that stays or is being made. Other spaces with this name, and clusters other than `owner`, have their own rules.
 
         Raises DamagedStream, and deletes no backup, if a backup or an intent can't be read: it may need any of the
         others, and might be repaired.
@@ -285,41 +324,47 @@ class Repository:
         space = origin.space
         lying = await self._lying(space)
         seen = await self._look(space, now)
-        own = [one for one in seen.backups if one.origin == origin]
+        own = [one for one in seen.backups if one.origin == origin and (owner is None or one.may_be_of(owner))]
         old = {one.id for one in own}
         old -= kept([Dated(one.id, moment_of(one.created), one.base) for one in own], keep, made)
-        if spared in old:
-            old -= closure({spared}, {one.id: one.base for one in own})
+        if old and needed is not None:
+            old -= closure(set(await needed(space)), {one.id: one.base for one in seen.backups})
         unreadable = seen.unreadable if old else {}
         old, half = seen.free(old, lying)
         if old or half:
-            old = await self._delete_free(space, old, half, now)
+            old = await self.delete_free(space, old, now, needed, half)
         await self._tidy(space, now)
         for identity, error in unreadable.items():
             raise DamagedStream(f"no old backup was deleted, as {identity} may build on any: {error}")
         return [one.id for one in reversed(seen.backups) if one.id in old]
 
-    async def delete(self, space: str, identity: str | None, now: datetime) -> list[str]:
-        """Deletes one backup, or all of the only space with this name, including the last one. Returns their ids.
+    async def deletable(self, space: str, identity: str | None, now: datetime) -> set[str]:
+        """Returns the id of one backup, or those of all of the only space with this name, for `delete_free`.
 
-        Raises NoBackup, SeveralSpaces, DamagedStream, and StillNeeded if others build on it; then nothing is deleted.
+        Raises NoBackup, SeveralSpaces, DamagedStream, and StillNeeded if others build on it.
         """
-        chosen = await self.backup(space, identity)
         seen = await self._look(space, now)
+        # A recovered cluster has the same spaces as its predecessor.
+        one_cluster = next((one.owner for one in seen.backups if one.owner), None)
+        is_one_space = len({one.origin for one in seen.backups}) == 1
+        chosen = await self.backup(space, identity, owner=one_cluster if is_one_space else None)
         old = {one.id for one in seen.backups if one.origin == chosen.origin and identity in (None, one.id)}
         if seen.free(old, set())[0] != old:
             raise StillNeeded(f"another backup of {space} builds on {chosen.id}, or may do so: nothing was deleted")
-        return sorted(await self._delete_free(space, old, set(), now))
+        return old
 
-    async def _delete_free(self, space: str, old: set[str], half: set[str], now: datetime) -> set[str]:
+    async def delete_free(
+        self, space: str, old: set[str], now: datetime, needed: Needed | None, unfinished: Set[str] = frozenset()
+    ) -> set[str]:
         """Deletes finished and unfinished backups, except those that turn out to be needed. Returns the ids of the
         finished ones."""
+        half = set(unfinished)
         mark = Doom(version=VERSION, id=new_id(now), space=space, ids=sorted(old | half), begun=rfc3339(now))
         name = f"doomed/{space}/{mark.id}.json"
         await self.objects.put(name, seal_document(msgspec.json.encode(mark)))
         # Checked only now: a client that began earlier is seen here, and one that begins later sees the mark.
         seen = await self._look(space, now)
-        free, rest = seen.free(old, half)
+        free, rest = seen.free(old - set(await needed(space) if needed and old else ()), half)
         if (free, rest) != (old, half):
             mark = msgspec.structs.replace(mark, ids=sorted(free | rest))
             await self.objects.put(name, seal_document(msgspec.json.encode(mark)))
@@ -499,6 +544,26 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     pages: int
     bytes: int
     tables: int
+    cluster: str = ""  # this and the following are missing before 0.5.0
+    cluster_key: str = ""
+    max_pages: int | None = None
+
+    @property
+    def owner(self) -> Owner | None:
+        return Owner(self.cluster, self.cluster_key) if self.cluster else None
+
+    def may_be_of(self, cluster: Owner) -> bool:
+        return self.owner is None or cluster.has(self.owner)
+
+    @property
+    def parts(self) -> list[str]:
+        """Names of the objects of its stream."""
+        frames = -(-self.pages // (FRAME_BYTES // self.page_size))
+        return [part_name(self.prefix, number) for number in range(parts_of(frames))]
+
+    @property
+    def table_names(self) -> list[str]:
+        return [table_name(self.prefix, number) for number in range(self.tables)]
 
     @property
     def prefix(self) -> str:
@@ -544,10 +609,11 @@ class Gone(NamedTuple):
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """Result of a run of backups: the backups of all its spaces, as of one moment.
+    """Result of a run of backups: the backups of all its spaces, as of one moment, and that of the keys.
 
     `prefix`: prefix of these spaces, null if they were named. `space`: folder of the runs by the same cluster over the
-    same spaces. `keep`: the rules by which old backups were deleted.
+    same spaces. `keep`: the rules by which old runs were deleted. `keys`: id of the backup of the keys, null if the
+    cluster had none; missing before 0.5.0. `deleted`: spaces whose backups were deleted on request.
     """
 
     version: int
@@ -559,6 +625,13 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     keep: tuple[int, ...]
     spaces: dict[str, SpaceInRun]
     gone: list[Gone] = []
+    keys: str | UnsetType | None = UNSET
+    deleted: list[str] = []
+
+    @property
+    def name(self) -> str:
+        """Name of its object."""
+        return f"runs/{self.space}/{self.id}.json"
 
     @property
     def owner(self) -> Owner:
@@ -580,6 +653,10 @@ def prefix_of(space: str, identity: str) -> str:
     return f"spaces/{space}/{identity}/"
 
 
+def table_name(prefix: str, number: int) -> str:
+    return f"{prefix}digests-{number:08d}"
+
+
 def backup_id(snapshot: lastgood.Snapshot, base: str | None) -> str:
     """Returns the id for a backup of this snapshot on this base, the same for every client.
 
@@ -596,7 +673,8 @@ def facts_of(info: lastgood.SpaceInfo) -> str:
     policy = msgspec.structs.asdict(info.policy)
     if not policy["conditional"]:
         del policy["conditional"]  # so that the backups of releases before 0.5 still count
-    facts = (info.uid, info.created, info.lvc, info.page_size, policy)
+    limit = () if info.max_pages in (None, SPACE_BYTES_DEFAULT // info.page_size) else (info.max_pages,)  # the same
+    facts = (info.uid, info.created, info.lvc, info.page_size, policy, *limit)
     return blake3(msgspec.msgpack.encode(facts), derive_key_context="lastgood 2026 backup facts v1").hexdigest(8)
 
 
@@ -609,6 +687,12 @@ def runs_name(cluster: str, prefix: str | None, spaces: Sequence[str]) -> str:
 def new_id(now: datetime) -> str:
     """Returns a new id for a run or a deletion. The ids sort by time."""
     return f"{now.strftime('%Y%m%dT%H%M%SZ')}-{now.microsecond:05x}{secrets.token_hex(2)[:3]}"
+
+
+def next_id(now: datetime, last: str | None) -> str:
+    """Returns a new id that sorts after the last one, also if the clock was set back."""
+    identity = new_id(now)
+    return identity if last is None or identity > last else new_id(moment_of(last[:16]) + timedelta(seconds=1))
 
 
 def ended_by(name: str, at: datetime) -> bool:
@@ -633,6 +717,34 @@ def owner_among(found: Iterable[Owner], asked: str | None, living: Owner, place:
         return meant.pop()
     there = f"{place} has backups of these clusters: {', '.join(sorted(map(str, known))) or 'none'}"
     raise SeveralSpaces(f"{there}; name one with --cluster") if meant else NoBackup(f"{there}; not of {asked}")
+
+
+def newest_of_each(backups: Sequence[Backup], runs: Iterable[Run]) -> dict[tuple[Origin, Owner | None], Backup]:
+    """Returns the newest of these backups of one name, for each space and cluster: that of the cluster's last run, or a
+    later one of a run that failed. LVCs alone don't tell: they jump with a recovery, and go back with older disks.
+
+    `backups`: in the order of `Repository.shelf`.
+    """
+    by_id = {one.id: one for one in backups}
+    found: dict[tuple[Origin, Owner | None], Backup] = {}
+    for run in sorted(runs, key=lambda one: one.id):
+        held = run.spaces.get(backups[0].space) if backups else None
+        if held is not None and (ran := by_id.get(held.backup)) is not None:
+            found.pop((ran.origin, run.owner._replace(key="")), None)  # an older release wrote only the name
+            later = (one for one in backups if one.may_be_of(run.owner) and _follows(one, ran))
+            found[ran.origin, run.owner] = [ran, *later][-1]
+    of_runs = list(found)
+    for one in backups:
+        if not any(origin == one.origin and owner and one.may_be_of(owner) for origin, owner in of_runs):
+            found[one.origin, one.owner] = one
+    with_owner = {origin for origin, owner in found if owner is not None}
+    return {(origin, owner): one for (origin, owner), one in found.items() if owner or origin not in with_owner}
+
+
+def _follows(later: Backup, earlier: Backup) -> bool:
+    """Tells whether both the counters and the clock say that a backup is of a later state of the same space."""
+    counted = (later.lvc, later.snapshot) > (earlier.lvc, earlier.snapshot) and later.lvc // JUMP == earlier.lvc // JUMP
+    return later.origin == earlier.origin and counted and moment_of(later.created) >= moment_of(earlier.created)
 
 
 def life_of(backups: Sequence[Backup], uid: int, born: str) -> int:

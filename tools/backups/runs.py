@@ -1,17 +1,23 @@
-"""Runs of backups: which backups are of the same moment, and which spaces need none because they have not changed."""
+"""Runs of backups. A run names its cluster, a backup of each space as of one moment, and a backup of the keys.
+
+What a run names stays for as long as the run does: a run is stored after its backups, and deleted before them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import astuple
 from datetime import datetime, timedelta
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 import lastgood
 from lastgood.connection.calls import if_there
 from lastgood.files import in_parallel
+from lastgood_server.tools.backups import keys
 from lastgood_server.tools.backups.begin import AT_ONCE, Same
 from lastgood_server.tools.backups.repository import (
     VERSION,
@@ -24,18 +30,21 @@ from lastgood_server.tools.backups.repository import (
     Repository,
     Run,
     SpaceInRun,
+    closure,
     ended_by,
     facts_of,
     is_id,
     kept,
     moment_of,
-    new_id,
+    next_id,
     owner_among,
     rfc3339,
     runs_name,
     seal_document,
 )
-from lastgood_server.tools.streams.format import DamagedStream
+from lastgood_server.tools.streams.format import DamagedStream, NewerStream
+
+RUNS_AT_ONCE: Final = 8
 
 
 class Scope(NamedTuple):
@@ -78,15 +87,14 @@ async def last_run(repository: Repository, scope: Scope) -> Run | None:
 async def unchanged(
     repository: Repository, run: Run | None, infos: Mapping[str, lastgood.SpaceInfo]
 ) -> dict[str, Same]:
-    """Returns the spaces whose last backup exists and, according to `infos`, still has their present state."""
+    """Returns the spaces whose last backup has a whole chain and, by `infos`, still has their present state."""
     held = run.spaces if run is not None else {}
     begun = {one.name.split("/")[1] async for one in repository.objects.find("intents/")}
     same: dict[str, Same] = {}
 
     async def look(name: str) -> None:
-        found = await repository.look_up(name, held[name].backup)
-        if found is not None:
-            same[name] = Same(infos[name], found)
+        with suppress(NoBackup, DamagedStream):
+            same[name] = Same(infos[name], (await repository.whole_lineage(name, held[name].backup))[-1])
 
     alike = [name for name, info in infos.items() if name in held and held[name].facts == facts_of(info)]
     await in_parallel([name for name in alike if name not in begun], AT_ONCE, look)
@@ -115,19 +123,77 @@ async def deleted_spaces(
     return found
 
 
-async def expire(repository: Repository, gone: list[Gone], keep_s: float, now: datetime) -> dict[str, list[str]]:
+async def expire(
+    repository: Repository, owner: Owner, gone: list[Gone], keep_s: float, now: datetime
+) -> dict[str, list[str]]:
     """Deletes all but the last backup of spaces that were deleted at least `keep_s` ago, and removes them from the
-    list.
-
-    Returns the ids of the deleted backups by space. Raises DamagedStream.
-    """
-    deleted: dict[str, list[str]] = {}
+    list. Returns the ids of the deleted backups by space."""
+    old: dict[str, set[str]] = {}
     for one in [one for one in gone if now - moment_of(one.since) >= timedelta(seconds=keep_s)]:
-        backup = await repository.look_up(one.space, one.backup)
-        if backup is not None:
-            deleted[one.space] = await repository.prune(backup.origin, Keep(last=1), now)
+        backups = await repository.backups(one.space)
+        for last in [found for found in backups if found.id == one.backup]:
+            own = [found.id for found in backups if found.origin == last.origin and found.may_be_of(owner)]
+            stay = closure({last.id, *own[-1:]}, {found.id: found.base for found in backups})
+            old.setdefault(one.space, set()).update(set(own) - stay)
         gone.remove(one)
-    return deleted
+    return await _delete(repository, old, now, owner) if old else {}
+
+
+async def delete(repository: Repository, space: str, identity: str | None, now: datetime) -> list[str]:
+    """Deletes one backup, or all of the only space with this name, and takes them out of the runs; also those that are
+    gone already. Returns their ids. Raises what `Repository.deletable` raises."""
+    backups, damaged = await repository.shelf(space)
+    lost = await Named(repository).backups(space) - {one.id for one in backups} - damaged.keys()
+    if identity in lost or (identity is None and lost and not backups):
+        old = lost if identity is None else {identity}
+    else:
+        old = await repository.deletable(space, identity, now) | (lost if identity is None else set())
+    return (await _delete(repository, {space: old}, now, None))[space]
+
+
+async def _delete(
+    repository: Repository, old: Mapping[str, set[str]], now: datetime, owner: Owner | None
+) -> dict[str, list[str]]:
+    """Takes these backups out of the runs, all or those of one cluster, and then deletes those that no run names."""
+    async for _, run in all_runs(repository):
+        if isinstance(run, Run) and (owner is None or owner.has(run.owner)):
+            spaces = {name: held for name, held in run.spaces.items() if held.backup not in old.get(name, ())}
+            deleted = [*run.deleted, *(name for name in run.spaces if name not in spaces)]
+            if not spaces:
+                await repository.objects.delete(run.name)
+            elif deleted != run.deleted:
+                await _put(repository, msgspec.structs.replace(run, spaces=spaces, deleted=deleted))
+    needed = Named(repository).backups
+    return {name: sorted(await repository.delete_free(name, ids, now, needed)) for name, ids in old.items()}
+
+
+class Named:
+    """What the runs of all clusters name. Each question looks for new runs, and reads only those."""
+
+    def __init__(self, repository: Repository) -> None:
+        self._repository, self._reading = repository, asyncio.Lock()
+        self._runs: dict[str, Run | None] = {}  # by name, without their spaces; None if it can't be read
+        self._backups: dict[str, set[str]] = {}
+
+    async def _read(self) -> None:
+        """Raises NewerStream. A damaged run needs nothing, because it can't be restored."""
+        names = await _run_names(self._repository)
+        async with self._reading:
+            async for name, run in _read(self._repository, [name for name in names if name not in self._runs]):
+                if isinstance(run, NewerStream):
+                    raise run
+                self._runs[name] = msgspec.structs.replace(run, spaces={}) if isinstance(run, Run) else None
+                for space, held in run.spaces.items() if isinstance(run, Run) else ():
+                    self._backups.setdefault(space, set()).add(held.backup)
+
+    async def backups(self, space: str) -> set[str]:
+        await self._read()
+        return self._backups.get(space, set())
+
+    async def runs(self) -> list[Run]:
+        """Returns the runs without their spaces."""
+        await self._read()
+        return [run for run in self._runs.values() if run is not None]
 
 
 async def note_run(
@@ -139,11 +205,12 @@ async def note_run(
     keep: Keep,
     now: datetime,
     gone: list[Gone],
+    saved: keys.Saved | None,
 ) -> None:
-    """Stores which backups are of one moment, and deletes old runs by the rules in `keep`. `gone`: see
-    `deleted_spaces`.
+    """Stores the run, and deletes old runs over the same spaces by the rules in `keep`. `gone`: see `deleted_spaces`.
 
     Of several consecutive runs with the same result only the first and the last stay, which show since when it was so.
+    Raises NoBackup if another client deletes one of the backups just now.
     """
     before = last.spaces if last is not None else {}
     spaces: dict[str, SpaceInRun] = {}
@@ -153,12 +220,9 @@ async def note_run(
         else:
             depth = len(await repository.lineage(name, backup.id))
             spaces[name] = SpaceInRun(backup.id, depth, facts_of(msgspec.structs.replace(infos[name], lvc=backup.lvc)))
-    identity = new_id(now)
-    if last is not None and identity <= last.id:  # the clock was set back
-        identity = new_id(moment_of(last.id[:16]) + timedelta(seconds=1))
     run = Run(
         version=VERSION,
-        id=identity,
+        id=next_id(now, None if last is None else last.id),
         space=scope.folder,
         cluster=scope.cluster.name,
         cluster_key=scope.cluster.key,
@@ -166,18 +230,31 @@ async def note_run(
         keep=astuple(keep),
         spaces=spaces,
         gone=gone,
+        keys=None if saved is None else saved.backup.id,
     )
     folder = f"runs/{scope.folder}/"
-    await repository.objects.put(f"{folder}{run.id}.json", seal_document(msgspec.json.encode(run)))
+    await _put(repository, run)
+
+    async def confirm(name: str) -> None:  # only now: a client that begins to delete later finds the run
+        if not await repository.stays(name, spaces[name].backup, spaces[name].backup):
+            await repository.objects.delete(run.name)
+            raise NoBackup(f"{repository.objects.place}: {name}@{spaces[name].backup} was deleted meanwhile: run again")
+
+    await in_parallel([name for name, held in spaces.items() if held != before.get(name)], AT_ONCE, confirm)
     there = [one.name.removeprefix(folder).removesuffix(".json") async for one in repository.objects.find(folder)]
     there = [one for one in there if is_id(one)]
     old = set(there) - kept([Dated(one, moment_of(one[:16]), None) for one in there], keep, run.id)
-    if last is not None and last.spaces == spaces:
+    if last is not None and (last.spaces, last.keys) == (spaces, run.keys):
         before_last = [f"{folder}{one}.json" for one in there if one < last.id][-1:]
-        if [one.spaces for one in (await repository.read_all(before_last, Run))[0]] == [spaces]:
+        found, _ = await repository.read_all(before_last, Run)
+        if [(one.spaces, one.keys) for one in found] == [(spaces, run.keys)]:
             old.add(last.id)
     for one in sorted(old):
         await repository.objects.delete(f"{folder}{one}.json")
+
+
+async def _put(repository: Repository, run: Run) -> None:
+    await repository.objects.put(run.name, seal_document(msgspec.json.encode(run)))
 
 
 async def _run_names(repository: Repository) -> list[str]:
@@ -191,31 +268,64 @@ def _newest(names: Iterable[str]) -> set[str]:
     return set({name.split("/")[1]: name for name in names}.values())
 
 
-async def damaged_runs(repository: Repository) -> AsyncIterator[tuple[str, DamagedStream]]:
-    """Reads all runs. Yields the names of those that can't be read, with the reason."""
-    for name in await _run_names(repository):
-        for damage in (await repository.read_all([name], Run))[1].items():
+async def _read(repository: Repository, names: Sequence[str]) -> AsyncIterator[tuple[str, Run | DamagedStream]]:
+    """Yields these runs, or why they can't be read. A few at a time, because each lists all its spaces."""
+    for start in range(0, len(names), RUNS_AT_ONCE):
+        runs, damaged = await repository.read_all(names[start : start + RUNS_AT_ONCE], Run)
+        for run in runs:
+            yield run.name, run
+        for damage in damaged.items():
             yield damage
 
 
-async def with_rules_of_others(repository: Repository, scope: Scope, keep: Keep) -> Keep:
-    """Returns rules that keep all that `keep` does, and all that the rules of the cluster's runs over other spaces do.
+async def all_runs(repository: Repository) -> AsyncIterator[tuple[str, Run | DamagedStream]]:
+    """Yields the names of all runs, each with the run or with why it can't be read."""
+    async for found in _read(repository, await _run_names(repository)):
+        yield found
 
-    They are for the keys, which all runs save. A run without rules, as one by hand, does not count.
-    """
-    if keep.everything:
-        return keep
-    others = [name for name in _newest(await _run_names(repository)) if name.split("/")[1] != scope.folder]
-    runs, _ = await repository.read_all(others, Run)
-    rules = [astuple(keep), *(run.keep for run in runs if run.owner == scope.cluster)]
-    return Keep(*map(max, zip(*rules, strict=True)))
+
+async def last_runs(repository: Repository) -> list[Run]:
+    """Returns the last run of each cluster over each choice of spaces, as far as they can be read."""
+    return (await repository.read_all(sorted(_newest(await _run_names(repository))), Run))[0]
+
+
+async def broken_runs(
+    repository: Repository, sound: Mapping[tuple[str, str], bool], damaged_keys: Set[str]
+) -> AsyncIterator[tuple[str, str]]:
+    """Yields the names of the runs that can't be restored, with the reason. `sound`: by space and id, whether a backup
+    was found to be. `damaged_keys`: prefixes of such backups."""
+    async for name, run in all_runs(repository):
+        if not isinstance(run, Run):
+            yield name, str(run)
+            continue
+        bad = []
+        for space, held in run.spaces.items():
+            known = sound.get((space, held.backup))
+            if not (await repository.is_there(space, held.backup) if known is None else known):  # None: made since
+                bad.append(f"{space}@{held.backup}")
+        problem = f"{len(bad)} of its {len(run.spaces)} backups are gone or damaged, as {bad[0]}" if bad else None
+        try:
+            saved = await keys.of_run(repository, run) if isinstance(run.keys, str) else None
+            if saved is not None and saved.prefix in damaged_keys:
+                problem = problem or f"its keys are damaged, backup {saved.id}"
+        except (NoBackup, DamagedStream) as error:
+            problem = problem or str(error)
+        if problem and [one async for one in repository.objects.find(name)]:  # else its rules have deleted it meanwhile
+            yield name, problem
+
+
+async def whose_keys(repository: Repository, cluster: str | None, living: Owner) -> Owner:
+    """Returns the cluster whose keys are meant, see `owner_among`. A cluster that has runs but no keys counts too."""
+    found = {run.owner for run in await last_runs(repository)} | await keys.owners(repository)
+    return owner_among(found, cluster, living, repository.objects.place) if found or cluster else living
 
 
 class OneMoment(NamedTuple):
-    """Ids of backups of one moment, by space. `elsewhere`: runs over other spaces, each with the names for which it has
-    the only backup or a newer one."""
+    """Ids of backups of one moment, by space, and their run; None if the first release made them. `elsewhere`: runs
+    over other spaces, each with the names for which it has the only backup or a newer one."""
 
     backups: dict[str, str]
+    run: Run | None
     elsewhere: list[tuple[Run, list[str]]]
 
 
@@ -235,18 +345,23 @@ async def consistent(
         raise DamagedStream(f"{damaged[name]}; it may be the run that you mean: delete it to use the one before")
     runs = [run for run in read if any(name.startswith(prefix) for name in run.spaces)]
     if not runs and cluster is None and at is None:
-        return OneMoment(await _of_one_moment(repository, prefix), [])
+        return OneMoment(await _of_one_moment(repository, prefix), None, [])
     place = repository.objects.place
-    owner = owner_among([run.owner for run in runs], cluster, living, place) if runs or cluster else living
-    runs = [run for run in runs if owner.has(run.owner) and f"runs/{run.space}/{run.id}.json" in ended]
+    owners = {run.owner for run in runs}
+    if not prefix and not any(map(living.has, owners)):  # a cluster that has saved only keys is no new one
+        owners |= set(filter(living.has, await keys.owners(repository)))
+    owner = owner_among(owners, cluster, living, place) if owners or cluster else living
+    runs = [run for run in runs if owner.has(run.owner) and run.name in ended]
     if not runs:
         when = f" that had ended by {rfc3339(at)}" if at is not None else ""
-        raise NoBackup(f"{place} has no run over such spaces of {owner}{when}")
+        others = ", ".join(sorted(str(one) for one in owners if not owner.has(one)))
+        hint = f"; --cluster chooses another: {others}" if others else ""
+        raise NoBackup(f"{place} has no run over such spaces of {owner}{when}{hint}")
     # A run over all spaces with this prefix wins over newer ones that cover fewer.
     best = max(runs, key=lambda one: (one.prefix is not None and prefix.startswith(one.prefix), one.id))
     backups = {name: held.backup for name, held in best.spaces.items() if name.startswith(prefix)}
-    others = [(run, [name for name in _beyond(best, run) if name.startswith(prefix)]) for run in runs]
-    return OneMoment(backups, [(run, names) for run, names in others if names])
+    beyond = [(run, [name for name in _beyond(best, run) if name.startswith(prefix)]) for run in runs]
+    return OneMoment(backups, best, [(run, names) for run, names in beyond if names])
 
 
 def _beyond(chosen: Run, other: Run) -> list[str]:
@@ -269,5 +384,7 @@ async def _of_one_moment(repository: Repository, prefix: str) -> dict[str, str]:
     if not found:
         which = f" of a space that begins with {prefix!r}" if prefix else ""
         raise NoBackup(f"{repository.objects.place} has no backup{which}")
+    if any(one.owner for one in found):  # their run failed, so they are not all
+        raise NoBackup(f"{repository.objects.place} has no complete run over such spaces: restore each by its name")
     last = max(found, key=lambda one: moment_of(one.created)).created
     return {one.space: one.id for one in found if one.created == last}

@@ -410,28 +410,30 @@ def receive(
 def _receive(client: Client, where: str, name: str | None, replace: bool, bucket: BucketOptions) -> None:
     objects = open_objects(where, bucket) if is_bucket(where) or is_folder(where) else None
 
-    async def work(store: lastgood.Store) -> dict[str, Any]:
+    async def work(store: lastgood.Store) -> None:
         descriptor = None
         try:
-            source: StreamSource
+            source: StreamSource | None
             if objects is not None:
                 source = await open_parts(objects, "")
             else:
                 descriptor = sys.stdin.fileno() if where == "-" else os.open(where, os.O_RDONLY | os.O_CLOEXEC)
                 source = await ByteSource.open(descriptor)
-            with paced(client.out, f"receive {name or source.head.space}") as progress:
-                async with told(store, "receive", source, where, progress) as teller:
-                    _, received = await take_in(store, source, name=name, replace=replace, progress=teller.progress)
-            return _document(source, received)
+            while source is not None:
+                with paced(client.out, f"receive {name or source.head.space}") as progress:
+                    async with told(store, "receive", source, where, progress) as teller:
+                        _, received = await take_in(store, source, name=name, replace=replace, progress=teller.progress)
+                done = _document(source, received)
+                text = f"received {done['space']}@{done['snapshot']}, root {done['root']}"
+                client.out.line(done, text + way_back(done))
+                source = await source.following() if isinstance(source, ByteSource) else None
         finally:
             if objects is not None:
                 await objects.close()
             if descriptor is not None and where != "-":
                 await asyncio.to_thread(os.close, descriptor)
 
-    done = client.run(work)
-    text = f"received {done['space']}@{done['snapshot']}, root {done['root']}"
-    client.out.line(done, text + way_back(done))
+    client.run(work)
 
 
 def _show_pending(client: Client) -> None:

@@ -20,6 +20,7 @@ import lastgood
 from lastgood.connection.calls import if_there
 from lastgood.files import owned_info
 from lastgood.files.hidden_spaces import PREFIX, hidden_policy
+from lastgood_server.node.writes.catalogue import SPACE_BYTES_MAX
 from lastgood_server.tools.streams.format import PageFrame
 from lastgood_server.tools.streams.outgoing import beside, root_of
 from lastgood_server.tools.streams.sinks import StateEnd, StreamSource
@@ -32,7 +33,6 @@ KEEP_S: Final = 7 * 24 * 3600.0
 WRITES_OPEN_MAX: Final = 8  # frames of at most 1 MiB
 MARK_S: Final = 1.0  # between two marks: frames since the last mark are sent again after a kill
 LABEL_DEFAULT: Final = "received"  # label for a snapshot that was sent without one
-SPACE_BYTES_DEFAULT: Final = 64 << 30
 _LABEL: Final = re.compile(r"at-([0-9]+)-of-([0-9]+)-([0-9a-f]{32})")
 
 
@@ -83,6 +83,7 @@ class Incoming:
         self.head = source.head
         self.identity = source.identity
         self.frames = source.frames_in_all
+        self.max_pages = source.max_pages
         self.name = name or source.head.space
         self.position = 0  # number of frames written, without a gap
         self.sent = 0  # number of frames sent, without a gap
@@ -116,12 +117,11 @@ class Incoming:
     async def _begin(self) -> lastgood.Space:
         head = self.head
         fork = await find_base(self.store, head.base, [self.name, head.space]) if head.base is not None else None
-        pages = -(-head.size // head.page_size)
         return await self.store.space(
             arriving_name(self.identity),
             create=True,
             page_size=head.page_size,
-            max_pages=pages if head.size > SPACE_BYTES_DEFAULT else None,
+            max_pages=SPACE_BYTES_MAX // head.page_size,  # the states on the way may be larger than the last
             policy=hidden_policy(KEEP_S),
             fork=fork,
         )
@@ -218,7 +218,9 @@ class Incoming:
         target, lvc, at = await self.target(replace=replace)
         if target is None:
             policy = msgspec.convert(head.policy, lastgood.Policy)
-            target = await self.store.space(name, create=True, policy=policy, fork=whole, label=label)
+            target = await self.store.space(
+                name, create=True, max_pages=self.max_pages, policy=policy, fork=whole, label=label
+            )
             made = await target.get_snapshot(label)
         else:
             if at is not None and root_of(at) == head.root:

@@ -11,11 +11,13 @@ import fcntl
 import os
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
+from io import BufferedReader
 from typing import BinaryIO, Final, NamedTuple, Protocol
 
 from lastgood.files import clear
 from lastgood.files.durable import sync_folder
 from lastgood_server.cluster.transfer.frames import PageCodec
+from lastgood_server.node.writes.catalogue import SPACE_BYTES_DEFAULT, SPACE_BYTES_MAX
 from lastgood_server.tools.streams.format import (
     FRAME,
     MAGIC,
@@ -168,6 +170,12 @@ class StateEnd(NamedTuple):
     size: int
 
 
+def enough_pages(size: int, page_size: int) -> int:
+    """Returns `max_pages` for a space whose own is not known: the default, or the highest if the space has outgrown
+    that."""
+    return (SPACE_BYTES_DEFAULT if size <= SPACE_BYTES_DEFAULT else SPACE_BYTES_MAX) // page_size
+
+
 class StreamSource(Protocol):
     """One stream, or several that build on each other, read as one. `head` describes the result."""
 
@@ -179,6 +187,8 @@ class StreamSource(Protocol):
     def frames_in_all(self) -> int: ...
     @property
     def bytes_in_all(self) -> int: ...
+    @property
+    def max_pages(self) -> int: ...
     @property
     def moved(self) -> Moved: ...
     def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
@@ -194,6 +204,7 @@ class OneStream:
         self.identity = identity
         self.frames_in_all = head.frames
         self.bytes_in_all = head.bytes_in_all
+        self.max_pages = enough_pages(head.size, head.page_size)
         self.moved = Moved()
 
 
@@ -216,18 +227,30 @@ class ClusterSource(OneStream):
 class ByteSource(OneStream):
     """Reads a stream from a file or a pipe."""
 
-    def __init__(self, decoder: StreamDecoder, head: StreamHead, file: BinaryIO, moved: Moved) -> None:
+    def __init__(self, decoder: StreamDecoder, head: StreamHead, file: BufferedReader, moved: Moved) -> None:
         super().__init__(head, decoder.identity)
         self._decoder, self._file, self.moved = decoder, file, moved
 
     @classmethod
     async def open(cls, descriptor: int) -> ByteSource:
         """Reads the head of a stream. Raises DamagedStream, OSError."""
-        decoder, file, moved = StreamDecoder(), os.fdopen(descriptor, "rb", closefd=False), Moved()
+        return await cls._begin(os.fdopen(descriptor, "rb", closefd=False))
+
+    @classmethod
+    async def _begin(cls, file: BufferedReader) -> ByteSource:
+        decoder, moved = StreamDecoder(), Moved()
         found = await asyncio.to_thread(_take, decoder, file, moved, 0)
         if not isinstance(found, StreamHead):
             raise DamagedStream("a stream begins with its head")
         return cls(decoder, found, file, moved)
+
+    async def following(self) -> ByteSource | None:
+        """Returns the next stream of the file or pipe; None at its end. Raises DamagedStream, OSError."""
+        while await asyncio.to_thread(self._file.peek, 1):
+            if self._decoder.ended:
+                return await self._begin(self._file)
+            await asyncio.to_thread(_take, self._decoder, self._file, self.moved, 0)  # the cluster had this one
+        return None
 
     async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
         while True:

@@ -1,0 +1,177 @@
+"""Two clusters share a repository, through recoveries, older disks and killed runs. Every run in it restores whole and
+right, or `verify` fails."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import shutil
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+import lastgood
+from lastgood_server.tools.backups.make import Chain
+from lastgood_server.tools.backups.parts import open_parts
+from lastgood_server.tools.backups.repository import Repository, Run, decode_document
+from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.streams.sinks import Pages
+from tests.system.recovering import recover
+from tests.system.users import User
+from tests.unit.tools.streams.stored import Memory
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+ROOMS = ("room-a", "room-b")
+SCOPES = (("--prefix", ""), ("--prefix", ""), ("--prefix", "room-"), ("room-a",))
+
+
+class Saved(NamedTuple):
+    """What a cluster had when a run began."""
+
+    rooms: dict[str, bytes]
+    key: bytes | None
+    at: datetime
+
+
+class Site:
+    """A cluster of one node, and a copy of its disk."""
+
+    def __init__(self, cluster: LocalCluster, folder: Path) -> None:
+        self.cluster, self.user, self.copy = cluster, User(cluster, folder), cluster.folder.with_suffix(".copy")
+        self.newest: list[bytes] = []  # room-a at the last complete run on these disks, and at killed ones since
+        with self.connect() as store:
+            for name in ROOMS:
+                store.space(name, create=True).write(0, b"new     ")
+
+    def connect(self) -> lastgood.sync.Store:
+        return lastgood.sync.connect(self.cluster.endpoints, timeout_s=60, unreachable_s=60)
+
+    def state(self) -> tuple[dict[str, bytes], bytes | None]:
+        with self.connect() as store:
+            entry = store.kv.get("db/url")
+            return {name: store.space(name).read() for name in ROOMS}, entry and entry.value
+
+    def change_disks(self, rng: random.Random) -> str:
+        """Goes back to the copy, or makes one and may recover."""
+        self.cluster.stop()
+        node, how = self.cluster.folder / "n1", "older disk" if self.copy.exists() else rng.choice(["copy", "recover"])
+        if how == "older disk":
+            shutil.rmtree(node)
+            self.copy.rename(node)
+        else:
+            shutil.copytree(node, self.copy)
+        if how == "recover":
+            recover(self.cluster, "n1", f"recovered-{rng.randrange(1 << 30)}")
+        self.cluster.start()
+        self.cluster.wait_ready()
+        self.newest = []
+        return how
+
+
+class History:
+    """Plays it. The repository is in memory, and the clock of the runs goes on by a minute for each."""
+
+    def __init__(self, sites: list[Site], rng: random.Random, monkeypatch: pytest.MonkeyPatch) -> None:
+        *self.sites, self.spare = sites
+        self.rng, self.objects, self.requests = rng, dict[str, bytes](), 1 << 30
+        self.now = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=5)
+        self.saved: dict[str, Saved] = {}  # by the name of the run's object
+        self.is_damaged = False
+        monkeypatch.setattr("lastgood_server.tools.cli.backup.now_utc", lambda: self.now)
+        monkeypatch.setattr(
+            "lastgood_server.tools.cli.backup.open_objects",
+            lambda *_: Memory(self.objects, random.Random(0), self.requests),
+        )
+
+    def runs(self) -> dict[str, Run]:
+        return {name: decode_document(name, raw, Run) for name, raw in self.objects.items() if name.startswith("runs/")}
+
+    def step(self) -> None:
+        rng, site = self.rng, self.rng.choices(self.sites, [3, 1])[0]
+        if rng.random() < 0.2:
+            print(site.change_disks(rng))
+        elif rng.random() < 0.08 and (full := self.full_backups()):
+            lost = rng.choice(full).removesuffix("backup.json")
+            for name in [name for name in self.objects if name.startswith(lost)]:
+                del self.objects[name]
+            self.is_damaged = True
+        with site.connect() as store:
+            for name in rng.sample(ROOMS, rng.choice([0, 1, 2, 2])):
+                store.space(name).write(0, rng.randbytes(8))
+            if site is self.sites[0] and rng.random() < 0.5:  # the other cluster has no keys
+                store.kv.put("db/url", rng.randbytes(8))
+        self.back_up(site)
+
+    def full_backups(self) -> list[str]:
+        documents = {name: raw for name, raw in sorted(self.objects.items()) if name.endswith("backup.json")}
+        return [name for name, raw in documents.items() if json.loads(raw.splitlines()[0])["base"] is None][-3:]
+
+    def back_up(self, site: Site) -> None:
+        scope, is_killed = self.rng.choice(SCOPES), self.rng.random() < 0.3
+        self.now += timedelta(minutes=1)
+        saved, before = Saved(*site.state(), self.now), self.runs()
+        self.requests = self.rng.randrange(90) if is_killed else 1 << 30
+        done = site.user.invoke("backup", "run", "repo", *scope, "--keep-last", 2, "--full-every", 2)
+        self.requests = 1 << 30
+        print(self.now, self.sites.index(site), scope, "killed" * is_killed, done.output)
+        assert is_killed or done.exit_code == 0, done.exception
+        for name, run in self.runs().items():
+            if name not in before:
+                self.saved[name], site.newest = saved, []
+                assert self.contents(run) == {space: saved.rooms[space] for space in run.spaces}, "a new run is whole"
+        site.newest += [saved.rooms["room-a"]] if site.newest or not is_killed else []
+        if site.newest and not self.is_damaged:
+            site.user.run("backup", "restore", "repo", "room-a", "--space", "copy", "--replace")
+            with site.connect() as store:
+                assert store.space("copy").read() in site.newest, "the newest backup of this cluster"
+                store.space("copy").delete()
+
+    def contents(self, run: Run) -> dict[str, bytes | None]:
+        """Returns the first bytes of each backup of a run, None where its chain is broken."""
+
+        async def read(space: str, identity: str) -> bytes | None:
+            repository = Repository(Memory(self.objects, random.Random(0)))
+            if not await repository.is_there(space, identity):
+                return None
+            found = {one.id: one for one in await repository.backups(space)}
+            chain = [found[identity]]
+            while chain[0].base in found:
+                chain.insert(0, found[chain[0].base])
+            if chain[0].base is not None:
+                return None
+            source = Chain([await open_parts(repository.objects, one.prefix) for one in chain])
+            return [item.frame.data[:8] async for item in source.items(0) if isinstance(item, Pages)][-1]
+
+        return {space: asyncio.run(read(space, held.backup)) for space, held in run.spaces.items()}
+
+    def check(self) -> None:
+        runs, broken = self.runs(), set()
+        for name, run in runs.items():
+            for space, content in self.contents(run).items():
+                assert content in (None, self.saved[name].rooms[space]), f"{space} of {name} is wrong"
+                broken |= {name} if content is None else set()
+        assert self.is_damaged or not broken, f"retention has deleted backups of {broken}"
+        if runs and (broken or not self.is_damaged):
+            self.spare.user.run("backup", "verify", "repo", code=1 if broken else 0)
+        if whole := sorted(name for name, run in runs.items() if run.prefix == "" and name not in broken):
+            name = self.rng.choice(whole)
+            saved = self.saved[name]
+            with self.spare.connect() as store:
+                store.kv.delete("db/url")
+            which = "--cluster", runs[name].cluster_key, "--at", (saved.at + timedelta(seconds=30)).isoformat()
+            self.spare.user.run("backup", "restore", "repo", "--all", "--replace", *which)
+            assert self.spare.state() == saved[:2], f"spaces and keys of {name}"
+
+
+@pytest.mark.parametrize("seed", [0, 4])
+def test_every_run_restores_whole_and_right(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with ExitStack() as stack:
+        clusters = [stack.enter_context(LocalCluster.create(tmp_path / name, nodes=1).up()) for name in "abc"]
+        history = History([Site(cluster, tmp_path) for cluster in clusters], random.Random(seed), monkeypatch)
+        for _ in range(20):
+            history.step()
+            history.check()
