@@ -185,6 +185,7 @@ class NodeRuntime:
         self._outbox = Outbox()
         self.host = self._make_host(loop)
         self.service = NodeService(self.host)
+        self._update_counted = 0
         self.machine.on_event(self._applied_event)
         self.replica.on_role_change, self.replica.on_sync = self._role_changed, self._synced
 
@@ -420,6 +421,11 @@ class NodeRuntime:
         self.feed.signal()
         if event.type == "update.expired":
             self.metrics.add("updates_expired")
+        # An update has an event for each of its spaces.
+        if event.type in ("update.aborted", "update.expired") and event.body["id"] != self._update_counted:
+            self._update_counted = event.body["id"]
+            if self.replica.role == "leader" and self.host.caught_up:
+                self.metrics.rollback_done(max(0, self.system.wall_ms() - event.at_ms) / 1000, ok=True)
 
     def _batch_done(self, operations: int, seconds: float) -> None:
         self.metrics.batch_operations.observe(operations)

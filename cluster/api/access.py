@@ -18,6 +18,7 @@ from aiohttp import web
 
 from lastgood.api.operation import Author, Operation, Role, Seated, Signed
 from lastgood.files.hidden_spaces import PREFIX
+from lastgood.names import in_ascii
 from lastgood.requests import Request
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, problem
 from lastgood_server.cluster.api.consul import token_of
@@ -40,7 +41,7 @@ log = get_log("cluster.api.access")
 
 def agent_of(request: web.BaseRequest) -> str:
     """Name that a client gives itself: any text of one line, without control characters."""
-    return re.sub(r"[^ -~]", "?", request.headers.get("User-Agent", "")[:AGENT_CHARS_MAX])
+    return in_ascii(request.headers.get("User-Agent", ""), AGENT_CHARS_MAX)
 
 
 def program_of(request: web.BaseRequest) -> str:

@@ -1,18 +1,22 @@
-"""Fields of plain data: finds one by its JSON pointer (RFC 6901), and those that differ between two states."""
+"""Fields of plain data: finds one by its JSON pointer (RFC 6901), the same one in another version, and
+those that differ between two states."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
 from math import isfinite
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from unicodedata import normalize
 
 import msgspec
 
 from lastgood.answers import FieldChange
+from lastgood_server.cluster.sandbox.items import Row, Rows, are_lists, items_of, keys_of, match
 
 ABSENT: Final[Any] = msgspec.UNSET
+
+Names: TypeAlias = tuple[str | None, ...]  # of a path; None stands for any member
 
 
 class NoSuchField(LookupError):
@@ -46,6 +50,8 @@ def key_of(state: dict[Any, Any], name: str) -> Any:
     KeyError."""
     if name in state:
         return name
+    if type(state) is Row:
+        return {column.lower(): column for column in state}[name.lower()]
     keys = _keys(state)
     if name not in keys and not name.isascii():
         alike = [text for text in keys if normalize("NFC", text) == normalize("NFC", name)]
@@ -79,17 +85,18 @@ def in_texts(state: Any) -> Any:
     return top[0]
 
 
-def _text(key: Any) -> str:
+def text_of(key: Any) -> str:
+    """Returns a key as paths have it."""
     return key if isinstance(key, str) else json_of(key).decode().strip('"')
 
 
 def _keys(state: dict[Any, Any]) -> dict[str, Any]:
     """Maps the text of each key to the key. Raises ValueError if two keys have the same text."""
-    keys = {_text(key): key for key in state}
+    keys = {text_of(key): key for key in state}
     if len(keys) < len(state):
-        both = next(key for key in state if keys[_text(key)] is not key)
+        both = next(key for key in state if keys[text_of(key)] is not key)
         raise ValueError(
-            f"{both!r:.80} and {keys[_text(both)]!r:.80} are both keys of a map, and JSON has one text for them"
+            f"{both!r:.80} and {keys[text_of(both)]!r:.80} are both keys of a map, and JSON has one text for them"
         )
     return keys
 
@@ -131,46 +138,176 @@ def _made(new: Any, kind: type, otherwise: Any) -> Any:
         return otherwise
 
 
+def is_same(one: Any, other: Any) -> bool:
+    """Compares values, of which `true` is not 1, and NaN is NaN, at any depth."""
+    todo = [(one, other)]
+    while todo:
+        one, other = todo.pop()
+        if isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys():
+            todo += zip(one.values(), map(other.get, one), strict=True)
+        elif isinstance(one, list) and isinstance(other, list) and len(one) == len(other):
+            todo += zip(one, other, strict=True)
+        elif type(one) is not type(other) or (one != other and (one == one or other == other)):
+            return False
+    return True
+
+
+# ------------------------------------------------------------------
+# The same field in another version of a state.
+
+
+class Items(dict[Any, Any]):
+    """Items of an older list, or older rows, by the index or rowid that they have now."""
+
+
+def names_of(pointer: str) -> tuple[str, ...]:
+    return tuple(part.replace("~1", "/").replace("~0", "~") for part in pointer.split("/")[1:])
+
+
+def key_in(holder: Any, name: str) -> Any:
+    """Returns the key or index that a name stands for; ABSENT if there is no such member."""
+    if isinstance(holder, dict):
+        try:
+            return key_of(holder, name)
+        except (KeyError, ValueError):
+            return ABSENT
+    return int(name) if isinstance(holder, list) and name.isdecimal() and int(name) < len(holder) else ABSENT
+
+
+def member(holder: Any, key: Any) -> Any:
+    """Returns the member with that key or index, or ABSENT."""
+    if isinstance(holder, dict):
+        return holder.get(key, ABSENT)
+    return holder[key] if isinstance(holder, list) and type(key) is int and 0 <= key < len(holder) else ABSENT
+
+
+def may_pass_lists(names: Names) -> bool:
+    return any(name is None or name.isdecimal() for name in names)
+
+
+def aligned(older: Any, now: Any, names: Names, but: str) -> Any:
+    """Changes an older state, in place, so that the path finds the same items in it as in the present one. `but`: see
+    `match`."""
+    if not may_pass_lists(names) or not isinstance(older, dict | list):
+        return older
+    name, rest = names[0], names[1:]
+    if are_lists(older, now):
+        older = _by_present_keys(older, now, but, is_named=name is not None)
+    if may_pass_lists(rest):
+        for key in keys_of(older) if name is None else [key_in(older, name)]:
+            if key is not ABSENT:
+                older[key] = aligned(older[key], member(now, key), rest, but)
+    return older
+
+
+def _by_present_keys(older: Any, now: Any, but: str, *, is_named: bool) -> Any:
+    """Without a field that tells items apart, rowids and named indexes count. Other indexes count only in a list of the
+    same length."""
+    found = match(items_of(now), items_of(older), but)
+    if found is None and (is_named or isinstance(now, Rows) or len(now) == len(older)):
+        return older
+    present = {} if found is None else dict(zip(found.places, keys_of(now), strict=True))
+    return Items(
+        (present.get(place, key if member(now, key) is ABSENT else ("older", key)), older[key])
+        for place, key in enumerate(keys_of(older))
+    )
+
+
+# ------------------------------------------------------------------
+# Fields that differ.
+
+Mask: TypeAlias = "dict[Any, Mask] | None"  # members that differ; None: the whole value does
+Pair: TypeAlias = tuple[Any, Any, Any]  # key or index, old value, new value
+
+
 def changes(before: Any, after: Any, limit: int) -> tuple[list[FieldChange], bool]:
-    """Returns at most `limit` fields that differ, in their order, and whether there are more."""
-    found = list(islice(_changes(before, after, ""), limit + 1))
+    """Returns at most `limit` fields that differ, in their order, and whether there are more. A removed item of a list
+    has its old index in the path, all others have their new one."""
+    found = list(islice(_changes(before, after), limit + 1))
     return found[:limit], len(found) > limit
 
 
-def _changes(before: Any, after: Any, path: str) -> Iterator[FieldChange]:
-    todo: list[Iterator[tuple[str, Any, Any]]] = [iter([(path, before, after)])]
+def _changes(before: Any, after: Any) -> Iterator[FieldChange]:
+    todo: list[Iterator[Pair]] = [iter([("", before, after)])]
     while todo:  # not recursive, because a state may be nested deeper than Python's stack
         entry = next(todo[-1], None)
         if entry is None:
             todo.pop()
             continue
         at, old, new = entry
-        if isinstance(old, dict) and isinstance(new, dict):
-            todo.append(_members(at, old, new))
-        elif isinstance(old, list) and isinstance(new, list):
-            todo.append(_items(at, old, new))
+        if are_lists(old, new):
+            todo.append(_below(at, _items(old, new)))
+        elif isinstance(old, dict) and isinstance(new, dict):
+            todo.append(_below(at, _members(old, new)))
         elif type(old) is not type(new) or old != new:
             yield FieldChange(at, *(each if each is ABSENT else msgspec.Raw(json_of(each)) for each in (old, new)))
 
 
-def _members(at: str, old: dict[Any, Any], new: dict[Any, Any]) -> Iterator[tuple[str, Any, Any]]:
+def _below(at: str, pairs: Iterator[Pair]) -> Iterator[Pair]:
+    return ((f"{at}/{text_of(key).replace('~', '~0').replace('/', '~1')}", old, new) for key, old, new in pairs)
+
+
+def _members(old: dict[Any, Any], new: dict[Any, Any]) -> Iterator[Pair]:
     for key in [*old, *(key for key in new if key not in old)]:
-        name = _text(key).replace("~", "~0").replace("/", "~1")
-        yield f"{at}/{name}", old.get(key, ABSENT), new.get(key, ABSENT)
+        yield key, old.get(key, ABSENT), new.get(key, ABSENT)
 
 
-def _items(at: str, old: list[Any], new: list[Any]) -> Iterator[tuple[str, Any, Any]]:
-    """Compares two lists. If items were inserted or removed, only these differ, not all that follow."""
+def _items(old: Any, new: Any) -> Iterator[Pair]:
+    """Pairs the items of two lists, or `Rows`. If items have only changed places, they are compared by position, so
+    that different states never look equal."""
+    found = match(items_of(new), items_of(old))
+    if found is None:
+        yield from _members(old, new) if isinstance(new, Rows) else _by_position(old, new)
+        return
+    old_keys, new_keys = keys_of(old), keys_of(new)
+    pairs = {key: old_keys[place] for key, place in zip(new_keys, found.places, strict=True) if place is not None}
+    paired = set(pairs.values())
+    has_all = isinstance(new, list) and len(paired) == len(old) == len(new)
+    if has_all and [*pairs.values()] != old_keys and all(is_same(old[pairs[key]], new[key]) for key in pairs):
+        yield from _by_position(old, new)
+        return
+    if not found.is_by_id:  # a name or a text may have been changed
+        pairs |= {
+            key: key for key in new_keys if key not in pairs and key not in paired and member(old, key) is not ABSENT
+        }
+        paired = set(pairs.values())
+    yield from ((key, old[key], ABSENT) for key in old_keys if key not in paired)
+    yield from ((key, old[pairs[key]] if key in pairs else ABSENT, new[key]) for key in new_keys)
+
+
+def _by_position(old: list[Any], new: list[Any]) -> Iterator[Pair]:
+    """If items were inserted or removed, only these differ, not all that follow."""
     first, last = 0, 0
     if len(old) != len(new):
         shorter = min(len(old), len(new))
-        while first < shorter and old[first] == new[first]:
+        while first < shorter and is_same(old[first], new[first]):
             first += 1
-        while last < shorter - first and old[-1 - last] == new[-1 - last]:
+        while last < shorter - first and is_same(old[-1 - last], new[-1 - last]):
             last += 1
-    for number in range(first, max(len(old), len(new)) - last):
-        yield (
-            f"{at}/{number}",
-            old[number] if number < len(old) - last else ABSENT,
-            new[number] if number < len(new) - last else ABSENT,
-        )
+    for at in range(first, max(len(old), len(new)) - last):
+        yield at, old[at] if at < len(old) - last else ABSENT, new[at] if at < len(new) - last else ABSENT
+
+
+def mask_of(state: Any, other: Any) -> Mask:
+    """Returns the fields of a state that differ in another version, for `picked`. Empty if there are none."""
+    if are_lists(state, other) and len(state) == len(other):
+        other = _by_present_keys(other, state, "", is_named=False)
+        keys = keys_of(state)
+        if any(member(other, key) is ABSENT for key in keys):
+            return None
+    elif isinstance(state, dict) and isinstance(other, dict):
+        keys = [*state | other]
+    else:
+        return {} if is_same(state, other) else None
+    return {key: mask for key in keys if (mask := mask_of(member(state, key), member(other, key))) != {}}
+
+
+def picked(version: Any, state: Any, mask: Mask) -> Iterator[Any]:
+    """Yields the values that any version has in these fields of `state`."""
+    if mask is None:
+        yield version
+        return
+    if are_lists(version, state):
+        version = _by_present_keys(version, state, "", is_named=False)
+    for key, inner in mask.items():
+        yield from picked(member(version, key), member(state, key), inner)

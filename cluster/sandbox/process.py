@@ -39,6 +39,10 @@ class StateRefusal(Exception):
         self.code = code
 
 
+class TimeIsUp(StateRefusal):
+    """Raised if the process was ended because a task took too long."""
+
+
 class Answered(msgspec.Struct, array_like=True):
     """Answer of the process. With the code `wanted` it is a question: `body` has the offset and length of bytes of the
     database that the process needs."""
@@ -103,9 +107,10 @@ class Sandbox:
                 if not isinstance(error, OSError | EOFError):
                     raise
                 words = f"more than {self._seconds_max:g} s or {self._memory_bytes_max >> 20} MiB"
+                kind = TimeIsUp if late is not None and late.when() <= loop.time() else StateRefusal
                 if piece is not None:
-                    raise StateRefusal("too_large", f"this query takes {words}") from error
-                raise StateRefusal("unsupported_media_type", f"to read this state takes {words}") from error
+                    raise kind("too_large", f"this query takes {words}") from error
+                raise kind("unsupported_media_type", f"to read this state takes {words}") from error
             finally:
                 if late is not None:
                     late.cancel()

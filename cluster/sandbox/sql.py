@@ -204,7 +204,8 @@ class Records:
         if not len(key) <= len(rest) <= len(key) + 1:
             form = "/".join([table, *(name.upper() for name in key)])
             raise StateRefusal("bad_request", f"a row of table {table!r} is named {form}, a value of it {form}/COLUMN")
-        wanted = rest[len(key) :]
+        spelled = {name.lower(): name for name, _ in columns}
+        wanted = [spelled.get(name.lower(), name) for name in rest[len(key) :]]
         if wanted and wanted[0] not in (names := [name for name, _ in columns]):
             raise StateRefusal("not_found", f"table {table!r} has no column {wanted[0]!r}: it has {', '.join(names)}")
         where = " and ".join(f"{quoted(name)} = ?" for name in key)

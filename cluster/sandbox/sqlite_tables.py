@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
 
+from lastgood_server.cluster.sandbox.items import Row, Rows
 from lastgood_server.cluster.sandbox.process import StateRefusal
 from lastgood_server.cluster.sandbox.sql import DATABASE, ChangingFile, Pages, quoted, restrict
 
@@ -19,10 +20,6 @@ State: TypeAlias = dict[str, Any]
 Flat: TypeAlias = dict[tuple[Any, ...], dict[str, Any]]  # rows of a table by their whole key
 NO_LOG: Final = b"\x01\x01"  # a database in memory can't have a write-ahead log
 FORMATS: Final = slice(18, 20)  # of the header, which says whether there is one
-
-
-class Rows(dict[Any, Any]):
-    """Rows of a table without a primary key, by rowid. VACUUM numbers them anew."""
 
 
 class Reader:
@@ -41,9 +38,12 @@ class Reader:
             restrict(self._db)
         return self._db
 
-    def state(self, content: bytes, names: Collection[str]) -> State:
-        """Returns the named tables, as far as they exist. Raises apsw.Error."""
+    def state(self, content: bytes, names: Collection[str] | None) -> State:
+        """Returns the named tables, as far as they exist; with None all ordinary ones. Raises apsw.Error."""
         db = self.open(content)
+        if names is None:
+            listed = db.execute("select name from pragma_table_list where type = 'table' and schema = 'main'")
+            names = sorted(name for (name,) in listed if not name.startswith("sqlite_"))
         return {name: table.rows(db) for name in names if (table := _table(db, name)) is not None}
 
     def table(self, content: bytes, name: str) -> Table | None:
@@ -71,7 +71,7 @@ class Table(NamedTuple):
             level = rows
             for key in above:
                 level = level.setdefault(key, {})
-            level[last] = dict(zip(self.columns, row[len(self.key) :], strict=True))
+            level[last] = Row(zip(self.columns, row[len(self.key) :], strict=True))
         return rows
 
     def stored(self, row: dict[str, Any]) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from time import perf_counter
 from typing import Any, Final
 
@@ -23,7 +23,21 @@ from lastgood.memento.offenders import DEPTH_MAX
 from lastgood.memento.placing import Placed, looks_placed, place, read_placed
 from lastgood.memento.plain import NO_SCHEMA, pack_plain
 from lastgood.memento.structs import encoded
-from lastgood_server.cluster.sandbox.fields import ABSENT, NoSuchField, changes, field, fitted, in_texts, json_of
+from lastgood_server.cluster.sandbox.fields import (
+    ABSENT,
+    NoSuchField,
+    aligned,
+    changes,
+    field,
+    fitted,
+    in_texts,
+    is_same,
+    json_of,
+    key_in,
+    may_pass_lists,
+    member,
+    names_of,
+)
 from lastgood_server.cluster.sandbox.process import StateRefusal, attempt, main
 from lastgood_server.cluster.sandbox.sql import DATABASE, Records
 from lastgood_server.cluster.units import check_names
@@ -77,6 +91,7 @@ class Trace(msgspec.Struct, tag=True):
     steps: list[Back]
     limit: int
     strict: bool  # refuse if none of the contents is a state
+    anchor: bytes | None = None  # the content whose items the indexes of the path mean, if it is not `content`
 
 
 class Traced(msgspec.Struct, array_like=True):
@@ -86,6 +101,7 @@ class Traced(msgspec.Struct, array_like=True):
     values: list[tuple[int, bytes | None]]
     done: int
     last: bytes | None
+    has_index: bool = False  # the path leads through a list
 
 
 Task = Show | CompareStates | Replace | Trace
@@ -128,9 +144,10 @@ def _traced(task: Trace) -> Traced:
 def _traced_back(task: Trace, records: Records) -> Traced:
     until_s = perf_counter() + TRACE_S
     pages, size = bytearray(task.content), len(task.content)
-    value, refused = _value(pages, size, task.path, records)
+    anchor = _anchor(task)
+    value, refused = _value(pages, size, task.path, anchor, records)
     readable = refused is None and size > 0
-    found = Traced([], 0, None)
+    found = Traced([], 0, None, anchor is not ABSENT)
     nbytes = 0
     for step in task.steps:
         if found.done and (perf_counter() > until_s or len(found.values) >= task.limit or nbytes > TRACE_BYTES_MAX):
@@ -141,7 +158,7 @@ def _traced_back(task: Trace, records: Records) -> Traced:
             pages.extend(bytes(max(0, start - len(pages))))
             pages[start : start + task.page_size] = content.ljust(task.page_size, b"\0")
         pages.extend(bytes(max(0, size - len(pages))))
-        older, unreadable = _value(pages, size, task.path, records)
+        older, unreadable = _value(pages, size, task.path, anchor, records)
         readable |= unreadable is None and size > 0
         if _differ(value, older):
             json = _json_or_none(value)
@@ -155,7 +172,19 @@ def _traced_back(task: Trace, records: Records) -> Traced:
     return found
 
 
-def _value(pages: bytearray, size: int, path: str, records: Records) -> tuple[Any, StateRefusal | None]:
+def _anchor(task: Trace) -> Any:
+    """Returns the state whose items the path means; ABSENT if it leads through no list."""
+    names = names_of(task.path)
+    with suppress(StateRefusal, MementoError, RecursionError):
+        state = inner = shown_state(task.anchor or task.content) if may_pass_lists(names) else ABSENT
+        for name in names:
+            if isinstance(inner, list):
+                return state
+            inner = member(inner, key_in(inner, name))
+    return ABSENT
+
+
+def _value(pages: bytearray, size: int, path: str, anchor: Any, records: Records) -> tuple[Any, StateRefusal | None]:
     """Returns the value of a field or database row, ABSENT if there is none; and the reason if the content can't be
     read."""
     if not size:
@@ -163,7 +192,8 @@ def _value(pages: bytearray, size: int, path: str, records: Records) -> tuple[An
     try:
         if pages.startswith(DATABASE):
             return records.value(pages, size), None
-        return field(shown_state(bytes(memoryview(pages)[:size])), path), None
+        state, names = shown_state(bytes(memoryview(pages)[:size])), names_of(path)
+        return field(state if anchor is ABSENT else aligned(state, anchor, names, names[-1]), path), None
     except NoSuchField:
         return ABSENT, None
     except StateRefusal as refusal:
@@ -174,9 +204,9 @@ def _value(pages: bytearray, size: int, path: str, records: Records) -> tuple[An
 
 def _differ(value: Any, older: Any) -> bool:
     """Compares two values as people see them: those with the same JSON are equal."""
-    if value is older or (type(value) is type(older) and value == older):
-        return False
-    return value is ABSENT or older is ABSENT or json_of(value) != json_of(older)
+    if value is ABSENT or older is ABSENT:
+        return value is not older
+    return json_of(value) != json_of(older) and not is_same(value, older)  # the order of a map does not count
 
 
 def _json_or_none(value: Any) -> bytes | None:

@@ -10,18 +10,18 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from decimal import Decimal
+from itertools import pairwise
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from lastgood.names import pointer
-from lastgood_server.cluster.sandbox.fields import ABSENT, NoSuchField, field, json_of, key_of
-from lastgood_server.cluster.sandbox.sqlite_tables import Rows
+from lastgood_server.cluster.sandbox.fields import ABSENT, Names, json_of, key_in, member, names_of
+from lastgood_server.cluster.sandbox.items import keys_of
 
 CHARS_MAX: Final = 4_096
-NAMING: Final = ("id", "_id", "uid", "uuid", "key", "name")  # fields that tell members of a list apart, best first
+DEPTH_MAX: Final = 64  # of parentheses
 ANY: Final = "*"
 CONSTANTS: Final = {"True": True, "False": False, "None": None, "TRUE": True, "FALSE": False, "NULL": None}
 INFINITE: Final = ("Infinity", "-Infinity")  # as `shown_state` has these numbers
@@ -35,10 +35,9 @@ _TOKEN: Final = re.compile(
 )
 _LIKE_A_NUMBER: Final = re.compile(r"[-+]?\.?\d[\d_,]*\.?[\d,]*")  # 1,000 and .5, but no date and no version 2.3.1
 
-Member: TypeAlias = tuple[Any, int | None]  # key of a map, or index in a list of that length
-Binding: TypeAlias = tuple[Member, ...]  # the member that each `*` stands for
+Lists: TypeAlias = tuple[Names, ...]  # the names before each `*` of a path, from the one before
+Binding: TypeAlias = tuple[Any, ...]  # key or index of the member that each `*` stands for
 Verdicts: TypeAlias = dict[Binding, bool]  # True: bad. Omits members to which the condition does not apply
-Present: TypeAlias = Callable[[], Any]  # returns the present state
 
 
 class ConditionError(ValueError):
@@ -46,31 +45,29 @@ class ConditionError(ValueError):
 
 
 class Path(NamedTuple):
-    """Path with `*`, as the JSON pointers between them."""
+    """Path of a field, in which `*` stands for any member."""
 
-    parts: tuple[str, ...]
+    names: Names
 
     @property
-    def lists(self) -> tuple[str, ...]:
-        """Pointers before each `*`."""
-        return self.parts[:-1]
+    def lists(self) -> Lists:
+        stars = [at for at, name in enumerate(self.names) if name is None]
+        return tuple(self.names[before + 1 : at] for before, at in pairwise([-1, *stars]))
 
     @property
     def first(self) -> str:
         """First name, which for a database is that of a table; empty for `*`."""
-        return self.parts[0].partition("/")[2].partition("/")[0].replace("~1", "/").replace("~0", "~")
+        return (self.names[0] or "") if self.names else ""
 
     @property
     def last(self) -> str:
-        """First name after the last `*`."""
-        return Path(self.parts[-1:]).first
+        return (self.names[-1] or "") if self.names else ""
 
     def find(self, state: Any, binding: Binding) -> Any:
         """Returns the field, or ABSENT if there is none."""
-        for part, member in zip(self.parts, (*binding[: len(self.lists)], None), strict=True):
-            state = _field(state, part)
-            if member is not None:
-                state = _member(state, member)
+        members = iter(binding)
+        for name in self.names:
+            state = member(state, next(members) if name is None else key_in(state, name))
             if state is ABSENT:
                 break
         return state
@@ -78,22 +75,11 @@ class Path(NamedTuple):
     def spot(self, state: Any, binding: Binding) -> tuple[Any, Any] | None:
         """Returns the map or list that holds the field (or would hold it) and the field's key; None if there is
         none."""
-        *above, last = self.parts
-        if not last:  # the path ends with `*`: whole members
-            holder = Path(tuple(above)).find(state, binding[:-1])
-            key = binding[-1][0]
-        else:
-            pointer, _, name = last.rpartition("/")
-            holder = Path((*above, pointer)).find(state, binding)
-            key = name.replace("~1", "/").replace("~0", "~")
-        if isinstance(holder, list):
-            return (holder, int(key)) if str(key).isdigit() and int(key) < len(holder) else None
-        if not isinstance(holder, dict):
-            return None
-        if key not in holder and isinstance(key, str):
-            with suppress(KeyError):  # a new one
-                key = key_of(holder, key)
-        return holder, key
+        holder, name = Path(self.names[:-1]).find(state, binding), self.names[-1]
+        key = binding[self.names.count(None) - 1] if name is None else key_in(holder, name)
+        if isinstance(holder, dict):
+            return holder, name if key is ABSENT else key
+        return (holder, key) if isinstance(holder, list) and type(key) is int and key < len(holder) else None
 
     def put(self, state: Any, binding: Binding, value: Any) -> None:
         """Sets the field in place, if the object around it exists."""
@@ -104,106 +90,19 @@ class Path(NamedTuple):
 
 def path_of(text: str) -> Path:
     """Parses a path such as `players/*/gold`."""
-    parts, at = [], ""
-    for name in pointer(text).split("/")[1:]:
-        if name == ANY:
-            parts.append(at)
-            at = ""
-        else:
-            at += f"/{name}"
-    return Path((*parts, at))
+    return Path(tuple(None if name == ANY else name for name in names_of(pointer(text))))
 
 
-def bindings(state: Any, lists: tuple[str, ...]) -> Iterator[Binding]:
-    """Yields each combination of members that the `*` can stand for in this state."""
+def bindings(state: Any, lists: Lists, begun: Binding = ()) -> Iterator[Binding]:
+    """Yields each combination of members that the `*` can stand for in this state, and that begins with `begun`."""
     if not lists:
         yield ()
         return
-    inner = _field(state, lists[0])
-    members: list[Member] = []
-    if isinstance(inner, dict):
-        members = [(key, None) for key in inner]
-    elif isinstance(inner, list):
-        members = [(at, len(inner)) for at in range(len(inner))]
-    for member in members:
-        for rest in bindings(_member(inner, member), lists[1:]):
-            yield (member, *rest)
-
-
-class Members(dict[Any, Any]):
-    """Members of a list in their order, or rows of a table, by the value of the field that tells them apart."""
-
-    def __init__(self, origin: Any, found: Iterable[tuple[Any, Any]]) -> None:
-        super().__init__(found)
-        self._origin = origin
-
-    def origin(self) -> Any:
-        """The list or the rows, with the present members."""
-        if isinstance(self._origin, dict):
-            return type(self._origin)(zip(self._origin, self.values(), strict=True))
-        return [*self.values()]
-
-
-def with_members(state: Any, path: Path) -> Any:
-    """Replaces, in place, each list under a `*` of the path by `Members`, which finds a member even after others were
-    added, removed or moved. Does the same for `Rows`, whose numbers may change. Leaves a list unchanged if no field
-    identifies its members."""
-    return _replaced(state, path.lists, lambda inner: _members_of(inner, path.last))
-
-
-def with_lists(state: Any, path: Path) -> Any:
-    """Undoes `with_members`."""
-    return _replaced(state, path.lists, lambda inner: inner.origin() if isinstance(inner, Members) else inner)
-
-
-def _replaced(state: Any, lists: tuple[str, ...], change: Callable[[Any], Any]) -> Any:
-    if not lists or not isinstance(inner := _field(state, lists[0]), dict | list):
-        return state
-    if len(lists) > 1:
-        for key, member in [*(inner.items() if isinstance(inner, dict) else enumerate(inner))]:
-            inner[key] = _replaced(member, lists[1:], change)
-    new = change(inner)
-    if not lists[0]:
-        return new
-    if new is not inner:
-        Path(lists[:1]).put(state, (), new)
-    return state
-
-
-def _members_of(inner: Any, but: str) -> Any:
-    """Returns `Members` for a list if a field is unique among its members: one of NAMING, or else any text field.
-    Ignores the field `but`, which a rollback changes."""
-    found = [*inner.values()] if isinstance(inner, Rows) else inner
-    if not isinstance(found, list) or not found or not all(isinstance(member, dict) for member in found):
-        return inner
-    texts = (name for name, value in found[0].items() if isinstance(value, str))
-    for name in dict.fromkeys((*NAMING, *texts)):
-        members = Members(inner, ((value, one) for one in found if type(value := one.get(name)) in (str, int)))
-        if len(members) == len(inner) and name != but:
-            return members
-    return inner
-
-
-def _field(state: Any, part: str) -> Any:
-    try:
-        return field(state, part)
-    except NoSuchField:
-        return ABSENT
-
-
-def _member(state: Any, member: Member) -> Any:
-    """Returns a member, or ABSENT. An index counts only for a list of the same length, because otherwise it may mean
-    another member."""
-    key, length = member
-    if isinstance(state, dict) and length is None:
-        return state.get(key, ABSENT)
-    return state[key] if isinstance(state, list) and len(state) == length else ABSENT
-
-
-def member_text(member: Member) -> str:
-    """Name of a member as paths have it."""
-    key, _ = member
-    return key if isinstance(key, str) else json_of(key).decode().strip('"')
+    inner = Path(lists[0]).find(state, ())
+    for key in (begun[:1] or keys_of(inner)) if isinstance(inner, dict | list) else ():
+        if (below := member(inner, key)) is not ABSENT:
+            for rest in bindings(below, lists[1:], begun[1:]):
+                yield (key, *rest)
 
 
 class Comparison(NamedTuple):
@@ -214,8 +113,8 @@ class Comparison(NamedTuple):
     value: Any
     word: Path | None = None
 
-    def judge(self, state: Any, binding: Binding, present: Present | None = None) -> bool | None:
-        """Raises ConditionError if a number is compared with the name of a field."""
+    def judge(self, state: Any, binding: Binding, present: Any = ABSENT) -> bool | None:
+        """Raises ConditionError if the field is compared with the name of another one."""
         found, value = self.path.find(state, binding), self.value
         if found is ABSENT:
             return None
@@ -225,7 +124,7 @@ class Comparison(NamedTuple):
             if isinstance(found, Decimal) or found in INFINITE:
                 return COMPARE[self.sign](float(found), value)
         found = _plain(found)
-        if self.word is not None and _is_number(found) and self._names_field(self.word, state, binding):
+        if self.word is not None and self._names_field(self.word, found, state, binding):
             raise ConditionError(f'where: {value} is a field, and a field is only compared with a value (17, "text")')
         if self.sign in ("==", "=", "!=", "<>"):
             if _spells(found, value) or _spells(value, found):  # quotation marks were forgotten, or are too many
@@ -234,10 +133,15 @@ class Comparison(NamedTuple):
         alike = (_is_number(found) and _is_number(value)) or (isinstance(found, str) and isinstance(value, str))
         return COMPARE[self.sign](found, value) if alike else None
 
-    def _names_field(self, word: Path, state: Any, binding: Binding) -> bool:
-        """True if the word is the path of a field, from the top or beside the compared one."""
-        beside = Path((*self.path.lists, self.path.parts[-1].rpartition("/")[0] + word.parts[-1]))
-        return bool(word.lists) or any(path.find(state, binding) is not ABSENT for path in (word, beside))
+    def _names_field(self, word: Path, found: Any, state: Any, binding: Binding) -> bool:
+        """True if the word looks like the path of a field, from the top or beside the compared one. A text is only
+        taken for the name of a field that holds a text too, so `turn = ann` may be a value."""
+        if word.lists:
+            return True
+        first = word.names[:1]
+        others = [Path(names).find(state, binding) for names in (first, self.path.names[:-1] + first)]
+        kinds = (dict, list) if len(word.names) > 1 else str if isinstance(found, str) else object
+        return any(other is not ABSENT and isinstance(other, kinds) for other in others)
 
 
 class Both(NamedTuple):
@@ -246,12 +150,12 @@ class Both(NamedTuple):
     word: str
     terms: tuple[Term, ...]
 
-    def judge(self, state: Any, binding: Binding, present: Present | None = None) -> bool | None:
+    def judge(self, state: Any, binding: Binding, present: Any = ABSENT) -> bool | None:
         decisive = self.word == "or"
         found = [term.judge(state, binding, present) for term in self.terms]
-        if decisive and present is not None and set(found) == {False, None}:
+        if decisive and present is not ABSENT and set(found) == {False, None}:
             unknown = (term for term, verdict in zip(self.terms, found, strict=True) if verdict is None)
-            return False if all(term.judge(present(), binding) is None for term in unknown) else None
+            return False if all(term.judge(present, binding) is None for term in unknown) else None
         return decisive if decisive in found else None if None in found else not decisive
 
 
@@ -259,20 +163,21 @@ Term: TypeAlias = Comparison | Both
 
 
 class Condition(NamedTuple):
-    """Condition that is true for bad states. `lists`: the pointers before each `*` of its paths. `tables`: the first
-    names of these."""
+    """Condition that is true for bad states. `lists`: of its path with most `*`."""
 
     term: Term
-    lists: tuple[str, ...]
-    tables: frozenset[str]
+    lists: Lists
+    paths: tuple[Path, ...]
 
-    def judge(self, state: Any, present: Present | None = None) -> Verdicts:
+    def judge(self, state: Any, present: Any = ABSENT, groups: Iterable[Binding] = ((),)) -> Verdicts:
         """Returns a verdict for each combination of members that `*` stands for; without `*`, one for the state, with
         the key `()`.
 
         `present` is given with an older state: `or` then ignores terms that apply to neither of the two states.
+        `groups`: judge only combinations that begin with one of these.
         """
-        found = {binding: self.term.judge(state, binding, present) for binding in bindings(state, self.lists)}
+        members = (binding for group in groups for binding in bindings(state, self.lists, group))
+        found = {binding: self.term.judge(state, binding, present) for binding in members}
         return {binding: verdict for binding, verdict in found.items() if verdict is not None}
 
 
@@ -292,14 +197,18 @@ def parse(text: str) -> Condition:
     longest = max((path.lists for path in parser.paths), key=len)
     for path in parser.paths:
         if path.lists != longest[: len(path.lists)]:
-            told = " and ".join(f"{'/*'.join(lists)}/*".lstrip("/") for lists in (longest, path.lists))
+            told = " and ".join(map(_lists_text, (longest, path.lists)))
             raise ConditionError(f"condition {text!r:.80}: each * is the same member everywhere, not of {told}")
-    return Condition(term, longest, frozenset(path.first for path in parser.paths))
+    return Condition(term, longest, tuple(dict.fromkeys(parser.paths)))
+
+
+def _lists_text(lists: Lists) -> str:
+    return "/".join(name or ANY for names in lists for name in (*names, None))
 
 
 class _Parser:
     def __init__(self, text: str) -> None:
-        self._text, self._at = text, 0
+        self._text, self._at, self._depth = text, 0, 0
         self.paths: list[Path] = []
         self._next()
 
@@ -331,8 +240,14 @@ class _Parser:
 
     def _one(self) -> Term:
         if self.token == "(" and self.kind == "sign":
+            self._depth += 1
+            if self._depth > DEPTH_MAX:
+                raise ConditionError(
+                    f"a condition in more than {DEPTH_MAX} parentheses, at character {self._start + 1}"
+                )
             self._next()
             term = self.either()
+            self._depth -= 1
             if self.token != ")":
                 raise self.error("')'")
             self._next()

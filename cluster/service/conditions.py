@@ -171,23 +171,6 @@ def rollback(args: requests.PostRollback, moment: str | None = None) -> ops.Roll
     return rollback_op(ops.RollbackOp, args, snapshot=moment)
 
 
-def moments_named(args: requests.PostRollbacks) -> int:
-    """Counts the ways in which a rollback of many spaces names its moment."""
-    return [args.to is None, args.update is msgspec.UNSET, args.at is msgspec.UNSET].count(False)
-
-
-def roll_back_spaces(
-    args: requests.PostRollbacks, to: str | None = None, then: ops.PastMoment | None = None
-) -> ops.RollbackSpacesOp:
-    """Makes a rollback of many spaces. `to`: replaces the moment that the request names. Raises ProblemError unless the
-    request names exactly one moment."""
-    if moments_named(args) != 1:
-        raise ProblemError("bad_request", "exactly one of to, update and at is needed")
-    if to is None:
-        to = f"{UPDATE}{args.update}" if args.to is None else snapshot_ref(args.to)
-    return operation_of(ops.RollbackSpacesOp, args, to=to, steps=steps(args.steps), then=then)
-
-
 def rollback_op(kind: type[Made], args: requests.PostRollback | requests.PostAdopt, **target: Any) -> Made:
     """Makes the operation that turns a space into `target`, with the request's conditions."""
     condition = args.if_ or requests.RollbackIf()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import partial
 from io import BytesIO
@@ -28,7 +28,7 @@ from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.cluster.threads import called_back, drained
 from lastgood_server.node.archive.deltas import changed_pages
 from lastgood_server.node.archive.step import Back
-from lastgood_server.node.log.commands import RollbackOp, RollbackSpacesOp
+from lastgood_server.node.log.commands import RollbackOp
 from lastgood_server.node.log.results import Refusal, VersionRow, WalRow
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.reads.at_time import had
@@ -37,11 +37,9 @@ from lastgood_server.node.reads.pinned import PinnedVersion, pin_live, pin_snaps
 from lastgood_server.node.reads.queries import Glance, Order
 from lastgood_server.node.reads.small_spaces import read_small
 from lastgood_server.node.rollback.catch_up import find, pending_authors
-from lastgood_server.node.rollback.many_spaces import NAMED_MAX, Plan
 
 Found = TypeVar("Found")
 Versioned: TypeAlias = tuple[Found | Refusal, About | None]  # a result, and the version of the space
-NOTHING_SINCE: Final[Mapping[int, tuple[int, bool]]] = {}
 READ_WHOLE_BYTES_MAX: Final = 1024 * 1024  # longer answers are read in pieces from a pinned version
 PIECE_BYTES: Final = 256 * 1024
 # The sorted list of spaces is cached for this many times its computing time, so sorting takes at most 5 % of the time.
@@ -599,30 +597,6 @@ class Reads:
                 _reply_found(first, reply)
 
         self._find(args.consistency, look, reply)
-
-    def dry_run_of_many(
-        self, asked: RollbackSpacesOp, reply: Reply, since: Mapping[int, tuple[int, bool]] = NOTHING_SINCE
-    ) -> None:
-        """Replies with the effects of a rollback of many spaces. `since`: for a rollback to a time, uid -> how often
-        the space has changed since, and whether it is deleted."""
-
-        def send(found: Plan | Refusal, reply: Reply) -> None:
-            plan = unwrap(found)
-            restored = set(plan.restored)
-            undone = [times for uid, (times, deleted) in since.items() if not deleted or uid in restored]
-            counts = plan.changed + len(undone), plan.writes + sum(undone), len(plan.made), len(restored)
-            by_uid, bulk = self._host.machine.registry.by_uid, self._host.machine.registry.bulk
-            deleted = [by_uid[uid].name for uid in plan.made[:NAMED_MAX] if uid in by_uid] or UNSET
-            prefixes = bulk.prefixes(asked.to[1:]) if asked.prefix is None and asked.to.startswith("@") else UNSET
-            body = answers.SpacesRolledBack(
-                asked.prefix, *counts, dry_run=True, to=asked.to, deleted=deleted, prefixes=prefixes
-            )
-            reply(Answer(200, body))
-
-        def look() -> None:
-            self._slicer.run(lambda: self._host.machine.plan_slices(asked), send, reply)
-
-        self._barrier.run("linearizable", look, reply)
 
     def dry_run(self, space: str, rollback: RollbackOp, reply: Reply) -> None:
         """Replies with the changes that a rollback would make. A linearizable read."""

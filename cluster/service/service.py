@@ -27,11 +27,14 @@ from lastgood_server.cluster.service.holders import Holding
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import KeyReads
 from lastgood_server.cluster.service.leadership import LeaderWaits
+from lastgood_server.cluster.service.measured import MEASURED, measured
 from lastgood_server.cluster.service.members import MemberChanges
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.changes import ChangeReads
-from lastgood_server.cluster.service.rollback.point_in_time import BulkRollbacks, PointInTime
-from lastgood_server.cluster.service.rollback.selective import Selective
+from lastgood_server.cluster.service.rollback.keys import KeyRollbacks
+from lastgood_server.cluster.service.rollback.many import Rollbacks
+from lastgood_server.cluster.service.rollback.one_space import OneSpace
+from lastgood_server.cluster.service.rollback.searches import Searches
 from lastgood_server.cluster.service.staging import StageQueue, StageSender, tx_of_commit
 from lastgood_server.cluster.service.states import States
 from lastgood_server.cluster.service.timeline import time_ago
@@ -75,10 +78,10 @@ class NodeService:
             host.writers.left,
         )
         self._writes = Writes(host)
-        self._point_in_time = PointInTime(host, self._reads, self._writes)
-        self._staging = StageQueue(host)
-        self._bulk = BulkRollbacks(host, self._reads, self._writes, self._point_in_time, self._staging)
-        self._selective = Selective(host, self._reads, self._writes, self._staging, self._bulk)
+        self._staging, self._searches = StageQueue(host), Searches()
+        one_space = OneSpace(host, self._reads, self._writes)
+        many = Rollbacks(host, self._reads, self._writes, self._staging, self._searches, self._spawn)
+        keys = KeyRollbacks(host, self._reads, self._writes)
         self._stage_sender = StageSender(host)
         age_ms = host.config.queue_age_ms_max
         self._overloaded = problem(
@@ -91,18 +94,18 @@ class NodeService:
             "commitStaged": self._commit_staged,
             "reportHolders": self._holding.report_holders,
             "reportWriters": self._writes.report_writers,
-            **_handlers(self._writes, self._point_in_time, self._selective, self._holding, MemberChanges(host)),
+            **_handlers(self._writes, one_space, many, keys, self._holding, MemberChanges(host)),
             **_handlers(Leasing(host, barrier)),
         }
         self._states = States(host, barrier, self._gate, self._reads, self.dispatch, self._start)
         self._samples = Samples(host)
-        changes = ChangeReads(host, self._reads, self._selective)
+        changes = ChangeReads(host, self._reads, self._searches)
         self._local = _handlers(
             self._reads, self._keys, self._watches, self._states, self.views, self._samples, changes, self.leader_waits
         )
         self._dry_runs: dict[str, Handler] = {
-            "postRollback": self._point_in_time.dry_run,
-            "postRollbacks": self._selective.post_rollbacks,
+            "postRollback": one_space.dry_run,
+            "postRollbacks": many.post_rollbacks,
         }
 
     def dispatch(self, op: str, args: Any, reply: Reply, *, forwarded: bool = False) -> asyncio.Future[Any] | None:
@@ -112,6 +115,11 @@ class NodeService:
         request on, and this one must not pass it on again. Returns a future if the request only waits for a change. The
         caller cancels it when the client disconnects, and then `reply` is not called.
         """
+        if op in MEASURED and not getattr(args, "dry_run", False):
+            reply = measured(self._host, op, reply)
+        return self._dispatch(op, args, reply, forwarded)
+
+    def _dispatch(self, op: str, args: Any, reply: Reply, forwarded: bool) -> asyncio.Future[Any] | None:
         try:
             if op in self._dry_runs and args.dry_run:
                 return self._start(op, self._dry_run(op, args, reply), reply)
@@ -125,7 +133,7 @@ class NodeService:
             elif op == "getCluster":
                 self._cluster(args, reply, forwarded)
             elif self._gate.holds(op, args):
-                self._gate.wait(partial(self.dispatch, op, args, reply, forwarded=forwarded), reply)
+                self._gate.wait(partial(self._dispatch, op, args, reply, forwarded), reply)
             elif op in self._on_leader:
                 self._change(op, self._on_leader[op], args, reply, forwarded)
             elif op == "getTime":
@@ -283,7 +291,7 @@ class NodeService:
         task.add_done_callback(ended)
         return task
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
@@ -312,7 +320,7 @@ class NodeService:
     async def close(self) -> None:
         """Cancels all running requests. Their clients notice when the connection closes."""
         self._states.close()
-        self._selective.close()
+        self._searches.close()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -258,8 +258,16 @@ class States:
         about = reads.about(pinned)
         by, values, following = reads.rolled_back_by(args.space), list[FieldValue](), None
         pending = reads.pending_authors(args.space)
+        anchor: PinnedVersion | None = pinned
+        if args.anchor is not UNSET:
+            anchor = await reads.pin(args.space, f"lvc:{args.anchor}", args.consistency)
         while True:
-            backs, traced = await self._trace(pinned, args.path, args.limit - len(values), strict=following is None)
+            left, strict = args.limit - len(values), following is None
+            backs, traced = await self._trace(pinned, anchor, args.path, left, strict=strict)
+            if anchor is not None and traced.has_index:
+                args = msgspec.structs.replace(args, anchor=anchor.lvc)
+            else:
+                anchor = None
             for number, json in traced.values:
                 newer = backs[number]
                 made = newer.newer_lvc, rfc3339(newer.newer_ms)
@@ -279,18 +287,21 @@ class States:
             if len(values) >= args.limit or asyncio.get_running_loop().time() > until_s:
                 break
             pinned = await reads.pin_or_before(pinned.space, f"lvc:{following}", "stale")
-        reply(Answer(200, msgspec.json.encode(FieldLog(values, following)), JSON_HEADERS, about=about))
+        reply(Answer(200, msgspec.json.encode(FieldLog(values, following, args.anchor)), JSON_HEADERS, about=about))
 
     async def _trace(
-        self, pinned: PinnedVersion, path: str, limit: int, *, strict: bool
+        self, pinned: PinnedVersion, anchor: PinnedVersion | None, path: str, limit: int, *, strict: bool
     ) -> tuple[list[Back], sandbox.Traced]:
         """Finds some versions before a pinned one, and the values of a field in all of them. `strict`: refuse a path
-        that the pinned version does not have."""
+        that the pinned version does not have. `anchor`: see `Trace`."""
+        anchor = None if anchor is pinned else anchor
         _check_size(pinned)
-        nbytes = pinned.size + STEPS_BYTES
+        _check_size(anchor or pinned)
+        nbytes = pinned.size + STEPS_BYTES + (0 if anchor is None else anchor.size)
         async with self._reads.memory.hold(nbytes):
             backs, content = await self._reads.back_from(pinned), await self._reads.content(pinned)
-            task = sandbox.Trace(content, pinned.heap.page_size, path, backs, limit, strict)
+            items = None if anchor is None else await self._reads.content(anchor)
+            task = sandbox.Trace(content, pinned.heap.page_size, path, backs, limit, strict, items)
             return backs, msgspec.msgpack.decode(await _answered(self._decoders.do(task, nbytes)), type=sandbox.Traced)
 
     # ------------------------------------------------------------ SQL, and what all share

@@ -11,9 +11,8 @@ import msgspec
 from msgspec import UNSET
 
 from lastgood import answers, requests
-from lastgood.codes import CODES
 from lastgood.routes.rules import PARTS
-from lastgood_server.cluster.answer import About, Answer, ProblemError, Reply, ReportWriters
+from lastgood_server.cluster.answer import About, Answer, ProblemError, Reply, ReportWriters, problem
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, operation_of
 from lastgood_server.cluster.service.host import NodeParts
@@ -95,24 +94,49 @@ class Writes:
 
     def take_over(self, args: requests.TakeOver, reply: Reply) -> None:
         self.need(OWNED, "an owner")
+        before = self._host.machine.space(args.space)
+        had_owner = not isinstance(before, Refusal) and before.owner is not UNSET
 
         def answer(done: results.TxDone) -> Answer:
             owned = answers.Owned(None if args.leave else done.epoch, done.epoch, done.lvc)
             return Answer(200, owned, None, about_of(self._host, done))
 
-        self._submit(operation_of(ops.TakeOverOp, args), answer, reply)
+        def taken(owned: Answer) -> None:
+            guard = self._guard_of_other(args) if owned.status == 200 and had_owner and not args.leave else None
+            if guard is None:
+                reply(owned)
+            else:
+                abort = ops.AbortUpdateOp(guard, reason=f"space {args.space!r} was taken over")
+                self._host.pipeline.submit(abort, 0, partial(self._guard_ended, args.space, owned, reply))
+
+        self._submit(operation_of(ops.TakeOverOp, args), answer, taken)
+
+    def _guard_of_other(self, args: requests.TakeOver) -> int | None:
+        """Returns the update that another process held over the space, by name, when it got its present owner."""
+        registry = self._host.machine.registry
+        space = registry.by_name.get(args.space)
+        update = None if space is None else registry.updates.open.get(space.update)
+        if space is None or update is None or update.holder is UNSET or update.prefix is not UNSET or update.keys:
+            return None
+        # Clients of 0.4.0 have a session and name no holder, so the guard may be their own.
+        may_be_own = update.holder.id == args.holder or (args.holder is UNSET and args.session is not None)
+        snapshot = next(space.snapshots[part.snapshot] for part in update.parts if part.uid == space.uid)
+        return None if may_be_own or snapshot.facts.epoch >= space.owner else update.id
+
+    def _guard_ended(self, space: str, owned: Answer, reply: Reply, outcome: Outcome) -> None:
+        now, body = self._host.machine.space(space), owned.body
+        if isinstance(outcome, Refusal) and outcome.code != "conflict":  # conflict: it has ended by itself
+            reply(problem("unknown_outcome", f"the former owner's guard may be open: {outcome.detail}; ask again"))
+        elif isinstance(now, Refusal) or not isinstance(body, answers.Owned):
+            reply(owned)
+        else:
+            reply(Answer(200, answers.Owned(body.owner, now.epoch, now.lvc), None, about_of(self._host, now)))
 
     # ------------------------------------------------------------ snapshots
 
     def create_snapshot(self, args: requests.CreateSnapshot, reply: Reply) -> None:
-        started = perf_counter()
-
-        def decided(outcome: Outcome) -> None:
-            refused = isinstance(outcome.result if isinstance(outcome, Replayed) else outcome, Refusal)
-            self._host.metrics.snapshot_done(perf_counter() - started, ok=not refused)
-            self._snapshot_answer(outcome, 201, reply)
-
-        self._host.pipeline.submit(conditions.take_snapshots(args), 0, decided)
+        operation = conditions.take_snapshots(args)
+        self._host.pipeline.submit(operation, 0, lambda outcome: self._snapshot_answer(outcome, 201, reply))
 
     def create_snapshots(self, args: requests.CreateSnapshots, reply: Reply) -> None:
         operation = conditions.take_snapshots(args)
@@ -166,11 +190,6 @@ class Writes:
 
         def decided(outcome: Outcome) -> None:
             took_ms = (perf_counter() - started) * 1000
-            # A request with an error of the client (a mistyped label, a failed condition) does not count as a failed
-            # rollback.
-            asked_wrongly = isinstance(outcome, Refusal) and CODES[outcome.code].status < 500
-            if type(outcome) is not Replayed and not asked_wrongly:
-                self._host.metrics.rollback_done(took_ms / 1000, ok=isinstance(outcome, results.RollbackDone))
 
             def told(done: results.RollbackDone) -> Answer:
                 took = None if isinstance(outcome, Replayed) else round(took_ms, 3)
@@ -197,13 +216,12 @@ class Writes:
         started = perf_counter()
 
         def told(done: results.SpacesRolledBack) -> Answer:
-            self._host.metrics.rollback_done(perf_counter() - started, ok=True)
             below = done.prefix if isinstance(operation, ops.RollbackSpacesOp) else None
             writers = self.writers_of([] if below is not None else self._written_in(done.epoch), below)
             body = answer_of(answers.SpacesRolledBack, done, undo=f"@{done.undo}", writers=writers)
             return Answer(200, msgspec.structs.replace(body, took_ms=round((perf_counter() - started) * 1000, 3)))
 
-        self._check_steps(args)
+        self.check_steps(args)
         self._submit(operation, told, reply, nbytes)
 
     # ------------------------------------------------------------ updates
@@ -237,11 +255,7 @@ class Writes:
     confirm_space_update = confirm_update
 
     def abort_update(self, args: requests.AbortUpdate, reply: Reply) -> None:
-        started = perf_counter()
-
         def told(answer: Answer) -> None:
-            if answer.status == 200 and not answer.replayed:
-                self._host.metrics.rollback_done(perf_counter() - started, ok=True)
             if isinstance(answer.body, answers.Update):
                 prefix = None if answer.body.prefix is msgspec.UNSET else answer.body.prefix
                 writers = self.writers_of([part.space for part in answer.body.spaces], prefix)
@@ -295,10 +309,10 @@ class Writes:
             return Answer(200, answers.Found(done.index, entries))
 
         steps = conditions.steps(args.steps)
-        self._check_steps(args)
+        self.check_steps(args)
         self._submit(operation_of(ops.KvOp, args, steps=steps), told, reply)
 
-    def _check_steps(self, args: requests.PostKeys | requests.PostRollbacks) -> None:
+    def check_steps(self, args: requests.PostKeys | requests.PostRollbacks) -> None:
         """Raises ProblemError for steps that would break a fleet or a route, or change one that a release controls."""
         if not self.replayed(args):
             check_fleet_stays(self._host.machine.registry.kv, args.steps)

@@ -252,7 +252,7 @@ class Metrics(Collector):
         self.queue_wait = add(
             "queue_wait_seconds", "Of the oldest write of a batch, before it is proposed", LATENCY_BOUNDS_S
         )
-        self.rollback_latency = add("rollback_latency_seconds", "Rollbacks, propose to applied", SNAPSHOT_BOUNDS_S)
+        self.rollback_latency = add("rollback_latency_seconds", "Rollbacks, from request to answer", SNAPSHOT_BOUNDS_S)
         self.journal_fsync = add("journal_fsync_seconds", "Group fdatasync of the journal", FSYNC_BOUNDS_S)
         self.batch_operations = add("batch_operations", "Operations in one command", BATCH_BOUNDS)
         self.checkpoint_duration = add("checkpoint_seconds", "Checkpoints, freeze to durable", LATENCY_BOUNDS_S)

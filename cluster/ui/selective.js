@@ -39,6 +39,9 @@ function DryRun({ found, asked }) {
   return html`<div id="dry-run">
     <ul class="facts">
       ${spaces ? html`<li><b>${summary(found, asked)}</b></li>` : html`<${Undone} ...${found} />`}
+      ${spaces && found.writes > 0 && html`<li>${found.at_most && "At most "}<b>${many(found.writes, "change")}</b> would be
+        overwritten, good or bad${found.authors?.some((one) => one.program) && `: ${found.authors.slice(0, NAMED).map(
+          (one) => `${count(one.count)} by ${one.program ?? "others"}`).join(", ")}`}.</li>`}
       ${timeOf(found) && html`<li>The moment is <time datetime=${found.to} title=${found.to}>${time(found.to, clock.now())}</time>.</li>`}
       ${writers.length > 0 && html`<li class="warning">Still written to by ${writers.slice(0, NAMED).map(program).join("; ")}${
         writers.length > NAMED && "; …"}. Stop the bad version first, or it spoils them again.</li>`}
@@ -59,7 +62,7 @@ const told = ({ changed, made, restored, spaces, without = [] }, { only, where }
   : !changed ? `Nothing was rolled back: ${without.length ? "no space that matches has a good state"
     : where ? "no space matches" : "it is as it was then"}.`
   : !spaces ? `${many(changed, "space")} rolled back.`
-  : only ? `${only} rolled back in ${many(changed, "space")}, nothing else changed.`
+  : only ? `${only} rolled back in ${many(changed, "space")}, no other field was touched.`
   : `${many(changed, "space")} rolled back, no other was touched.`;
 
 /**

@@ -113,6 +113,11 @@ def runs_between(space: Counted, now: int, then: int, part: int = WHOLE) -> list
     return runs
 
 
+def rollbacks_beyond(space: Counted, now: int, then: int) -> list[Run]:
+    """Returns the rollbacks on the way to version `now` that took back changes which version `then` had."""
+    return [(upto, upto + 1) for to, upto in rolled_back(space, now) if to < then <= upto]
+
+
 def rolled_back(space: Counted, lvc: int, part: int = WHOLE) -> list[Run]:
     """Returns the versions before `lvc` that it does not follow from, because they were rolled back, newest first."""
     found = []

@@ -72,7 +72,8 @@ class Plan(NamedTuple):
     """Result of planning a rollback of many spaces: what it changes, or would change in a dry run.
 
     `takes`: the bulk snapshots to go back to. If there are none, snapshots were taken one by one: `listed`, with their
-    ids. `back`: uids of the spaces that go back.
+    ids. `back`: uids of the spaces that go back. `targets`: the version that each goes back to, unless its state was
+    prepared.
     """
 
     takes: list[BulkSnapshot]
@@ -82,6 +83,7 @@ class Plan(NamedTuple):
     writes: int
     made: list[int]  # uids, because there may be too many for objects
     restored: list[int]
+    targets: dict[int, int]
 
 
 class ManySpaces:
@@ -296,10 +298,6 @@ def at_bulk_snapshot(registry: Registry, space: SpaceState, take: int) -> SpaceS
     return space.with_content(snapshot.facts, snapshot.facts.epoch, snapshot.leaves, snapshot.after)
 
 
-def _returned(takes: list[BulkSnapshot]) -> Iterator[int]:
-    return (uid for take in takes if isinstance(take, BulkWayBack) for uid in take.returned)
-
-
 def made_under(registry: Registry, info: UpdateInfo) -> Iterator[SpaceState]:
     """Yields the spaces that were made below the prefix of an update while it was open."""
     takes = [registry.bulk.operations[take] for take in registry.bulk.of_update(info.id)]
@@ -363,7 +361,11 @@ def _together(
             yield in_progress(update, f"spaces that begin with {within!r}" if within else "some of its spaces")
             return
     made, restored = dict[int, None](), list[int]()
-    since = registry.made_since(then) if only is None else registry.living(_returned(then))
+    since = (
+        registry.made_since(then)
+        if only is None
+        else registry.living(uid for take in then for uid in getattr(take, "returned", ()))
+    )
     for number, space in enumerate(() if asked.keep_new else since, 1):
         is_new = only is not None or (existed.is_about(space.name) and not any(take.covers(space) for take in then))
         if is_new and space.name.startswith(below):
@@ -378,6 +380,7 @@ def _together(
     seqs, back, bulk = [take.seq for take in takes], set(restored), registry.bulk
     waiting = [bulk.waiting.get(seq, NO_ONE) for seq in seqs]  # for what was prepared
     changed, writes = sum(one.changed for one in waiting), sum(one.writes for one in waiting)
+    targets: dict[int, int] = {}
     goes, followed, prepared = list[int](), list[int](), bulk.replacements.get
     for seq in seqs:
         for number, uid in enumerate(bulk.taken[seq], 1):
@@ -405,8 +408,9 @@ def _together(
         undone = _undone(registry, now, target.lvc)
         if _differs(registry, now.lvc != target.lvc, undone):
             goes.append(uid)
+            targets[uid] = target.lvc
         changed, writes = changed + (undone is not None), writes + (undone or 0)
-    yield Plan(takes, [], goes, changed, writes, list(made), restored)
+    yield Plan(takes, [], goes, changed, writes, list(made), restored, targets)
 
 
 def _differs(registry: Registry, has_other_lvc: bool, undone: int | None) -> bool:
@@ -461,7 +465,7 @@ def _apart(registry: Registry, asked: RollbackSpacesOp, moment: Apart) -> Genera
         for name in registry.shown_from("", info.prefix):
             if name not in parts and info.covers(name):
                 return _made_later(name, asked.to, [info.opened_ms])
-    return Plan([], found.listed, found.goes, found.changed, found.writes, [], restored)
+    return Plan([], found.listed, [*found.goes], found.changed, found.writes, [], restored, found.goes)
 
 
 def _made_later(name: str, to: str, taken_ms: list[int]) -> Refusal:
@@ -474,7 +478,7 @@ class _Listed:
 
     def __init__(self) -> None:
         self.listed: list[tuple[SpaceState, int]] = []
-        self.goes: list[int] = []
+        self.goes: dict[int, int] = {}  # uid -> the version that it goes back to
         self.late: list[SpaceState] = []  # without a snapshot of the label
         self.taken: dict[int, int] = {}  # index of each entry that took a snapshot -> its wall time
         self.changed = self.writes = 0
@@ -496,6 +500,6 @@ class _Listed:
         self.listed.append((space, target.id))
         undone = _undone(registry, now, target.lvc)
         if _differs(registry, now.lvc != target.lvc, undone):
-            self.goes.append(space.uid)
+            self.goes[space.uid] = target.lvc
         self.changed, self.writes = self.changed + (undone is not None), self.writes + (undone or 0)
         return None

@@ -1,7 +1,7 @@
 """Replaces the content of many spaces at once: the last step of a rollback of only what is bad.
 
 The leader computes the new content outside of apply, and names the version of each space that it is based on
-(cluster/service/rollback/selective.py). One entry decides for all: if any space has changed since, nothing happens.
+(cluster/service/rollback/plan.py). One entry decides for all: if any space has changed since, nothing happens.
 Each space changes when the log next writes to it, or as pending work (node/tables/bulk.py).
 """
 

@@ -7,6 +7,7 @@ falls back to another meaning. "There was nothing" and "it is no longer known" a
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections.abc import Generator, Iterator
 from enum import Enum
@@ -23,7 +24,7 @@ from lastgood_server.node.snapshots.take import REMOVED_MAX, UPDATE, before_upda
 from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.tables.bulk import BulkSnapshot, BulkWayBack, is_away
+from lastgood_server.node.tables.bulk import BulkReplacePart, BulkSnapshot, BulkWayBack, is_away
 from lastgood_server.node.tables.lineage import JUMP
 
 LOOKED_AT_A_SLICE: Final = 256
@@ -37,10 +38,23 @@ class Spared(Enum):
     UNCHANGED = "it has not changed since"
     NOT_COVERED = "the moment is not about it"
     MADE_LATER = "it was made later"
+    RESTORED = "the rollback has restored it"
     UNLABELLED = "it never had a snapshot of that label"
 
 
 Target: TypeAlias = SnapshotInfo | Spared | Refusal
+
+
+def is_undo(to: str) -> bool:
+    """Tells whether a moment is the label that a rollback of many spaces has left."""
+    return re.fullmatch(rf"@{UNDO}(fleet-)?[0-9]+", to) is not None
+
+
+def part_undone(registry: Registry, to: str) -> str | None:
+    """Returns the part that the rollback with this undo label has changed; None if it changed whole states, or was
+    made below level ROLLBACKS."""
+    following = (registry.bulk.operations.get(take.seq + 1) for take in registry.bulk.labelled(to[1:], None))
+    return next((one.only for one in following if isinstance(one, BulkReplacePart) and is_undo(to)), None)
 
 
 def none(registry: Registry, detail: str) -> Refusal:
@@ -56,22 +70,29 @@ def lost(registry: Registry, detail: str) -> Refusal:
 
 class Together(NamedTuple):
     """A moment at which bulk snapshots were taken. `only`: for an undo, the uids of the spaces that its rollback
-    changed or deleted."""
+    changed or deleted; `returned`: those that it restored."""
 
     to: str
     takes: list[BulkSnapshot]
     only: set[int] | None = None
+    returned: frozenset[int] = frozenset()
 
     def target(self, registry: Registry, space: Brief | SpaceState) -> Target:
         """Returns the snapshot that the space goes back to."""
         if self.only is not None and space.uid not in self.only:
-            return Spared.NOT_COVERED
+            return Spared.RESTORED if space.uid in self.returned else Spared.NOT_COVERED
         over = [take for take in self.takes if take.covers(space)]
         if not over:
             return Spared.MADE_LATER if self.is_about(space.name) else Spared.NOT_COVERED
         if space.seen < over[0].seq and not registry.bulk.reverts(space):
             return Spared.UNCHANGED
         return self.snapshot_of(brief(registry, space.uid) or space) or self.gone(registry, space.name)
+
+    def listed(self) -> set[int] | None:
+        """Returns the uids of the spaces that the moment is about; None if it is about a prefix."""
+        if self.only is None and all(take.uids for take in self.takes):
+            return {uid for take in self.takes for uid in take.uids}
+        return None if self.only is None else self.only | self.returned
 
     def is_about(self, name: str) -> bool:
         """Tells whether a space of that name would be covered if it had existed."""
@@ -148,6 +169,14 @@ class Apart(NamedTuple):
         at_ms = self.joint.created_ms
         return space.created_ms < at_ms and not is_away(space.away, lambda _, event_ms: event_ms <= at_ms)
 
+    def newest_ms(self, registry: Registry, prefix: str) -> Generator[None, None, int]:
+        """Returns when the newest snapshot of the label was taken below the prefix; 0 if no space is deleted."""
+        found, is_needed = 0, self.info is None and any(name.startswith(prefix) for _, _, name in registry.gone)
+        for space in _living_below(registry, prefix) if is_needed else ():
+            found = max([found, *(one.created_ms for one in _labelled(space, self.to))])
+            yield None
+        return found
+
     def deleted(self, registry: Registry, prefix: str, since_ms: int) -> Generator[None, None, dict[int, str]]:
         """Returns uid and name of the spaces below the prefix that had such a snapshot and are deleted now. `since_ms`:
         when the newest of the other spaces' snapshots was taken."""
@@ -176,8 +205,10 @@ def resolve(registry: Registry, to: str, prefix: str | None) -> Generator[None, 
     if is_exact and prefix is not None and registry.bulk.has_dropped(takes[0].seq if takes else 0):
         joint = yield from _newest_joint(registry, to, prefix)
     if takes and (joint is None or joint.index <= takes[0].index):
-        return Together(to, takes, _changed_by(takes))
-    if is_exact and to[1:].startswith(UNDO) and registry.bulk.has_dropped(0) and not registry.bulk.prefixes(to[1:]):
+        left = [take for take in takes if isinstance(take, BulkWayBack)]
+        changed = {uid for take in left for uid in take.changed} if left else None
+        return Together(to, takes, changed, frozenset(uid for take in left for uid in take.returned))
+    if is_exact and is_undo(to) and registry.bulk.has_dropped(0) and not registry.bulk.prefixes(to[1:]):
         return lost(registry, f"it is no longer known what the rollback of {to!r} has changed: name its time instead")
     if prefix is not None:
         return Apart(to, joint=joint)
@@ -191,7 +222,7 @@ def resolve_named(registry: Registry, to: str) -> Generator[None, None, Resolved
     """Resolves a moment for spaces that are named without a prefix: as for a rollback of each one alone."""
     if to.startswith(UPDATE):
         return Apart(to, update=to.removeprefix(UPDATE))
-    return (yield from resolve(registry, to, None)) if to[1:].startswith(UNDO) else Apart(to)
+    return (yield from resolve(registry, to, None)) if is_undo(to) else Apart(to)
 
 
 def never_had(registry: Registry, to: str, prefix: str) -> Generator[None, None, Refusal]:
@@ -232,11 +263,6 @@ def _has_all_snapshots(registry: Registry, info: UpdateInfo) -> bool:
     shares = sum(take.high - take.low for take in takes if not take.uids)
     named = (any(take.may_cover(part.uid, part.space) for take in takes) for part in info.parts)
     return info.prefix is UNSET or (shares >= (info.high or 0) and all(named))
-
-
-def _changed_by(takes: list[BulkSnapshot]) -> set[int] | None:
-    left = [take for take in takes if isinstance(take, BulkWayBack)]
-    return {uid for take in left for uid in take.changed} if left else None
 
 
 def _labelled(space: Brief | SpaceState, to: str) -> Iterator[SnapshotInfo]:

@@ -39,7 +39,7 @@ from lastgood_server.node.state.packed import Brief, Due, Packed
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.state.space_cache import ByName, ByUid, Spaces
 from lastgood_server.node.tables.authors import AuthorBook
-from lastgood_server.node.tables.bulk import NEVER, Absences, BulkBook, BulkOperation, BulkSnapshot, BulkWayBack
+from lastgood_server.node.tables.bulk import NEVER, Absences, BulkBook, BulkOperation, BulkSnapshot
 from lastgood_server.node.tables.clock_jumps import ClockJumps
 from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.tables.keys import KvBook
@@ -259,13 +259,15 @@ class Registry:
         names = self.spaces.names
         return names.below(prefix + AFTER_ALL) - names.below(prefix or FIRST_SHOWN)
 
-    def knows_label(self, prefix: str, label: str) -> bool:
-        """True if spaces below the prefix have, or lately had, snapshots `@label`. Checks only the first of these
-        spaces."""
-        if self.bulk.labelled(label[1:], prefix):
+    def knows_label(self, label: str, prefix: str | None, named: Sequence[str] | None = None) -> bool:
+        """True if the named spaces, or those below the prefix, have or lately had snapshots `@label`. Checks only the
+        first of these spaces."""
+        if prefix is not None and self.bulk.labelled(label[1:], prefix):
             return True
-        names = list(islice(self.shown_from("", prefix), self.limits.update_spaces_max))
-        return any(self.by_name[name].knows(label) for name in names)
+        names = list(islice(named or self.shown_from("", prefix or ""), self.limits.update_spaces_max or 1))
+        spaces = (self.by_name[name] for name in names if name in self.by_name)
+        lazy = [take for take in self.bulk.labelled(label[1:], None) if named]
+        return any(space.knows(label) or any(take.covers(space) for take in lazy) for space in spaces)
 
     def known_since_ms(self) -> int:
         """Returns the oldest time that the state knows anything about. May be later after a restart."""
@@ -437,27 +439,11 @@ class Registry:
         takes = map(self.bulk.operations.__getitem__, self.bulk.of_update(info.id))
         return info.id if any(take.covers(space) for take in takes) else 0
 
-    def names_at(self, label: str) -> list[str]:
-        """Returns the names of living spaces that belong to the newest bulk snapshots of that `@label`. These are the
-        spaces that were named, that have changed since, or that were changed by the rollback that left the
-        snapshots."""
-        bulk = self.bulk
-        found = [
-            uid
-            for take in bulk.labelled(label[1:], None)
-            for uid in (take.changed if isinstance(take, BulkWayBack) else take.uids or bulk.taken[take.seq])
-        ]
-        return [space.name for uid in found if (space := self.by_uid.get(uid)) is not None and space.gone is None]
-
-    def is_way_back(self, label: str) -> bool:
-        """Tells whether a rollback of many spaces has left the snapshots of that `@label`."""
-        return any(take.reason == "rollback" for take in self.bulk.labelled(label[1:], None))
-
     def add_bulk(self, operation: BulkOperation) -> None:
         """Adds a bulk operation. The spaces that it covers follow later: see node/rollback/catch_up.py."""
         self.bulk.add(operation)
         self.updates.link(operation)
-        self.bulk.forget(self.updates.open)
+        self.bulk.forget(self.updates.open, self.level)
 
     def next_uid(self) -> int:
         self.counter += 1

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from lastgood_server.node.log.commands import EVERY, Replacement, named
+from lastgood_server.node.log.levels import RESOLVED
 from lastgood_server.node.tables.rows import Rows
 
 # Apply depends on these: a change needs a new feature level (node/log/levels.py).
@@ -392,19 +393,30 @@ class BulkBook:
             self.table.changed.add(_HEAD_KEY)
         return found
 
-    def forget(self, opened: Iterable[int]) -> None:
+    def forget(self, opened: Iterable[int], level: int) -> None:
         """Drops the oldest operations that nothing needs until the bounds are kept. `opened`: ids of the open
         updates."""
         if not self._full():
             return
         needed = {work.take for work in self.pending} | {work.seq for work in self.pending}
         updates = set(opened)
-        for seq, operation in list(self.operations.items()):
+        spared = self._newest_of_labels() if level >= RESOLVED else set()
+        for seq, operation in sorted(self.operations.items(), key=lambda one: one[0] in spared):
             if not self._full():
                 return
             kept = isinstance(operation, BulkSnapshot) and (operation.pin is not None or operation.update in updates)
             if not kept and seq not in needed and operation not in self._fences:
                 self._drop(seq)
+
+    def _newest_of_labels(self) -> set[int]:
+        """Returns the bulk snapshots that labels mean now, up to a quarter of all operations, and of each prefix its
+        newest ones. They are dropped last, so that a service with many snapshots does not push out those of others."""
+        labels: dict[str, dict[str, int]] = {}
+        for one in reversed(self.operations.values()):
+            if isinstance(one, BulkSnapshot) and one.label is not None and one.reason != "rollback" and one.whole:
+                labels.setdefault(one.prefix, {}).setdefault(one.label, one.seq)
+        ranked = sorted((rank, -seq) for some in labels.values() for rank, seq in enumerate(some.values()))
+        return {-seq for _, seq in ranked[: OPERATIONS_MAX // 4]} if len(self.operations) > OPERATIONS_MAX else set()
 
     def _full(self) -> bool:
         return len(self.operations) > OPERATIONS_MAX or sum(map(len, self.taken.values())) > TAKEN_MAX

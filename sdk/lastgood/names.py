@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
+from urllib.parse import quote
+from zlib import crc32
 
 from lastgood.errors import BadRequest
 
@@ -25,6 +27,13 @@ def snapshot_text(target: int | str) -> str:
     if not isinstance(target, str):
         raise TypeError(f"{target!r:.80} is no snapshot: name its id or its label, or give what snapshot() returned")
     return target if target.isdigit() or target.startswith("@") else f"@{target}"
+
+
+def in_ascii(name: str, chars_max: int) -> str:
+    """Returns the name of a program as changes store it: with other characters than printable ASCII as in a URL, and a
+    digest in place of an end that is too long. Different names stay different."""
+    text = re.sub(r"[^ -~]+", lambda found: quote(found[0], errors="surrogateescape"), name)
+    return text if len(text) <= chars_max else f"{text[: chars_max - 9]}~{crc32(text.encode()):08x}"
 
 
 def pointer(path: str) -> str:
@@ -149,6 +158,9 @@ def moment_text(moment: int | str | datetime | timedelta, now: datetime | None =
     if not isinstance(moment, str):
         return snapshot_text(moment)
     if moment.startswith("update:") or re.fullmatch(r"lvc:[0-9]{1,19}", moment):
+        return moment
+    label, _, time = moment.rpartition("=")
+    if time_of(label, now) is not None and time_of(time, now) is not None:  # as this function has returned it
         return moment
     found = time_of(moment, now)
     return snapshot_text(moment) if found is None else f"{moment}={time_text(found)}"

@@ -13,7 +13,7 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from lastgood import files, requests
 from lastgood.answers import (
@@ -39,7 +39,7 @@ from lastgood.api.operation import DATA_BYTES_MAX as WRITE_BYTES_MAX
 from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.bisecting import Search
 from lastgood.connection.calls import PAGE, listed
-from lastgood.errors import Conflict, NotFound, StaleEpoch, TooLarge
+from lastgood.errors import BadRequest, Conflict, NotFound, StaleEpoch, TooLarge
 from lastgood.loaded_states import Memory, known_of
 from lastgood.memento import small
 from lastgood.memento.anything import pack_anything, unpack_anything
@@ -139,6 +139,8 @@ class Space:
         self._resynced = 0  # the epoch in which the program last called `resync`
         self._taken_back = 0  # the epoch that the last rollback by this handle began
         self.owner: int | None = None  # the number by which this handle owns the space
+        self._has_owned = False
+        self._displaced_in: int | None = None  # its last epoch before another handle took the space over
         self.still_served: Callable[[], Awaitable[bool]] | None = None  # whether this program may still write here
         self._ask = store.stream.ask
         self._saving = Saving(self, opened.lvc)
@@ -201,15 +203,16 @@ class Space:
         "accounts/17/balance".
         """
         at = "live" if before is None else await self._moment(before)
+        anchor: int | UnsetType = UNSET
         while limit is None or limit > 0:
             asked = PAGE if limit is None else min(PAGE, limit)
-            args = requests.LogState(space=self.name, path=pointer(path), from_=at, limit=asked)
+            args = requests.LogState(space=self.name, path=pointer(path), from_=at, limit=asked, anchor=anchor)
             found = _LOG((await self.store.door.ask(args)).body)
             for one in found.values:
                 yield one
             if found.next is None:
                 return
-            at = f"lvc:{found.next}"
+            at, anchor = f"lvc:{found.next}", found.anchor
             limit = None if limit is None else limit - len(found.values)
 
     async def bisect(
@@ -418,13 +421,39 @@ class Space:
         """Makes this handle the owner of the space: writes by others are refused, even after they load again.
 
         For a worker that takes over a partition. Writes of the worker before it count up to this call, so call `load()`
-        next. A rollback does not change the owner. `leave`: give the space up, so that it has no owner.
+        next. Its guard is rolled back first. A rollback does not change the owner. `leave`: give the space up, so that
+        it has no owner; that does nothing if another handle has taken it over from this one.
         """
-        done: Owned = await self._ask(requests.TakeOver(space=self.name, leave=leave))
-        self.owner, self.epoch = done.owner, done.epoch
+        args = requests.TakeOver(space=self.name, leave=leave, holder=UNSET if leave else self.store.holder)
+        if leave and self._has_owned:
+            found = await self.store.space_info(self.name)
+            if self._is_displaced(found):
+                return Owned(found.owner or None, found.epoch, found.lvc)
+            args.epoch = found.epoch  # each new owner raises it
+        try:
+            done: Owned = await self._ask(args)
+        except StaleEpoch:
+            return await self.take_over(leave=True)
+        except BadRequest:  # nodes of 0.4.0 know no holder here
+            done = await self._ask(requests.TakeOver(space=self.name, leave=leave, epoch=args.epoch))
+        self.owner, self.epoch, self._has_owned = done.owner, done.epoch, self._has_owned or not leave
+        self._displaced_in = None
         if not done.lvc and known_of(self) is None:  # `load()` and a caretaker's `restore()` would find nothing
             self._resynced = done.epoch
         return done
+
+    def _is_displaced(self, found: SpaceInfo) -> bool:
+        """Tells whether this handle has owned the space, and another one does now."""
+        return self._has_owned and found.owner not in (UNSET, None, self.owner)
+
+    def _note_owner(self, found: SpaceInfo) -> None:
+        """Called before the handle takes over a newer epoch."""
+        self._displaced_in = (self._displaced_in or self.epoch) if self._is_displaced(found) else None
+
+    @property
+    def _own_epoch(self) -> int:
+        """The epoch for changes that name no owner, such as a deletion. A former owner stays in its last one."""
+        return self._displaced_in or self.epoch
 
     def watch(self) -> AsyncIterator[SpaceVersion]:
         """Yields the present version of the space, then each new one as it comes: see `Store.watch`."""
@@ -436,7 +465,7 @@ class Space:
         `notice` of the answer names labelled snapshots that were deleted because of the change.
         """
         given: Any = policy
-        return self._ask(requests.PatchSpace(space=self.name, policy=given, epoch=self.epoch))
+        return self._ask(requests.PatchSpace(space=self.name, policy=given, epoch=self._own_epoch))
 
     async def resync(self) -> SpaceInfo:
         """Takes over the present epoch after a StaleEpoch, once the program has looked at the present content.
@@ -458,6 +487,7 @@ class Space:
         failed = await block_that_went_back(self)
         if failed is not None:
             raise StaleEpoch(f"the block of update {failed.id} ({failed.label!r}) still goes on")
+        self._note_owner(found)
         self.uid, self.page_size, self.epoch = found.uid, found.page_size, found.epoch
         return found
 
@@ -472,6 +502,8 @@ class Space:
                 return False
             if self.still_served is not None and not await self.still_served():
                 return False
+            if self._has_owned:
+                self._note_owner(await self.store.space_info(self.name))
             self.epoch = max(epoch, self.epoch)
         return True
 
@@ -518,7 +550,7 @@ class Space:
 
     def delete_snapshot(self, snapshot: SnapshotLike) -> Awaitable[None]:
         """Deletes a snapshot. Raises Pinned, NotFound."""
-        return self._ask(requests.DeleteSnapshot(space=self.name, snapshot=self._ref(snapshot), epoch=self.epoch))
+        return self._ask(requests.DeleteSnapshot(space=self.name, snapshot=self._ref(snapshot), epoch=self._own_epoch))
 
     def pin(self, snapshot: SnapshotLike, holder: str = "default") -> Awaitable[Snapshot]:
         """Keeps a snapshot until `holder` unpins it. Idempotent."""
@@ -528,7 +560,7 @@ class Space:
     def unpin(self, snapshot: SnapshotLike, holder: str = "default") -> Awaitable[Snapshot]:
         """Removes the pin of `holder`. Idempotent."""
         ref = self._ref(snapshot)
-        return self._ask(requests.UnpinSnapshot(space=self.name, snapshot=ref, holder=holder, epoch=self.epoch))
+        return self._ask(requests.UnpinSnapshot(space=self.name, snapshot=ref, holder=holder, epoch=self._own_epoch))
 
     def diff(self, a: SnapshotLike, b: SnapshotLike | None = None) -> Awaitable[Diff]:
         """Lists the pages that differ between two snapshots, or between one and the live space if `b` is None."""
@@ -607,7 +639,7 @@ class Space:
         if [to, lvc, update].count(None) != 2:
             raise ValueError("name one of a moment, an LVC and an update to go back to")
         ref = None if to is None else await self._moment(to)
-        args = requests.PostRollback(space=self.name, lvc=lvc, epoch=self.epoch)
+        args = requests.PostRollback(space=self.name, lvc=lvc, epoch=self._own_epoch)
         if ref is not None and is_snapshot_text(ref):
             args.to = int(ref) if ref.isdigit() else ref  # a form that nodes of all releases accept
         elif ref is not None:
@@ -638,7 +670,7 @@ class Space:
 
     def delete(self) -> Awaitable[None]:
         """Deletes the space with its snapshots. `Store.restore_space` can bring it back. Raises Pinned, StaleEpoch."""
-        return self._ask(requests.DeleteSpace(space=self.name, epoch=self.epoch))
+        return self._ask(requests.DeleteSpace(space=self.name, epoch=self._own_epoch))
 
 
 class SyncSpace(Blocking):

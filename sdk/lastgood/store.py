@@ -444,8 +444,8 @@ class Store:
         this query returns rows. Without `to` each goes back to its own newest state in which it does not. `only`: roll
         back only this part of the state (`players/*/gold`), or this table. `by`: only spaces that this program or token
         has changed since. `names`: only these spaces. With any of these four, no space is deleted or restored;
-        `without` of the answer names the spaces that stay because no good state of them is known. Raises BadRequest for
-        an invalid condition.
+        `without` of the answer names the spaces that stay, and why. Good changes of what goes back are overwritten too:
+        `writes` and `authors` count them all. Raises BadRequest for an invalid condition.
         """
         args = await self._rollback_args(prefix, to, update, where, only, by, names)
         args.reason, args.keep_new, args.or_before = reason, keep_new, or_before

@@ -520,7 +520,7 @@ def guard(self: Space, label: str, deadline_s: float, holder_s: float = 1.0) -> 
             space=self.name,
             label=label,
             deadline_s=deadline_s,
-            epoch=self.epoch,
+            epoch=self._own_epoch,
             idempotency_key=store.idempotency_key(),
             holder=UpdateHolder(store.holder, holder_s),
         )

@@ -346,7 +346,7 @@ async def test_only_what_is_bad_is_taken_back_by_clicks(page, endpoint):
         await page.type("input[name=reason]", f"no debts {MARKUP}")
         await page.click("#go")
         await page.until(
-            "document.querySelector('#taken-back')?.innerText === 'gold rolled back in 3 spaces, nothing else changed.'"
+            "document.querySelector('#taken-back')?.innerText.includes('in 3 spaces, no other field was touched.')"
         )
         wanted = [{"gold": 17, "chat": [MARKUP]}] * 3 + [{"gold": 17, "chat": []}] * 9
         assert [await (await old.space(pit.name)).load() for pit in pits] == wanted

@@ -115,7 +115,7 @@ def test_by_every_door(lastgood_cluster, lastgood_store, tmp_path) -> None:
 
     seen = ask("rollback", *only, "--dry-run").output
     assert "3 of 6 spaces match; each has a good value" in seen and "door-0   gold: -1 → 17" in seen
-    assert rooms[0].load()["gold"] == -1
+    assert "changes of gold to undo, good or bad: 3\n  3 by " in seen and rooms[0].load()["gold"] == -1
     (tmp_path / "names").write_text("door-0\r\n\r\ndoor-4\r\n", encoding="utf-8-sig")
     assert "gold taken back in 1 space," in ask("rollback", *only, "--names", str(tmp_path / "names")).output
     asked = json.dumps({"prefix": "door-", "where": "gold < 0", "only": "gold"}).encode()
@@ -129,7 +129,7 @@ def test_by_every_door(lastgood_cluster, lastgood_store, tmp_path) -> None:
     assert states == [{"gold": 17, "chat": ["hi"] if 1 <= number < 5 else []} for number in range(6)]
     with pytest.raises(lastgood.StaleEpoch):
         rooms[1].save({})
-    assert "gold taken back in 2 spaces" in ask("rollback", done["undo"], "--only", "gold").output
+    assert "gold taken back in 2 spaces" in ask("rollback", done["undo"]).output
     assert "6 spaces examined, none matches 'gold > 99'" in ask("rollback", *only[:3], "gold > 99").output
     assert "2 spaces examined, none differs from @" in ask("rollback", done["undo"], "--only", "gold").output
     assert [lastgood_store.space(name).load()["gold"] for name in names] == [17, -1, -1, 17, 17, 17]

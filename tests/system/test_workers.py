@@ -123,6 +123,26 @@ def test_no_way_to_write_leads_past_the_owner(running, tmp_path, monkeypatch) ->
         assert store.space("part").rollback(lvc=new.info().lvc).epoch, "anybody may go back"
 
 
+def test_a_former_owner_touches_nothing_of_the_new_one(running) -> None:
+    with lastgood.sync.connect(running.endpoints) as first, lastgood.sync.connect(running.endpoints) as second:
+        old, new = first.space("moved-1", create=True), second.space("moved-1")
+        old.take_over()
+        old.save({"offset": 10})
+        with pytest.raises(lastgood.UpdateRolledBack), old.guard("v2", deadline_s=60, holder_s=30):
+            old.save({"offset": 20})
+            new.take_over()
+        assert new.load() == {"offset": 10}
+        new.save({"offset": 40})
+        assert old.load() == {"offset": 40} and old.take_over(leave=True).owner == new.owner
+        for change in (old.delete, lambda: old.rollback(lvc=1)):
+            with pytest.raises(lastgood.StaleEpoch):
+                change()
+        old.take_over()
+        with old.guard("v3", deadline_s=60):  # a guard of its own stays open
+            old.take_over()
+        assert old.take_over(leave=True).owner is None
+
+
 def test_devices_are_what_their_twins_say(running, start, tmp_path) -> None:
     devices = tmp_path / "devices"
     devices.mkdir()

@@ -11,7 +11,7 @@ from typing import Any, Final
 import click
 
 import lastgood
-from lastgood.names import ago_of, is_label, is_snapshot_text, is_space_name, moment_text, time_of
+from lastgood.names import ago_of, is_label, is_snapshot_text, is_space_name, moment_text, time_of, time_text
 from lastgood_server.cluster.units import parse_bytes, parse_ms
 
 LVC_MAX: Final = 2**63 - 1
@@ -87,9 +87,10 @@ def is_moment(text: str) -> bool:
 
 async def fixed(store: lastgood.Store, moment: Any) -> tuple[Any, str | None]:
     """Turns a moment such as "10s ago" into one that stays the same after a wait. Also returns its time, formatted
-    by `time_told`."""
+    by `time_told`. It still means a label that reads so, if there is one."""
     then = await store.when(moment) if isinstance(moment, str) else None
-    return then if then is not None and ago_of(moment) is not None else moment, time_told(then)
+    is_relative = then is not None and ago_of(moment) is not None
+    return f"{moment}={time_text(then)}" if then is not None and is_relative else moment, time_told(then)
 
 
 def time_told(then: datetime | None) -> str | None:

@@ -16,7 +16,7 @@ import lastgood
 from lastgood.answers import StateDiff
 from lastgood.names import is_space_name, time_of
 from lastgood_server.tools.cli.client import Client, client_options, failure, past_guards
-from lastgood_server.tools.cli.output import moment, named, notice, shell_word, size_text
+from lastgood_server.tools.cli.output import Output, moment, named, notice, shell_word, size_text
 from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOMENT, fixed, time_told
 from lastgood_server.tools.cli.state import change_text, difference, tell
 
@@ -88,7 +88,7 @@ def rollback(
 
     CONDITION compares fields of the state: 'gold < 0', 'players/*/gold < 0 and round > 5'; of SQLite databases it is a
     query that returns rows where something is bad. Without a MOMENT each space goes back to its own newest state that
-    is not so. With --only all other fields keep what has been changed since.
+    is not so. With --only all other fields keep what has been changed since; good changes of that field go too.
     """
     chosen: dict[str, Any] = {
         "where": where,
@@ -232,6 +232,9 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
     done = _run(client, work, doing, dry_run=dry_run)
 
     def human() -> None:
+        if done.only:  # the undo of a part
+            _tell_chosen(client.out, done, {**how, "where": None, "by": None})
+            return
         names = ["went back", "changes undone", "deleted, made since", "restored, deleted since"]
         if dry_run:
             names = ["would go back", "changes to undo", "to delete, made since", "to restore, deleted since"]
@@ -240,6 +243,7 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
         counts = done.changed, done.writes, done.made, done.restored
         earlier = [("to a state before that", done.earlier)] if done.earlier else []
         client.out.facts([*back_to, *zip(names, counts, strict=True), *earlier])
+        _tell_authors(client.out, done)
         if done.deleted:
             more = ", …" if done.made > len(done.deleted) else ""
             client.out.say(f"{'to delete' if dry_run else 'deleted'}: {', '.join(done.deleted)}{more}")
@@ -268,41 +272,57 @@ def selective(client: Client, prefix: str | None, reason: str | None, *, dry_run
     async def work(store: lastgood.Store) -> lastgood.SpacesRolledBack:
         if prefix is None and how["names"] is None:
             await _check_label(store, how["to"])
+            if how["update"] is not None:
+                await _tell_of_others(store, how["update"])
         how["to"], _ = await fixed(store, how["to"])
         if dry_run:
             return await past_guards(store, lambda: store.rollback_dry_run(prefix, **how))
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
 
     done = _run(client, work, "looking for what is bad", dry_run=dry_run)
+    client.out.document(done, lambda: _tell_chosen(client.out, done, how))
 
-    def human() -> None:
-        out, only = client.out, how["only"]
-        spaces, without = done.spaces or [], done.without or []
-        count = f"{done.changed:,} space{'' if done.changed == 1 else 's'}"
-        if dry_run:
-            to_good = how["to"] is None and how["update"] is None and done.changed and not without
-            told = f"; each has a good {'value' if only else 'state'}" if to_good else ""
-            staying = {one.partition(":")[0] for one in without} - {one.space for one in spaces}  # not only a member
-            out.say(f"{done.changed + len(staying):,} of {done.seen or 0:,} spaces match{told}")
-            for one in spaces[:SHOWN]:
-                changes = ", ".join(map(change_text, one.changes)) + (" …" if one.more else "")
-                out.say(f"{one.space}   {changes or f'lvc:{one.lvc}'}{f', as of {moment(one.at)}' if one.at else ''}")
-            if len(spaces) > SHOWN:
-                out.say(f"… ({SHOWN} of {done.changed:,}; --json has all)")
-        elif not done.changed:
-            out.say(f"nothing was taken back: {_why_nothing(done, how['where'], how['by'])}")
-        elif only:
-            out.say(f"{only} taken back in {count}, nothing else changed")
-        else:
-            out.say(f"{count} went back, no other was touched")
-        for name in without[:SHOWN]:
-            out.say(f"stays, without a good state: {name}")
-        if len(without) > SHOWN:
-            out.say(f"… ({SHOWN} of {len(without):,}; --json has all)")
-        if done.undo is not None:
-            out.say(f"undo it: lastgood rollback {done.undo}{f' --only {shell_word(only)}' if only else ''}")
 
-    client.out.document(done, human)
+def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, Any]) -> None:
+    """Prints the answer to a rollback of chosen spaces or parts."""
+    spaces, without, only = done.spaces or [], done.without or [], done.only or how.get("only")
+    count = f"{done.changed:,} space{'' if done.changed == 1 else 's'}"
+    if done.dry_run:
+        to_good = how["to"] is None and how["update"] is None and done.changed and not without
+        told = f"; each has a good {'value' if only else 'state'}" if to_good else ""
+        staying = {one.partition(":")[0] for one in without} - {one.space for one in spaces}  # not only a member
+        out.say(f"{done.changed + len(staying):,} of {done.seen or 0:,} spaces match{told}")
+        for one in spaces[:SHOWN]:
+            changes = ", ".join(map(change_text, one.changes)) + (" …" if one.more else "")
+            out.say(f"{one.space}   {changes or f'lvc:{one.lvc}'}{f', as of {moment(one.at)}' if one.at else ''}")
+        if len(spaces) > SHOWN:
+            out.say(f"… ({SHOWN} of {done.changed:,}; --json has all)")
+    elif not done.changed:
+        out.say(f"nothing was taken back: {_why_nothing(done, how['where'], how['by'])}")
+    elif only:
+        out.say(f"{only} taken back in {count}, no other field was touched")
+    else:
+        out.say(f"{count} went back, no other was touched")
+    if done.writes:
+        what = f"changes{f' of {only}' if only else ''} {'to undo' if done.dry_run else 'undone'}, good or bad"
+        out.say(f"{what}: {'at most ' if done.at_most else ''}{done.writes:,}")
+        _tell_authors(out, done)
+    for name in without[:SHOWN]:
+        out.say(f"stays, without a good state: {name}")
+    if len(without) > SHOWN:
+        out.say(f"… ({SHOWN} of {len(without):,}; --json has all)")
+    if done.undo is not None:  # with --only it is right at every feature level
+        out.say(f"undo it: lastgood rollback {done.undo}{f' --only {shell_word(only)}' if only else ''}")
+
+
+def _tell_authors(out: Output, done: lastgood.SpacesRolledBack) -> None:
+    """Says whose changes a rollback overwrites."""
+    authors = done.authors or []
+    for one in authors[:SHOWN] if any(one.program or one.by for one in authors) else ():
+        who = " ".join(filter(None, [one.program, one.by and f"({one.by})"])) or "others, or not known"
+        out.say(f"  {one.count:,} by {who}")
+    if len(authors) > SHOWN:
+        out.say(f"  … ({SHOWN} of {len(authors):,} authors; --json has all)")
 
 
 @click.command(epilog="\b\nExample:\n  lastgood wal room-17 --limit 20\n  lastgood wal room-17 --json | head -1")

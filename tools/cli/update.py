@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from datetime import datetime, timedelta
 from functools import partial
 
 import click
@@ -11,10 +12,10 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 import lastgood
-from lastgood.names import is_space_name
+from lastgood.names import is_space_name, time_text
 from lastgood.routes.state import ROUTES
 from lastgood_server.tools.cli.client import Client, client_options, past_guards
-from lastgood_server.tools.cli.output import Output, moment
+from lastgood_server.tools.cli.output import Output, moment, shell_word
 from lastgood_server.tools.cli.refs import LABEL, LVC_MAX, SPACE, Duration
 
 REASON_CHARS_MAX = 1_024
@@ -237,9 +238,19 @@ def _fate(one: lastgood.Update) -> str:
         service = _released(one)
         back = f"rollback --update {one.id}" if service is None else f"route rollback {service} --spaces"
         return f"was confirmed at {moment(one.ended)}: `lastgood {back}` takes it back"
-    left = [f"{part.space} {part.rollback.left_snapshot}" for part in one.spaces if part.rollback is not None]
-    again = f": `lastgood rollback {left[0]}` brings back what it wrote" if len(left) == 1 else ""
+    undo = _undo(one)
+    again = f": `{undo[0]}` brings back what it wrote" if len(undo) == 1 else ""
     return f"is {one.state}, its spaces went back at {moment(one.ended)}{again}"
+
+
+def _undo(one: lastgood.Update) -> list[str]:
+    """Returns the commands that undo the rollback of an update; none for a release, which is started again."""
+    if one.state not in ("aborted", "expired") or one.ended is None or _released(one) is not None:
+        return []
+    if one.prefix is not UNSET:
+        before = time_text(datetime.fromisoformat(one.ended) - timedelta(milliseconds=1))
+        return [f"lastgood rollback --prefix {shell_word(one.prefix)} {before}"]
+    return [f"lastgood rollback {part.space} {part.rollback.left_snapshot}" for part in one.spaces if part.rollback]
 
 
 def _released(one: lastgood.Update) -> str | None:
@@ -268,3 +279,7 @@ def _show(out: Output, one: lastgood.Update) -> None:
         rows.append((part.space, part.snapshot, *turned))
     if rows:
         out.table(["space", "snapshot", "epoch", "left snapshot", "pages reverted"], rows)
+    undo = _undo(one)
+    if undo:
+        more = ", and each other space to its left snapshot" if len(undo) > SNAPSHOTS_NAMED else ""
+        out.say(f"undo it: {'; '.join(undo[:SNAPSHOTS_NAMED])}{more}")

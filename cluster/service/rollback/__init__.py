@@ -1,1 +1,6 @@
-"""Decides what a rollback means: which spaces go back, and to which states."""
+"""Rollbacks. Those of many spaces all take one path, which `many.py` runs:
+
+parse (`ask.py`) → resolve (node/rollback/resolve.py) → select → plan → submit → report
+
+A dry run leaves out `submit`.
+"""

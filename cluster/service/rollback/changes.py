@@ -10,12 +10,12 @@ import msgspec
 from lastgood import requests
 from lastgood.answers import ChangedBy, ChangedSpace, Changes, StateDiff
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
-from lastgood_server.cluster.sandbox import last_good as mending
+from lastgood_server.cluster.sandbox.tasks import Differ
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.reads import Reads, before_lvc
-from lastgood_server.cluster.service.rollback.point_in_time import each
-from lastgood_server.cluster.service.rollback.selective import Selective, names_below
+from lastgood_server.cluster.service.rollback.searches import Searches, each
+from lastgood_server.cluster.service.rollback.select import names_below
 from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.node.reads.changed_since import A_SLICE, has_gone
 from lastgood_server.node.reads.pinned import PinnedVersion
@@ -72,10 +72,10 @@ def _deleted_ms(space: Brief | SpaceState, then: Then) -> int | None:
 
 
 class ChangeReads:
-    """`selective` runs the sandboxed process that decodes states."""
+    """Loop thread only."""
 
-    def __init__(self, host: NodeParts, reads: Reads, selective: Selective) -> None:
-        self._host, self._reads, self._selective = host, reads, selective
+    def __init__(self, host: NodeParts, reads: Reads, searches: Searches) -> None:
+        self._host, self._reads, self._searches = host, reads, searches
 
     async def get_changes(self, args: requests.GetChanges, reply: Reply) -> None:
         """Compares the version of each space at `since` with that at `until` (now, if not given)."""
@@ -198,9 +198,9 @@ class ChangeReads:
 
     async def _compare(self, batch: list[list[PinnedVersion]], nbytes: int) -> list[msgspec.Raw]:
         content = self._reads.content
-        async with self._reads.memory.hold(nbytes):
+        async with self._searches.process(is_read=True) as process, self._reads.memory.hold(nbytes):
             pairs = [(await content(both[0]), await content(both[1])) if both else (b"", b"") for both in batch]
-            return msgspec.json.decode(await self._selective.do(mending.Differ(pairs)), type=list[msgspec.Raw])
+            return msgspec.json.decode(await process.do(Differ(pairs)), type=list[msgspec.Raw])
 
     async def _versions(self, one: _Changed) -> list[PinnedVersion]:
         """Pins both versions of a space. Pins none if one is no longer stored or too large to compare, because

@@ -359,12 +359,27 @@ class SpaceMended(Struct, frozen=True):
     more: bool
 
 
+class Overwritten(Struct, frozen=True):
+    """Changes by one program that a rollback overwrites, good or bad.
+
+    by: Name of its token, null if there was none.
+    program: Name of the program. Null for changes whose author is no longer known, or was not looked up because there
+        are too many.
+    count: Number of changes.
+    """
+
+    by: str | None
+    program: str | None
+    count: int
+
+
 class SpacesRolledBack(Struct, frozen=True):
     """Result of a rollback of many spaces, or of its dry run.
 
     prefix: All spaces whose names begin with this, null for those of an update.
     changed: Number of spaces that had changed since.
-    writes: Number of changes that were undone in them, in all.
+    writes: Number of changes that were undone in them, good or bad. With `only`: those that changed a value which went
+        back.
     made: Number of spaces that were created after the moment, and so were deleted; `lastgood space restore` brings them
         back.
     restored: Number of spaces that had been deleted since and are back.
@@ -378,7 +393,11 @@ class SpacesRolledBack(Struct, frozen=True):
     deleted: Names of the first of these spaces that were deleted. Absent if none was.
     seen: Number of spaces that were looked at. Only for a selective rollback, like `spaces` and `without`.
     spaces: The first 10,000 of those that went back.
-    without: Selected spaces that stay unchanged because they have no known good state, with the reason or the members.
+    without: Selected spaces that stay unchanged, with the reason or the members that have no good value. After 10,000
+        the last item counts the others.
+    authors: Who made the changes that `writes` counts, the one with most first. Absent if there are none.
+    at_most: True if `writes` may be too high, because not each change could be looked at. Absent otherwise.
+    only: The part of the states that went back, also if an undo has not named it. Absent for whole states.
     prefixes: Of a dry run to a `@label` without a prefix: all that have this label, newest first. The first goes back.
     missing: From the SDK in a fleet: the clusters whose spaces have not gone back, with the reason. Absent if all have.
 
@@ -407,6 +426,9 @@ class SpacesRolledBack(Struct, frozen=True):
     without: list[str] | UnsetType = UNSET
     prefixes: list[str] | UnsetType = UNSET
     missing: dict[str, str] | UnsetType = UNSET
+    authors: list[Overwritten] | UnsetType = UNSET
+    at_most: bool | UnsetType = UNSET
+    only: str | UnsetType = UNSET
 
 
 @operation(

@@ -191,10 +191,12 @@ class FieldLog(Struct, frozen=True):
     values: The values.
     next: Version to go on from with `from=lvc:N`, null if there are no older states. There may be more without a value
         in this answer.
+    anchor: Pass this on together with `from=lvc:N`. Absent unless the path leads through a list.
     """
 
     values: list[FieldValue]
     next: int | None
+    anchor: int | UnsetType = UNSET
 
 
 @operation("GET", f"{SPACE}/state/log", Role.READ, FieldLog, *PAST, content="value")
@@ -203,11 +205,14 @@ class LogState(SpaceQuestion, kw_only=True):
 
     path: The field as a JSON pointer, `/players/3/gold`, or a row of a database: `/table/key`, `/table/key/column`.
     from: The moment to look back from: a time (RFC 3339), a snapshot's id, `@label`, `lvc:N` or `update:LABEL`.
+    anchor: Version in which the indexes of the path name items of lists; by default that of `from`. The log follows
+        these items wherever they were.
     """
 
     path: str = ""
     from_: Moment = msgspec.field(name="from", default="live")
     limit: Limit = 100
+    anchor: Natural | UnsetType = UNSET
 
 
 # ------------------------------------------------------------------

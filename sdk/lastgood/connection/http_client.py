@@ -23,6 +23,7 @@ from lastgood.connection.lookout import LATE_S
 from lastgood.connection.stream import Timing
 from lastgood.connection.tracing import onward
 from lastgood.errors import LastgoodError, NoAnswer, NoLeader, ProtocolError, Unavailable, UnknownOutcome, from_problem
+from lastgood.names import in_ascii
 from lastgood.requests import Request
 
 _RETRIED: Final = frozenset({429, 500, 503, 504})
@@ -33,6 +34,7 @@ _AT_ONCE: Final = 64
 """Requests sent at the same time. Nodes serve as many long reads at once."""
 
 
+NAME_CHARS_MAX: Final = 100
 PROGRAM: Final = re.compile(r"[ -~]{1,100}")
 
 
@@ -48,7 +50,8 @@ def agent(program: str | None) -> str:
         if not PROGRAM.fullmatch(program):
             raise ValueError(f"program {program!r} is not 1 to 100 printable characters of ASCII")
         name = program
-    return re.sub(r"[^ -~]", "?", f"lastgood ({name or 'python'}, pid {os.getpid()} on {socket.gethostname()})")
+    host = re.sub(r"[^ -~]", "?", socket.gethostname())
+    return f"lastgood ({in_ascii(name or 'python', NAME_CHARS_MAX)}, pid {os.getpid()} on {host})"
 
 
 class Reply(NamedTuple):

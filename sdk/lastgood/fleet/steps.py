@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from math import inf
@@ -31,7 +32,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from lastgood import requests
-from lastgood.answers import Cut, KeyEntry, KeysRolledBack, SpacesRolledBack, Update, UpdateHolder
+from lastgood.answers import Cut, KeyEntry, KeysRolledBack, Overwritten, SpacesRolledBack, Update, UpdateHolder
 from lastgood.api.operation import FLEET_KEYS, FLEET_STEP
 from lastgood.connection.calls import PAGE, if_there, listed
 from lastgood.errors import (
@@ -1064,5 +1065,10 @@ def _sum_up(found: dict[str, SpacesRolledBack], missing: dict[str, str]) -> Spac
         sums["spaces"].sort(key=lambda one: one.space)
     if sums["without"]:
         sums["without"].sort(key=lambda told: told.partition(":")[0])
+    authors = Counter[tuple[str | None, str | None]]()
+    for author in (author for one in parts for author in one.authors or ()):
+        authors[author.by, author.program] += author.count
+    sums["authors"] = [Overwritten(*author, count) for author, count in authors.most_common()] or UNSET
+    sums |= {name: next(filter(None, (getattr(one, name) for one in parts)), UNSET) for name in ("at_most", "only")}
     times = [one.took_ms for one in parts if one.took_ms is not None]
     return replace(parts[0], took_ms=max(times, default=None), missing=dict(sorted(missing.items())) or UNSET, **sums)

@@ -251,7 +251,12 @@ class Draft:
         kept = self.rules_of(version)
         if kept is None:
             return version, None
-        rules = without(kept, _met(self.rules) - _met(kept))
+        rules = kept
+        is_trial = [(one.name, one.target) for one in kept.weights] == [(CANARY, version)]
+        if is_trial and (not self._waits(kept) or kept.default == self.state.version):
+            # The version had all users once. A later trial of it, which was rolled back, has overwritten its rules.
+            rules = replace(kept, default=version, weights=(), previous=None)
+        rules = without(rules, _met(self.rules) - _met(rules))
         return version, None if rules == kept else rules
 
     def before(self) -> str:

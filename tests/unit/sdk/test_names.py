@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 import lastgood
-from lastgood.names import time_of
+from lastgood.names import in_ascii, moment_text, time_of
 
 
 @pytest.fixture(autouse=True)
@@ -52,3 +52,14 @@ def test_the_latest_that_has_passed(text: str, now: str, right: str) -> None:
 def test_a_time_that_never_came(text: str) -> None:
     with pytest.raises(lastgood.BadRequest, match="clocks here never showed 2026-03-29 02:30"):
         meant(text, "2026-03-29 09:00")
+
+
+def test_different_names_of_programs_stay_different_in_ascii() -> None:
+    given = ["计费.py", "结算.py", "计" * 40 + "a", "计" * 40 + "b", "game 2.3 (50%)"]
+    found = [in_ascii(name, 100) for name in given]
+    assert len(set(found)) == 5 and all(one.isascii() and len(one) <= 100 for one in found) and found[-1] == given[-1]
+
+
+def test_a_time_that_may_be_a_label_stays_both_when_it_is_passed_on() -> None:
+    text = moment_text("1s ago")
+    assert text.startswith("1s ago=") and moment_text(text) == text

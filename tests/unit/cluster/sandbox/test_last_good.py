@@ -12,20 +12,22 @@ import pytest
 from lastgood import Memento, StructCodec
 from lastgood.memento.anything import pack_anything, unpack_anything
 from lastgood.memento.placing import place, read_placed
-from lastgood_server.cluster.sandbox.last_good import (
+from lastgood_server.cluster.sandbox.last_good import do
+from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
+from lastgood_server.cluster.sandbox.tasks import (
     BAD,
     GOOD,
     NOT_THERE,
     SAME,
     UNKNOWN,
     Check,
+    Differ,
     Job,
     Judge,
     Made,
     Mend,
-    do,
 )
-from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
+from lastgood_server.cluster.sandbox.where import Comparison
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.log.commands import unpack_pages
 from tests.effort import first
@@ -162,6 +164,40 @@ def test_members_of_a_list_are_found_again_by_name(now: list[dict], right: list[
     made, new = mended(job, "players/*/gold < 0", only)
     assert unpack_anything(read_placed(new).memento) == {"players": right or now}
     assert bool(made.without) is (right is None)
+
+
+def duel(first: dict, second: dict) -> dict:
+    return {"players": [first, second | {"gold": 9_000}]}
+
+
+@pytest.mark.parametrize(
+    ("own", "swapped", "gold"),
+    [("playerId", "role", 17), ("id", "name", 17), ("player", "role", -1), ("user_id", "name", -1)],
+)
+def test_a_player_gets_his_own_gold_or_is_named_where_fields_disagree(own: str, swapped: str, gold: int) -> None:
+    before = duel({own: 101, swapped: "attacker", "gold": 17}, {own: 202, swapped: "defender"})
+    now = duel({own: 101, swapped: "defender", "gold": -1}, {own: 202, swapped: "attacker"})
+    for path in ("players/*/gold", "players/0/gold"):
+        made, new = mended(job_of([saved(now), saved(before)]), f"{path} < 0", path)
+        assert loaded(new)["players"][0]["gold"] == gold and bool(made.without) is (gold < 0)
+
+
+def test_a_column_may_have_any_letter_case_and_differences_name_rows() -> None:
+    good, bad = database(*TABLES), database(*TABLES, "update players set gold = -1 where name = 'ann'")
+    _, new = mended(job_of([bad, good]), "players/*/GOLD < 0", "players/*/Gold")
+    assert rows(new, "select gold from players") == [(5,), (7,)]
+    (told,) = msgspec.json.decode(do(Differ([(good, bad)])))
+    assert told["changes"] == [{"path": "/players/ann/gold", "before": 5, "after": -1}]
+
+
+def test_only_members_that_are_bad_are_judged_in_older_states(monkeypatch: pytest.MonkeyPatch) -> None:
+    judged, judge = [], Comparison.judge
+    monkeypatch.setattr(Comparison, "judge", lambda *args: judged.append(1) or judge(*args))
+    others = {f"p{number}": {"gold": 1} for number in range(100)}
+    job = job_of([saved(others | {"ann": {"gold": gold}}) for gold in (*range(-20, 0), 5)])
+    for only in (None, "*/gold"):
+        judged.clear()
+        assert loaded(mended(job, "*/gold < 0", only)[1])["ann"] == {"gold": 5} and len(judged) < 250
 
 
 def test_names_are_the_same_however_their_accents_are_composed() -> None:

@@ -20,7 +20,7 @@ from lastgood.memento.frame import Kind, Memento
 from lastgood.memento.placing import place, read_placed
 from lastgood_server.cluster.sandbox import process as sandbox
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
-from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, Trace, Traced
+from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, Trace, Traced, do
 from lastgood_server.node.archive.step import Back
 
 PAGE = 4096
@@ -62,9 +62,8 @@ async def test_what_differs(reader: Sandbox) -> None:
     told = msgspec.json.decode(await reader.do(CompareStates(held(STATE), held(after))))
     assert told == {
         "changes": [
-            {"path": "/players/0/name", "before": "ann", "after": "eve"},
-            {"path": "/players/0/gold", "before": 20},
-            {"path": "/players/1", "after": {"name": "ann", "gold": -5}},
+            {"path": "/players/0", "after": {"name": "eve"}},
+            {"path": "/players/1/gold", "before": 20, "after": -5},
             {"path": "/a~1b", "before": {"7": True}},
             {"path": "/new", "after": None},
         ],
@@ -72,6 +71,30 @@ async def test_what_differs(reader: Sandbox) -> None:
     }
     told = msgspec.json.decode(await reader.do(CompareStates(held(STATE), held(after), limit=2)))
     assert len(told["changes"]) == 2 and told["more"]
+
+
+async def test_items_are_compared_with_themselves_wherever_they_are() -> None:
+    players = [{"id": number, "gold": number} for number in range(30)]
+
+    def paths(after: list) -> list[str]:
+        told = msgspec.json.decode(do(CompareStates(held(players), held(after))))
+        return [one["path"] for one in told["changes"]]
+
+    assert paths([*players[1:-1], {"id": 29, "gold": 30}]) == ["/0", "/28/gold"]
+    assert paths([players[1], players[0], *players[2:]])[0] == "/0/id", "another order is a difference too"
+
+
+async def test_the_log_of_a_field_follows_its_item_and_tells_true_from_one() -> None:
+    ann, bob = ({"name": name, "banned": [True]} for name in ("ann", "bob"))
+    now, *older = (held(one) for one in ([bob | {"banned": [1]}], [ann, bob], [ann], [bob | {"banned": []}, ann]))
+    steps = [Back(4 - at, 0, None, 3 - at, len(one), [(0, one)]) for at, one in enumerate(older)]
+
+    def values(task: Trace) -> list:
+        traced = msgspec.msgpack.decode(do(task), type=Traced)
+        return [*(json for _, json in traced.values), traced.last]
+
+    assert values(Trace(now, 4096, "/0/banned", steps, 9, True)) == [b"[1]", b"[true]", None, b"[]"]
+    assert values(Trace(older[0], 4096, "/0/banned", steps[1:], 9, False, now)) == [b"[true]", None, b"[]"]
 
 
 class Scores(msgspec.Struct):

@@ -47,7 +47,7 @@ def test_as_python_sees_it(seed: int) -> None:
             each = each.replace(name, f"players/*/{name}")
         players = {number: {name: rng.randrange(-3, 4) for name in ("gold", "level", "hp")} for number in range(4)}
         wanted = {number: judge(player) for number, player in players.items()}
-        assert {key: bad for ((key, _),), bad in parse(each).judge({"players": players}).items()} == wanted
+        assert {key: bad for (key,), bad in parse(each).judge({"players": players}).items()} == wanted
 
 
 @pytest.mark.parametrize(
@@ -97,6 +97,7 @@ def test_values(text: str, state: object, wanted: bool | None) -> None:
         ("a/*/x < 1 or b/*/x < 1", "the same member everywhere"),
         ("gold != 1,000", "a number as in JSON"),
         ("gold > .5", "a number as in JSON"),
+        ("(" * 250 + "gold < 0" + ")" * 250, "more than 64 parentheses"),
         ("x" * 5_000, "at most 4096"),
     ],
 )
@@ -105,10 +106,12 @@ def test_a_wrong_one_is_told_where(text: str, told: str) -> None:
         parse(text)
 
 
-@pytest.mark.parametrize("text", ["p/*/hp != most", "p/*/hp > p/*/most", "p/ann/hp = limit"])
+@pytest.mark.parametrize(
+    "text", ["p/*/hp != most", "p/*/hp > p/*/most", "p/ann/hp = limit", "fw != wanted", "fw != p/bob/fw"]
+)
 def test_a_field_is_not_taken_for_a_text(text: str) -> None:
     with pytest.raises(ConditionError, match="is a field"):
-        parse(text).judge({"p": {"ann": {"hp": 5, "most": 5}}, "limit": 5})
+        parse(text).judge({"p": {"ann": {"hp": 5, "most": 5}}, "limit": 5, "fw": "v1", "wanted": "v1"})
 
 
 def test_queries_are_told_from_conditions() -> None:

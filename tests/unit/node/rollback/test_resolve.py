@@ -56,6 +56,16 @@ def test_a_label_means_the_same_when_its_bulk_snapshot_is_gone(monkeypatch, pinn
     assert (done.restored, rig.bytes_of("a1"), rig.bytes_of("a2")) == (not pinned_before, b"good", b"")
 
 
+def test_the_savepoints_of_one_service_do_not_push_out_the_label_of_another(monkeypatch) -> None:
+    monkeypatch.setattr(bulk, "OPERATIONS_MAX", 8)
+    rig = rooms(update_spaces_max=1)
+    rig.one(TakeSnapshotsOp(prefix="a", label="good"))
+    for number in range(20):
+        rig.one(TakeSnapshotsOp(prefix="b", label=f"savepoint-{number}"))
+    write(rig, "a1", b"bad")
+    assert rig.one(RollbackSpacesOp("@good", "a")).changed == 1
+
+
 def test_an_undo_that_is_forgotten_is_refused(monkeypatch) -> None:
     rig = rooms()
     rig.one(TakeSnapshotsOp(prefix="a", label="good"))

@@ -40,6 +40,18 @@ def test_nobody_keeps_what_was_taken_back() -> None:
     assert keys.do(keys.draft().steps(*keys.draft().gone_back())) == Rules("v1")
 
 
+@pytest.mark.parametrize("versions", [("v2",), ("v2", "v3")])
+def test_a_trial_that_was_rolled_back_does_not_run_again(versions: tuple[str, ...]) -> None:
+    keys = Keys()
+    keys.begin("v1")
+    for version in versions:
+        keys.start(version)
+        keys.promote()
+    keys.start("v1")
+    back = [keys.do(keys.draft().steps(*keys.draft().gone_back())) for _ in range(len(versions) + 1)]
+    assert [rules.default for rules in back] == [*versions[::-1], "v1"] and back[-1] == Rules("v1")
+
+
 def test_testers_meet_the_next_version_as_everybody_does() -> None:
     keys = Keys()
     keys.do(keys.draft().steps("v1", Rules("v1", cohorts=BETA)))

@@ -7,129 +7,42 @@ label, by time and to before an update, on a node that restarts. What leads ther
 from __future__ import annotations
 
 import asyncio
-import time
-from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from lastgood import requests
 from lastgood_server.cluster.answer import Answer, ProblemError
-from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.reads import Reads
-from lastgood_server.cluster.service.rollback.point_in_time import BulkRollbacks, PointInTime
-from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.storage import archivist as archivists
 from lastgood_server.cluster.storage import known_states
-from lastgood_server.cluster.storage.archivist import Archivist
-from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.apply import applier as apply
-from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     ConfirmUpdateOp,
     CreateSpaceOp,
     DeleteSpaceOp,
-    LogOperation,
     OpenUpdateOp,
-    RaiseLevel,
     RestoreSpaceOp,
     TakeSnapshotsOp,
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.log.results import Outcome, Refusal
-from lastgood_server.wal.disk import RealDisk
+from lastgood_server.node.log.results import Refusal
 from tests.effort import first
-from tests.unit.cluster.storage.archiving import Inline
-from tests.unit.node.durable import DurableNode
+from tests.unit.cluster.service.rollback.leader import AHEAD_MS, Leader, shown
 
-AHEAD_MS = 1_000_000  # the wall clock of such a node
 NAMES = ["a1", "a2", "b1"]
 
 Spaces = dict[str, tuple[int, bytes]]  # by name: uid and content
 
 
-class Service:
-    """One node that leads, from its storage to what answers requests. Its clock goes on by hand."""
-
-    def __init__(self, folder: Path, limits: StateLimits) -> None:
-        self.folder, self.now_ms, self.limits = folder, 1_000, limits
-        self.node = DurableNode(str(folder), [], limits=self.limits)
-        self.one(RaiseLevel(Build(LEVEL, "new")))
-        self.start()
-
-    def start(self) -> None:
-        machine, disk = self.node.machine, SimpleNamespace(total_bytes=1 << 40, needed_bytes=0, free_bytes=1 << 40)
-        archivist = Archivist(
-            member="n1", machine=machine, archive=Archive(RealDisk(), f"{self.folder}/archive"), bytes_max=None,
-            disks=SimpleNamespace(own=disk), threads=Inline(), post=lambda work: work(), now=time.monotonic,
-            work_s=lambda: 0.0, wall_ms=lambda: self.now_ms + AHEAD_MS,
-        )  # fmt: skip
-        replica = SimpleNamespace(
-            now=time.monotonic, configuration=(), state_invalid=False, installing=False, job_running=False, peers=list,
-            read_barrier=lambda done: done(1),
-        )  # fmt: skip
-        host: Any = SimpleNamespace(
-            machine=machine, archivist=archivist, replica=replica, peer_history=SimpleNamespace(find=self.nowhere),
-            pipeline=SimpleNamespace(submit=lambda operation, nbytes, reply: reply(self.one(operation))),
-            feed=SimpleNamespace(wall_ms=lambda: self.now_ms + AHEAD_MS), repairs=None,
-            metrics=SimpleNamespace(rollback_done=lambda *took, **rest: None),
-            config=SimpleNamespace(request_timeout_ms=60_000, batch_bytes_max=1 << 20, repair_wait_ms=0),
-            writers=SimpleNamespace(spaces=[], of=lambda *spaces: []),
-        )  # fmt: skip
-        self.archivist, self.reads = archivist, Reads(host, Barrier(host), asyncio.ensure_future)
-        writes: Any = Writes(host)
-        self.point_in_time = PointInTime(host, self.reads, writes)
-        self.bulk = BulkRollbacks(host, self.reads, writes, self.point_in_time, None)  # type: ignore[arg-type]
-
-    async def nowhere(self, space: str, at: str, live: object, refused: Answer) -> None:
-        raise ProblemError.of(refused)
-
-    def restart(self) -> None:
-        self.archivist.stop()
-        self.node.close()
-        self.node = DurableNode(str(self.folder), self.node.log, limits=self.limits)
-        self.start()
-
-    def one(self, operation: LogOperation) -> Outcome:
-        (outcome,) = self.node.apply(operation, now_ms=self.now_ms)
-        return outcome
-
-    def spaces(self, prefix: str = "") -> Spaces:
-        machine = self.node.machine
-        found = [info for info in machine.list_spaces(limit=100) if info.name.startswith(prefix)]
-        return {info.name: (info.uid, machine.read(info.name, 0, None).data) for info in found}
-
-    async def ask(self, args: requests.PostRollback | requests.PostRollbacks) -> Answer:
-        def run(reply: Any) -> None:
-            handler: Any = self.bulk.post_rollbacks if hasattr(args, "prefix") else self.point_in_time.post_rollback
-            waiting = handler(args, reply)
-            if waiting is not None:
-                asyncio.ensure_future(waiting).add_done_callback(lambda done: failed(done, reply))
-
-        def failed(done: asyncio.Future[None], reply: Any) -> None:
-            if (error := done.exception()) is not None:
-                reply(error.answer if isinstance(error, ProblemError) else error)
-
-        try:
-            answer = await called_back(run)
-        except ProblemError as refused:
-            return refused.answer
-        if isinstance(answer, BaseException):
-            raise answer
-        return answer
-
-
 class Twin:
     """What there was after each entry."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Leader) -> None:
         self.service = service
         self.was: list[tuple[int, Spaces]] = []  # ascending times
         self.moments: list[tuple[str, str, Spaces]] = []  # prefix, label or update, and what there was
@@ -170,7 +83,7 @@ class Play:
     def __init__(self, folder: Path, seed: int, **limits: int) -> None:
         self.rng = Random(seed)
         many = self.rng.choice([1, 1_024])  # 1: spaces follow bulk operations later
-        self.service = Service(folder, StateLimits(update_spaces_max=many, **limits))
+        self.service = Leader(folder, StateLimits(update_spaces_max=many, **limits))
         self.twin = Twin(self.service)
         self.turned = 0
 
@@ -253,7 +166,7 @@ class Play:
         """A new space begins as what the name meant."""
         service, origin = self.service, requests.Fork(space=name, snapshot=shown(at_ms))
         made: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        waiting: Any = service.point_in_time.put_space(requests.PutSpace(space="copy", from_=origin), made.set_result)
+        waiting: Any = service.one_space.put_space(requests.PutSpace(space="copy", from_=origin), made.set_result)
         await waiting
         assert (await made).status == 201 and service.spaces("copy")["copy"][1] == expected
         service.one(DeleteSpaceOp("copy"))
@@ -271,7 +184,7 @@ class Play:
         at_ms, kind = self.time(), rng.random()
         if kind < 0.3 and twin.now:
             name = rng.choice(sorted(twin.now))
-            answer = await service.ask(requests.PostRollback(space=name, at=shown(at_ms)))
+            answer = await service.answer(requests.PostRollback(space=name, at=shown(at_ms)))
             before = twin.at(at_ms).get(name)
             assert (answer.status == 200) == (before is not None) or self.is_not_kept(answer), (answer, before)
             if answer.status == 200:
@@ -282,7 +195,7 @@ class Play:
             if kind < 0.6 and twin.moments:
                 prefix, moment, _ = rng.choice(twin.moments)
                 then = [was for over, known, was in twin.moments if known == moment and prefix.startswith(over)][-1]
-            answer = await service.ask(requests.PostRollbacks(prefix=prefix, at=moment, keep_new=keep_new))
+            answer = await service.answer(requests.PostRollbacks(prefix=prefix, at=moment, keep_new=keep_new))
             left = dict(twin.now)
             # A time before the first of them is a mistake, and would delete all.
             there = moment != shown(at_ms) or any(name.startswith(prefix) for name in then)
@@ -293,7 +206,7 @@ class Play:
                 compare(self)
                 twin.keep()
                 service.now_ms += rng.choice(self.GAPS_MS)
-                undone = await service.ask(requests.PostRollbacks(at=answer.body.undo))
+                undone = await service.answer(requests.PostRollbacks(at=answer.body.undo))
                 assert undone.status == 200, undone
                 twin.go_back(prefix, left, keep_new=False)
         self.turned += answer.status == 200
@@ -357,10 +270,6 @@ class PlayByArchive(Play):
         for _ in range(self.rng.choice([0, 1, 2, 9, 9])):
             self.turns.release()
             await asyncio.sleep(0)
-
-
-def shown(at_ms: int) -> str:
-    return datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="milliseconds")
 
 
 def compare(play: Play) -> None:

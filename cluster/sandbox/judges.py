@@ -1,0 +1,150 @@
+"""Judges the versions of a space: by a condition on states and tables, or by a query on databases."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import closing
+from typing import Any, Final
+
+import apsw
+
+from lastgood.memento.frame import MementoError
+from lastgood_server.cluster.sandbox import sqlite_tables as tables
+from lastgood_server.cluster.sandbox.fields import ABSENT, aligned
+from lastgood_server.cluster.sandbox.process import StateRefusal
+from lastgood_server.cluster.sandbox.sql import DATABASE
+from lastgood_server.cluster.sandbox.states import shown_state
+from lastgood_server.cluster.sandbox.where import (
+    Binding,
+    Condition,
+    ConditionError,
+    Lists,
+    Path,
+    Verdicts,
+    bindings,
+    is_query,
+    parse,
+)
+
+UNREADABLE: Final = (StateRefusal, MementoError, RecursionError)
+
+
+def decoded(content: bytes, reader: tables.Reader, names: Collection[str] | None) -> Any:
+    """Decodes a state, or these tables of a database; with None all. Returns ABSENT for other content."""
+    try:
+        return reader.state(content, names) if content.startswith(DATABASE) else shown_state(content)
+    except apsw.NoMemError as error:
+        raise MemoryError from error
+    except (*UNREADABLE, apsw.Error):
+        return ABSENT
+
+
+class Question:
+    """The `where` and `only` of a request. Without `where`, every content is bad."""
+
+    def __init__(self, where: str | None, only: Path | None, reader: tables.Reader) -> None:
+        """Raises ConditionError."""
+        self.only, self.reader, self.is_conditional = only, reader, where is not None
+        self._query = where if where is not None and is_query(where) else None
+        self.condition = None if where is None or self._query is not None else parse(where)
+        self.paths = (*(self.condition.paths if self.condition else ()), *([only] if only else ()))
+        self._tables = {path.first for path in self.paths}
+        self.shared = _shared(self.condition.lists, only.lists) if self.condition and only else 0
+        for name in self._tables if only is not None else ():
+            # SQLite takes both for one table, but their `*` would not stand for the same rows: all would go back.
+            if only is not None and name != only.first and name.lower() == only.first.lower():
+                raise ConditionError(f"where has {name!r} and only has {only.first!r}: write both in the same case")
+
+    def check(self) -> None:
+        """Raises ConditionError for invalid SQL."""
+        with closing(apsw.Connection(":memory:")) as db:
+            db.execute("pragma user_version = 1")
+            self.judge(db.serialize("main"))
+
+    def state(self, content: bytes) -> Any:
+        """Decodes a state, or of a database the tables that matter."""
+        return decoded(content, self.reader, self._tables)
+
+    def judge(self, content: bytes) -> Verdicts:
+        """Returns a verdict for each combination of members that `*` stands for. Raises ConditionError."""
+        if self.condition is not None:
+            return self.condition.judge(self.state(content))
+        if self._query is None:
+            return {(): True}
+        try:
+            rows = self.reader.open(content).execute(self._query) if content.startswith(DATABASE) else None
+            return {} if rows is None else {(): next(iter(rows), None) is not None}
+        except apsw.NoMemError as error:
+            raise MemoryError from error
+        except apsw.SQLError as error:
+            if "no such table" in str(error) or "no such column" in str(error):
+                return {}
+            raise ConditionError(f"where: {error}") from error
+        except apsw.AuthError as error:
+            raise ConditionError(f"where: a query only reads this database: {error}") from error
+        except apsw.Error:  # a damaged database
+            return {}
+
+    def groups(self, verdicts: Verdicts) -> Verdicts:
+        """Joins the verdicts of members that go back together: bad if one of them is bad."""
+        found: Verdicts = {}
+        for binding, verdict in verdicts.items():
+            found[binding[: self.shared]] = verdict or found.get(binding[: self.shared], False)
+        return found
+
+
+class OlderStates:
+    """Judges older versions of one content, and of these only the members that are bad now.
+
+    With `only`, it puts that part of the older state into the present one, and judges the result. Some members are bad
+    regardless of that part, for example under `status == "broken"` when only gold goes back. For these it judges the
+    older state itself.
+    """
+
+    def __init__(self, question: Question, content: bytes, bad: list[Binding]) -> None:
+        """`bad`: the combinations of members that are bad in `content`."""
+        self._question, self._bad = question, bad
+        condition, only = question.condition, question.only
+        self._now = ABSENT if condition is None else question.state(content)
+        self._anyway: set[Binding] | None = None  # groups that are judged by the older state itself; None: all
+        if condition is not None and only is not None:
+            groups = [*question.groups(dict.fromkeys(bad, True))]
+            self._mixed = question.state(content)
+            self._members = {group: [*bindings(self._now, only.lists, group)] for group in groups}
+            for binding in (binding for group in groups for binding in self._members[group]):
+                only.put(self._mixed, binding, ABSENT)
+            without = question.groups(condition.judge(self._mixed, groups=groups))
+            self._anyway = {group for group, is_bad in without.items() if is_bad}
+
+    def good(self, content: bytes, wanted: Collection[Binding]) -> list[Binding]:
+        """Returns those of these groups of members that are good in an older content."""
+        question, condition, only = self._question, self._question.condition, self._question.only
+        if condition is None:
+            return [()] if question.judge(content) == {(): False} else []
+        older = question.state(content)
+        if older is ABSENT:
+            return []
+        for path in question.paths:
+            older = aligned(older, self._now, path.names, "" if only is None else only.last)
+        mixed = [] if self._anyway is None else [group for group in wanted if group not in self._anyway]
+        for binding in (binding for group in mixed for binding in self._members[group]):
+            if only is not None:
+                then = only.find(older, binding)
+                only.put(self._mixed, binding, only.find(self._now, binding) if then is ABSENT else then)
+        whole = [group for group in wanted if self._anyway is None or group in self._anyway]
+        return self._good_in(condition, older, whole) + (self._good_in(condition, self._mixed, mixed) if mixed else [])
+
+    def _good_in(self, condition: Condition, state: Any, groups: list[Binding]) -> list[Binding]:
+        # Usually a member that is bad now was bad then too, and thousands of others need no look.
+        if groups == [()] and any(condition.term.judge(state, binding, self._now) for binding in self._bad):
+            return []
+        verdicts = self._question.groups(condition.judge(state, self._now, groups))
+        return [group for group in groups if verdicts.get(group) is False]
+
+
+def _shared(some: Lists, others: Lists) -> int:
+    """Counts the leading `*` that stand for the same members in both paths."""
+    shared = 0
+    while some[: shared + 1] == others[: shared + 1] and shared < min(len(some), len(others)):
+        shared += 1
+    return shared

@@ -1,0 +1,142 @@
+"""Puts one part of older states, or of older databases, into the present one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeAlias
+
+from lastgood.memento.placing import place
+from lastgood_server.cluster.sandbox import sqlite_tables as tables
+from lastgood_server.cluster.sandbox.fields import ABSENT, aligned, is_same
+from lastgood_server.cluster.sandbox.process import StateRefusal
+from lastgood_server.cluster.sandbox.sql import DATABASE
+from lastgood_server.cluster.sandbox.states import parse_state, plain_state, with_state
+from lastgood_server.cluster.sandbox.tasks import Job
+from lastgood_server.cluster.sandbox.where import Binding, Path, bindings
+
+Merged: TypeAlias = tuple[bytes, set[Binding]]  # new content, and the groups of members that have got their part
+
+
+def merged(job: Job, only: Path, found: dict[Binding, bytes], reader: tables.Reader) -> Merged:
+    """Gives each group of members its part from the content that was found for it. Raises StateRefusal, MementoError,
+    apsw.Error, ValueError."""
+    is_database = job.content.startswith(DATABASE)
+    return _merged_database(job, only, found, reader) if is_database else _merged_state(job, only, found)
+
+
+def _merged_state(job: Job, only: Path, found: dict[Binding, bytes]) -> Merged:
+    """Puts that part of older states into the present one. Raises StateRefusal, MementoError, ValueError."""
+    memento, placed = parse_state(job.content)
+    state = plain_state(memento)
+    then = None if job.then is None else parse_state(job.then)[0]
+    # In another version of a schema the field may have had another name.
+    removes = memento is not None and then is not None and then.fingerprint == memento.fingerprint
+    mended = _fill(state, only, found, _plain, job.after, removes=removes)
+    if memento is None or not mended:
+        return job.content, mended
+    memento = with_state(memento, state)
+    if placed is None:  # its program reads it with `Memento.from_bytes`
+        return bytes(memento), mended
+    after, writes = place(memento, job.page_size, placed)
+    new = bytearray(job.content)
+    for offset, data in writes:
+        new.extend(bytes(max(0, offset - len(new))))
+        new[offset : offset + len(data)] = data
+    new.extend(bytes(max(0, after.size - len(new))))
+    return bytes(new[: after.size]), mended
+
+
+def _plain(content: bytes) -> Any:
+    return plain_state(parse_state(content)[0]) if content else ABSENT
+
+
+def _merged_database(job: Job, only: Path, found: dict[Binding, bytes], reader: tables.Reader) -> Merged:
+    """Puts a table, rows or values of older databases into the present one. Raises StateRefusal, apsw.Error,
+    ValueError."""
+    name, older = only.first, next(iter(found.values()))
+    table, then = reader.table(job.content, name), reader.table(older, name)
+    if len(only.names) == 1 and not only.lists:
+        if then is None and (table is None or job.then is None):
+            return job.content, set()
+        return _merged_table(job, older, table, then, reader), set(found)
+    if table is None:
+        raise StateRefusal("not_found", f"there is no table {name!r} now")
+    column = only.last.lower()
+    if then is not None and column in map(str.lower, then.columns) and column not in map(str.lower, table.columns):
+        raise StateRefusal("not_found", f"table {name!r} has no column {column!r} now")
+    read = partial(_rows, reader, name)
+    rows = read(job.content)
+    mended = _fill(rows, only, found, read, job.after, removes=job.then is not None and then == table)
+    now, new = table.flat(read(job.content)), table.flat(rows)
+    return tables.with_rows(job.content, table, now, new), mended
+
+
+def _rows(reader: tables.Reader, name: str, content: bytes) -> tables.State:
+    return reader.state(content, [name]) if content.startswith(DATABASE) else {}
+
+
+def _merged_table(
+    job: Job, older: bytes, table: tables.Table | None, then: tables.Table | None, reader: tables.Reader
+) -> bytes:
+    """Puts a whole table back, also one that was dropped. `table`, `then`: its columns now and in the `older` database.
+    Raises StateRefusal, apsw.Error, ValueError."""
+    if then is None:
+        return job.content if table is None else tables.without_table(job.content, table.name)
+    if table is not None and table != then:
+        raise StateRefusal("unsupported_media_type", f"table {then.name!r} had other columns then")
+    if table is None or job.after is None or reader.table(job.after, table.name) != table:
+        return tables.with_table(job.content, older, then)
+    now, done, before = (table.flat(_rows(reader, table.name, one)) for one in (job.content, job.after, older))
+    return tables.with_rows(job.content, table, now, _reverted(now, done, before))
+
+
+def _fill(
+    state: Any,
+    only: Path,
+    found: dict[Binding, bytes],
+    read: Callable[[bytes], Any],
+    after: bytes | None,
+    *,
+    removes: bool,
+) -> set[Binding]:
+    """Puts that part of older contents into a state, and returns the groups of members that received it. `after`: see
+    `Job`. `removes`: delete a field that its map lacked in the older state. Raises ValueError."""
+    # All are aligned first, because items may be told apart by a field that is about to go back.
+    contents = {id(content): content for content in (*found.values(), after) if content is not None}
+    olds = {key: aligned(read(content), state, only.names, only.last) for key, content in contents.items()}
+    done = ABSENT if after is None else olds[id(after)]
+    mended, shared = set[Binding](), len(next(iter(found)))
+    for binding in [binding for group in found for binding in bindings(state, only.lists, group)]:
+        old = olds[id(found[binding[:shared]])]
+        now, then = only.find(state, binding), only.find(old, binding)
+        here, there = only.spot(state, binding), only.spot(old, binding)
+        if there is None or (then is ABSENT and (now is ABSENT or not removes or only.names[-1] is None)):
+            continue
+        if here is None:
+            raise ValueError("what that part was in is not there now: name that instead")
+        holder, key = here[0], there[1] if now is ABSENT else here[1]  # a key that comes back keeps its type
+        value = then if done is ABSENT else _reverted(now, only.find(done, binding), then)
+        if value is ABSENT and isinstance(holder, list):  # the items behind it would move
+            continue
+        if value is ABSENT:
+            holder.pop(key, None)
+        else:
+            holder[key] = value
+        mended.add(binding[:shared])
+    return mended
+
+
+def _reverted(now: Any, done: Any, then: Any) -> Any:
+    """Undoes in `now` a rollback's change from `then` to `done`, and keeps all other changes. Each value may be ABSENT.
+    Raises ValueError."""
+    if is_same(done, then) or (now is ABSENT and done is not ABSENT):  # a value that was removed since stays removed
+        return now
+    if is_same(now, done) or is_same(now, then) or not isinstance(now, dict):
+        return then
+    if done is ABSENT:
+        raise ValueError("a member or row that the rollback removed was made anew, and would be lost")
+    if not isinstance(done, dict) or not isinstance(then, dict):
+        return then
+    found = {key: _reverted(*(one.get(key, ABSENT) for one in (now, done, then))) for key in now | then}
+    return {key: value for key, value in found.items() if value is not ABSENT}

@@ -1,0 +1,129 @@
+"""Tasks of the process that searches the past of states (cluster/sandbox/last_good.py), and its answers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, TypeAlias
+
+import msgspec
+
+from lastgood_server.node.archive.step import Back
+from lastgood_server.node.log.commands import Replacement
+
+GOOD, BAD, UNKNOWN = 0, 1, 2
+NOT_THERE: Final = "it did not have that part then"
+SAME: Final = "it was the same then"
+RETURNS: Final = "its last good state holds a value that a rollback with only (--only) took back: name a part again"
+
+
+class Check(msgspec.Struct, tag=True):
+    """Task: check that a condition and a path are valid, before anything is read. Has no answer."""
+
+    where: str | None
+    only: str | None
+
+
+class Judge(msgspec.Struct, tag=True):
+    """Task: judge contents. Answers a byte for each: GOOD, BAD, or UNKNOWN if the condition does not apply to it."""
+
+    contents: list[bytes]
+    where: str
+
+
+class Differ(msgspec.Struct, tag=True):
+    """Task: compare pairs of contents. Answers JSON, a list of `StateDiff` with some of the fields that differ."""
+
+    pairs: list[tuple[bytes, bytes]]
+
+
+class Job(msgspec.Struct, array_like=True):
+    """One space: its content, and either `then`, the content to go back to, or `steps` back over older states.
+
+    `after` is set to undo an earlier rollback, and is the content that this rollback made. Parts that are equal in
+    `after` and `then` keep their present values. `rolled_back`: versions (after the first LVC, up to the second) that
+    never count. `parts`: the version that each earlier rollback of a part made, and the one that it went back to.
+    `known`: so many steps were examined before; the task goes beyond these, however long they take.
+    """
+
+    content: bytes
+    page_size: int
+    steps: list[Back]
+    then: bytes | None = None
+    after: bytes | None = None
+    rolled_back: list[tuple[int, int]] = []
+    parts: list[tuple[int, int]] = []
+    known: int = 0
+
+    def older(self) -> Iterator[bytes]:
+        """Yields the older content after each step back."""
+        pages = bytearray(self.content)
+        for step in self.steps:
+            for page, content in step.pages:
+                start = page * self.page_size
+                pages.extend(bytes(max(0, start - len(pages))))
+                pages[start : start + self.page_size] = content.ljust(self.page_size, b"\0")
+            pages.extend(bytes(max(0, step.size - len(pages))))
+            yield bytes(memoryview(pages)[: step.size])
+
+    def counts(self, lvc: int) -> bool:
+        """Tells whether the present state follows from that version."""
+        return not any(after < lvc <= upto for after, upto in self.rolled_back)
+
+
+class Mend(msgspec.Struct, tag=True):
+    """Task: make new contents. Answers msgpack with a `Made` for each job. `where`: condition for bad content; with
+    None all content is bad. `only`: the part that goes back."""
+
+    jobs: list[Job]
+    where: str | None
+    only: str | None
+
+
+class Made(msgspec.Struct, array_like=True):
+    """New content of a space: `size` bytes, in which these pages differ (see `Replacement`); without a size it stays.
+
+    `used`: the steps that led to good states. `without`: members without a good value after any step; `""` for the
+    whole state. `changes`: JSON of some of the fields that differ. `same`: nothing has to change. `paused_at`: time ran
+    out after so many steps, and the search has to go on. `has_part`: a version has what `only` names.
+    """
+
+    used: list[int]
+    size: int | None = None
+    pages: list[int] = []
+    content: bytes = b""
+    changes: bytes = b"[]"
+    more: bool = False
+    without: list[str] = []
+    same: bool = False
+    why: str | None = None
+    paused_at: int | None = None
+    has_part: bool = True
+
+
+class Counting(msgspec.Struct, array_like=True):
+    """One space for `Count`. `settled`: see `Counted`."""
+
+    job: Job
+    made: Replacement
+    settled: list[int]
+
+
+class Count(msgspec.Struct, tag=True):
+    """Task: find the steps that changed a value which the replacement overwrites. Answers msgpack with a `Counted` for
+    each space. `to_good`: each value goes back only as far as its last good one."""
+
+    spaces: list[Counting]
+    only: str
+    to_good: bool
+
+
+class Counted(msgspec.Struct, array_like=True):
+    """`steps`: those that changed such a value, of the first `examined`. `settled`: the values whose last good one was
+    reached."""
+
+    steps: list[int]
+    examined: int
+    settled: list[int]
+
+
+Task: TypeAlias = Check | Judge | Mend | Count | Differ

@@ -1,0 +1,166 @@
+"""Runs each rollback of many spaces, and each dry run of one, from its request to its answer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine
+from functools import partial
+from time import perf_counter
+from typing import Any, Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lastgood import requests
+from lastgood.answers import SpacesRolledBack
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.service import conditions
+from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.rollback.ask import Ask, parse
+from lastgood_server.cluster.service.rollback.plan import Plan
+from lastgood_server.cluster.service.rollback.report import Reports
+from lastgood_server.cluster.service.rollback.searches import Searches
+from lastgood_server.cluster.service.rollback.submit import Switches
+from lastgood_server.cluster.service.rollback.to_time import Prepared, ToTime
+from lastgood_server.cluster.service.staging import StageQueue
+from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.threads import called_back
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.levels import SELECTIVE
+from lastgood_server.node.tables.bulk import BulkWayBack
+
+UNSETTLED_MAX: Final = 256  # most spaces whose state one entry may have to compute while other writes wait
+SETTLING_S: Final = 0.02
+ANSWERS_KEPT: Final = 4  # for repeated requests: the log knows only the counts, and not which spaces have stayed
+
+
+class Rollbacks:
+    """Loop thread only. Changes run on the leader. `spawn`: runs a task until the node stops."""
+
+    def __init__(
+        self,
+        host: NodeParts,
+        reads: Reads,
+        writes: Writes,
+        staging: StageQueue,
+        searches: Searches,
+        spawn: Callable[[Coroutine[Any, Any, Any]], asyncio.Future[Any]],
+    ) -> None:
+        self._host, self._reads, self._writes, self._staging = host, reads, writes, staging
+        self._searches, self._spawn = searches, spawn
+        self._switches, self._reports = Switches(host, reads, writes, staging), Reports(host, reads, writes)
+        self._running: dict[object, asyncio.Future[Answer]] = {}  # by request
+        self._answers: OrderedDict[int, SpacesRolledBack] = OrderedDict()  # by the epoch that it gave
+
+    async def post_rollbacks(self, args: requests.PostRollbacks, reply: Reply) -> None:
+        """A dry run ends with its request. A rollback may outlast it, and a repeated request gets its answer."""
+        if args.dry_run:
+            reply(await self._answer(args))
+            return
+        key = (conditions.identity(args) or object()) if args.session is None else (args.session, args.seq)
+        answer = self._running.get(key)
+        if answer is None:
+            answer = self._running[key] = self._spawn(self._answer(args))
+            answer.add_done_callback(partial(self._end, key))
+        reply(await asyncio.shield(answer))
+
+    def _end(self, key: object, ended: asyncio.Future[Answer]) -> None:
+        del self._running[key]
+        if not ended.cancelled():
+            ended.exception()  # perhaps no request waits any more; this avoids a warning
+
+    async def _answer(self, args: requests.PostRollbacks) -> Answer:
+        started = perf_counter()
+        if not args.dry_run and self._writes.replayed(args):  # apply repeats its answer, whatever the moment is
+            answer = await self._switch(Ask(args, None).switch(), args)
+        else:
+            ask = await parse(self._host, args)
+            answer = await (self._of_chosen(ask, started) if ask.chooses else self._of_all(ask))
+        body = answer.body
+        if isinstance(body, SpacesRolledBack) and body.epoch is not None:
+            answer.body = self._answers.setdefault(body.epoch, replace(body, prefix=args.prefix))
+            while len(self._answers) > ANSWERS_KEPT:
+                self._answers.popitem(last=False)
+        return answer
+
+    async def _switch(self, switch: ops.RollbackSpacesOp, args: requests.PostRollbacks) -> Answer:
+        answer: Answer = await called_back(partial(self._writes.roll_back_spaces, switch, args))
+        return answer
+
+    async def _of_chosen(self, ask: Ask, started: float) -> Answer:
+        """The leader plans, because apply must not decode what users stored."""
+        self._writes.need(SELECTIVE, "a rollback of only what is bad")
+        async with self._searches.process(is_read=ask.args.dry_run) as process:
+            await self._reads.caught_up()
+            plan = Plan(self._host, self._reads, process, ask)
+            await plan.make()
+            if ask.args.dry_run:
+                await self._switches.check(plan)
+            answer = None if ask.args.dry_run else await self._switches.submit(plan)
+            if answer is None:
+                return Answer(200, await self._reports.of_plan(plan, None))
+            if isinstance(answer.body, SpacesRolledBack) and not answer.replayed:
+                done = replace(answer.body, took_ms=round((perf_counter() - started) * 1000, 3))
+                answer.body = await self._reports.of_plan(plan, done)
+            return answer
+
+    async def _of_all(self, ask: Ask) -> Answer:
+        """Apply plans, so that spaces that nobody has written to cost nothing."""
+        args = ask.args
+        self._writes.need_many()
+        if not args.dry_run:
+            await self._settled(args.prefix)
+        if ask.at_ms is None:
+            switch = ask.switch()
+            prepared = Prepared(replace(switch, prefix=None) if self._undoes_all(ask) else switch, 0, {})
+        else:
+            await self._reads.caught_up()
+            prepared = await ToTime(self._host, self._reads, self._writes, self._staging, ask, ask.at_ms).prepare()
+        if args.dry_run:
+            answer = Answer(200, await self._reports.of_dry_run(prepared.switch, prepared.targets))
+        else:
+            answer = await self._switch(prepared.switch, args)
+            if not isinstance(answer.body, SpacesRolledBack):
+                return answer
+            answer.body = await self._reports.of_switch(answer.body)
+        body: Any = answer.body
+        earlier = prepared.earlier if args.or_before and ask.at_ms is not None else UNSET
+        prefixes = body.prefixes if args.prefix is None else UNSET
+        answer.body = replace(body, prefix=args.prefix, earlier=earlier, prefixes=prefixes)
+        return answer
+
+    def _undoes_all(self, ask: Ask) -> bool:
+        """True if the request undoes a rollback of only some spaces below its prefix, and of no others. With the
+        prefix, apply would demand a snapshot of every space there. Raises ProblemError if it would refuse a partial
+        undo for that reason: it would advise a rollback of all these spaces."""
+        registry, label, prefix = self._host.machine.registry, ask.to, ask.args.prefix
+        if prefix is None or not ask.is_undo or registry.bulk.labelled(label[1:], prefix):
+            return False
+        takes = [take for take in registry.bulk.labelled(label[1:], None) if take.reason == "rollback"]
+        if not takes or all(take.prefix.startswith(prefix) for take in takes):
+            return bool(takes)
+        if not all(take.uids for take in takes):
+            return False
+        touched = ({*take.changed, *take.returned} if isinstance(take, BulkWayBack) else take.uids for take in takes)
+        spaces = [space for uids in touched for uid in uids if (space := registry.look_up(uid)) is not None]
+        below = [space for space in spaces if space.name.startswith(prefix)]
+        if below and len(below) == len(spaces):
+            return True
+        if sum(space.gone is None for space in below) < registry.count(prefix) and not ask.args.keep_new:
+            told = f"{label!r} is of {len(spaces)} spaces, {len(below)} of them below {prefix!r}, where others are too"
+            way = "without the prefix it undoes all of that rollback; names (--names) undoes it in some spaces"
+            raise ProblemError("not_found", f"{told}: {way}")
+        return False
+
+    async def _settled(self, prefix: str | None) -> None:
+        """Waits until earlier rollbacks were applied to most spaces below the prefix, as long as this node leads.
+        Otherwise an entry would have to compute the resulting state of each such space, while all other writes wait."""
+        seq = self._host.machine.registry.bulk.seq
+        while self._host.replica.accepting_writes:
+            bulk = self._host.machine.registry.bulk
+            works = (work for work in bulk.reverting(prefix or "") if work.seq <= seq)
+            if sum(len(bulk.taken[work.take]) - work.place for work in works) <= UNSETTLED_MAX:
+                return
+            await asyncio.sleep(SETTLING_S)

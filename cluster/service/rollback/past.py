@@ -1,0 +1,133 @@
+"""The past of one space, as steps back from its present content, read and examined a part at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from itertools import chain, pairwise
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.sandbox.tasks import Job
+from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.node.archive.step import Back
+from lastgood_server.node.reads.pinned import PinnedVersion
+from lastgood_server.node.rollback.count import FORGOTTEN, WHOLE, rollbacks_of, rolled_back
+from lastgood_server.node.state.space import SpaceState
+
+STEPS: Final = (16, 128, 1_024)  # steps that are read at once, at first and later
+
+
+class Then(NamedTuple):
+    """State of a space at the moment to go back to. `after`: see `Job`."""
+
+    lvc: int
+    content: bytes
+    after: bytes | None
+
+
+class Shortcut(NamedTuple):
+    """Steps from the version `base` of a space to its good states. If the space changes meanwhile, they save reading
+    its whole past again, which would take longer than the pauses between its writes."""
+
+    base: int
+    steps: list[Back]
+    without: frozenset[str]  # members that have no good state
+    then: Then | None
+
+    @property
+    def nbytes(self) -> int:
+        contents = () if self.then is None else (self.then.content, self.then.after or b"")
+        return sum(step.nbytes for step in self.steps) + sum(map(len, contents))
+
+
+class Past:
+    """`then`: the content that the space goes back to, if a moment is named. Otherwise `steps` lead back from the
+    present content, as far as it is known which versions were rolled back: to `horizon`."""
+
+    def __init__(self, pinned: PinnedVersion, content: bytes, then: Then | None = None) -> None:
+        self.pinned, self.content, self.then = pinned, content, then
+        self.steps: list[Back] = []
+        self.horizon = 0
+        self.shortcut: Shortcut | None = None  # which the steps end with
+        self._known = self._rounds = 0
+        self._rolled_back: list[tuple[int, int]] = []
+        self._parts: list[tuple[int, int]] = []
+
+    def note_rollbacks(self, space: SpaceState, part: int) -> None:
+        """Takes the space's earlier rollbacks into account. `part`: the one that goes back now."""
+        self._rolled_back = rolled_back(space, self.pinned.lvc, part)
+        for made, to, kind in rollbacks_of(space):
+            if kind == FORGOTTEN:
+                self.horizon = made
+            elif kind != WHOLE and made <= self.pinned.lvc and self.job().counts(made):
+                self._parts.append((made, to))
+
+    @property
+    def oldest(self) -> int:
+        """LVC that the steps lead to."""
+        return self.steps[-1].lvc if self.steps else self.pinned.lvc
+
+    @property
+    def has_new_steps(self) -> bool:
+        return len(self.steps) > self._known
+
+    def job(self) -> Job:
+        then, after = (None, None) if self.then is None else (self.then.content, self.then.after)
+        size = self.pinned.heap.page_size
+        return Job(self.content, size, self.steps, then, after, self._rolled_back, self._parts, self._known)
+
+    def add(self, steps: list[Back]) -> bool:
+        """Adds steps, as far as the horizon. Returns False if none is left."""
+        within = [step for step in steps if step.lvc >= self.horizon]
+        self.steps = self.steps + within
+        return bool(within)
+
+    async def read_more(self, reads: Reads) -> bool:
+        """Reads some more steps back. Returns False if there are none."""
+        at, lvc, found = self.pinned, self.oldest, list[Back]()
+        try:
+            if self.steps:
+                at = await reads.pin_or_before(self.pinned.space, f"lvc:{lvc}", "linearizable")
+            if at.lvc != lvc:  # the state itself is no longer stored
+                content, size = await reads.content(at), at.heap.page_size
+                pages = [(start // size, content[start : start + size]) for start in range(0, len(content), size)]
+                found = [Back(lvc, 0, None, at.lvc, at.size, pages)]
+            found += await reads.back_from(at, steps_max=STEPS[min(self._rounds, len(STEPS) - 1)])
+        except ProblemError as refused:
+            if refused.answer.status not in (404, 410):
+                raise
+            return False  # a space that was deleted meanwhile must not stop the others
+        self._rounds += 1
+        return at.uid == self.pinned.uid and self.add(found)
+
+    def examined(self, steps: int, used: Collection[int] = ()) -> None:
+        """Joins the first `steps`, so that the next task passes them quickly. The states of `used` stay."""
+        joined = self._joined({*used, steps - 1} - {-1})
+        self.steps, self._known = joined + self.steps[steps:], len(joined)
+
+    def _joined(self, kept: set[int]) -> list[Back]:
+        """Returns steps to these states, and to those before and after each rollback of a part on the way."""
+        for number, step in enumerate(self.steps[: max(kept, default=-1) + 1] if self._parts else ()):
+            newer = self.steps[number - 1].lvc if number else self.pinned.lvc
+            if any(step.lvc < made <= newer for made, _ in self._parts):
+                kept = kept | {number - 1, number} - {-1}
+        joined = []
+        for before, last in pairwise([-1, *sorted(kept)]):
+            pages = dict(chain.from_iterable(step.pages for step in self.steps[before + 1 : last + 1]))
+            joined.append(replace(self.steps[last], pages=[*pages.items()]))
+        return joined
+
+    def shortened(self, used: list[int], without: list[str]) -> Shortcut:
+        return Shortcut(self.pinned.lvc, self._joined({*used}), frozenset(without), self.then)
+
+    def take(self, shortcut: Shortcut) -> None:
+        """Goes on by a shortcut, if the steps lead to its beginning."""
+        newer = [step for step in self.steps if step.lvc >= shortcut.base]
+        if newer and newer[-1].lvc == shortcut.base:
+            self.steps, self.shortcut = newer + shortcut.steps, shortcut
+
+    def leave(self, shortcut: Shortcut) -> None:
+        """Goes back to the beginning of the shortcut, to take the long way."""
+        self.steps, self.shortcut, self._known = [step for step in self.steps if step.lvc >= shortcut.base], None, 0

@@ -1,0 +1,318 @@
+"""Plans a rollback of chosen spaces or parts: the new content of each space, or why it stays.
+
+A sandboxed process examines the states (cluster/sandbox/last_good.py).
+
+| target | the space |
+| --- | --- |
+| a snapshot, a version, its last good state | goes back |
+| unchanged, or the moment is not about it | stays; is named if it matches the condition |
+| made later, deleted since, no longer kept | stays, and is named |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from lastgood.memento.frame import looks_like_memento
+from lastgood.memento.placing import looks_placed
+from lastgood_server.cluster.answer import ProblemError, is_problem
+from lastgood_server.cluster.sandbox.sql import DATABASE
+from lastgood_server.cluster.sandbox.tasks import BAD, SAME, UNKNOWN, Check, Judge, Made, Mend
+from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.rollback.ask import Ask
+from lastgood_server.cluster.service.rollback.past import STEPS, Past, Shortcut, Then
+from lastgood_server.cluster.service.rollback.searches import Process, Unreadable, each
+from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, Selection, authors_of, detail_of, is_by
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.reads.pinned import PinnedVersion
+from lastgood_server.node.rollback.catch_up import brief, resolved
+from lastgood_server.node.rollback.count import WHOLE, Run, count, part_of, rollbacks_beyond, runs_between
+from lastgood_server.node.rollback.resolve import Spared
+
+LOOKED_AT: Final = 128  # spaces whose states are read at once
+HEAD_BYTES: Final = 16  # enough to tell a state or a database from other content
+LOOKED_BYTES: Final = 4 << 20
+MENDED: Final = 16  # of these, examined together with their past
+STATE_BYTES_MAX: Final = 64 << 20  # of one space, and of all changes together
+SHORTCUT_BYTES_MAX: Final = 256 << 20  # of all together
+SPACES_MAX: Final = 131_072  # that may change
+MEMBERS_TOLD: Final = 5
+BY_UNKNOWN: Final = "it is no longer known who has changed it"
+DELETED: Final = "it is deleted"
+ROLLBACKS_UNKNOWN: Final = "it is no longer known which of its states before lvc:{} were rolled back"
+NOT_KEPT: Final = "its states before lvc:{} are no longer kept"
+
+Content = tuple[PinnedVersion, bytes]
+
+
+class Row(NamedTuple):
+    """A space that goes back. `now`: the state that is replaced. `at_ms`: the end of the time in which it had the state
+    that comes back. `undone`: its changes since then."""
+
+    now: PinnedVersion
+    replacement: ops.Replacement
+    at_ms: int | None
+    made: Made
+    undone: list[Run]
+
+
+class Plan:
+    """`rows`: by uid. `stays`: name -> why that space, or a part of it, is not rolled back. `seen`: spaces that were
+    examined."""
+
+    def __init__(self, host: NodeParts, reads: Reads, process: Process, ask: Ask) -> None:
+        self._host, self._reads, self.process, self.ask = host, reads, process, ask
+        self.selection = Selection(host, reads, ask)
+        self.rows: dict[int, Row] = {}
+        self.stays: dict[str, str] = {}
+        self.seen = 0
+        self._part = part_of(ask.only)
+        self._shortcuts: dict[int, Shortcut] = {}  # by uid
+        self._shortcut_bytes = 0
+        self._by_author: set[int] = set()  # uids of spaces that the request's author has changed
+        self._unknown = 0  # spaces to which the condition does not apply
+        self._has_part: set[bool] = set()  # for the spaces that were compared
+
+    async def make(self) -> None:
+        """Raises ProblemError."""
+        ask, selection = self.ask, self.selection
+        if ask.where is not None or ask.only is not None:
+            await self.process.do(Check(ask.where, ask.only))
+        await selection.select()
+        await self._look(selection.names)
+        if ask.where is not None and selection.names and self._unknown == len(selection.names) and not self.stays:
+            detail = f"none of {self._unknown} spaces has what the condition names: {ask.where}"
+            how = "paths are written a/b; a text is not compared with a number"
+            raise ProblemError("not_found", f"{detail} ({how})", known=True)
+        if self._has_part == {False} and not ask.is_undo:
+            detail = (
+                f"only: {ask.only!r} is in none of the versions compared over spaces below {ask.args.prefix or ''!r}"
+            )
+            raise ProblemError("not_found", detail, known=True)
+        if self.stays:
+            await selection.check_known()
+        self.stays |= dict.fromkeys(selection.deleted, DELETED)
+        self.seen = len({*selection.names, *selection.deleted}) if selection.deleted else len(selection.names)
+
+    async def again(self, moved: list[int]) -> None:
+        """Plans these spaces again, because they have changed. Raises ProblemError."""
+        names = [self.rows.pop(uid).now.space for uid in moved]
+        self.stays |= dict.fromkeys(names, DELETED)  # until they are found
+        await self._look(names)
+
+    async def _look(self, names: Sequence[str]) -> None:
+        await each([names[at : at + LOOKED_AT] for at in range(0, len(names), LOOKED_AT)], self._look_at_some)
+        if len(self.rows) > SPACES_MAX:
+            raise ProblemError("too_large", f"{len(self.rows)} spaces would go back, at most {SPACES_MAX} at once")
+        nbytes = sum(len(row.replacement.content) for row in self.rows.values())
+        if nbytes > STATE_BYTES_MAX:
+            detail = f"{nbytes} bytes would change, packed, at most {STATE_BYTES_MAX} at once: take fewer spaces"
+            raise ProblemError("too_large", detail)
+
+    async def _look_at_some(self, names: Sequence[str]) -> None:
+        pinned: list[PinnedVersion] = await self._reads.sliced(partial(self._host.machine.pin_slices, names))
+        some, nbytes = list[Content](), 0
+        for one in pinned:
+            self.stays.pop(one.space, None)
+            if one.size > STATE_BYTES_MAX:
+                is_decoded = self.ask.where is not None or self.ask.only is not None
+                if is_decoded and not _is_readable(await self._reads.piece(one, 0, HEAD_BYTES)):
+                    self._unknown += 1
+                else:
+                    self.stays[one.space] = f"it has {one.size} bytes, at most {STATE_BYTES_MAX} are looked at"
+                continue
+            if nbytes + one.size > LOOKED_BYTES and some:
+                await self._choose(some)
+                some, nbytes = [], 0
+            some.append((one, await self._reads.content(one)))
+            nbytes += one.size
+        await self._choose(some)
+
+    async def _choose(self, some: list[Content]) -> None:
+        if self.ask.where is not None and some:
+            verdicts = await self._judged(self.ask.where, some)
+            self._unknown += verdicts.count(UNKNOWN)
+            some = [one for one, verdict in zip(some, verdicts, strict=True) if verdict == BAD]
+        for batch in (some[start : start + MENDED] for start in range(0, len(some), MENDED)):
+            await self._mend(await (self._last_few(batch) if self.ask.moment is None else self._at_moment(batch)))
+
+    async def _judged(self, where: str, some: list[Content]) -> list[int]:
+        """Tells for each state whether it is bad."""
+        try:
+            return list(await self.process.do(Judge([content for _, content in some], where)))
+        except ProblemError as refused:
+            if len(some) > 1 and refused.answer.status != 400:
+                return [verdict for one in some for verdict in await self._judged(where, [one])]
+            self.stays[some[0][0].space] = _why_unread(refused, some[0][0].space)
+            return [UNKNOWN]
+
+    # ------------------------------------------------------------ to a moment
+
+    async def _at_moment(self, some: list[Content]) -> list[Past]:
+        """Collects the state of each space at the moment, without spaces that stay as they are."""
+        known = [(one, shortcut.then) for one in some if (shortcut := self._shortcuts.get(one[0].uid)) is not None]
+        pasts, new = (
+            [Past(*one, then) for one, then in known],
+            [one for one in some if one[0].uid not in self._shortcuts],
+        )
+        for (now, content), then in zip(new, await self.selection.then([now for now, _ in new]), strict=True):
+            if not isinstance(then, PinnedVersion):
+                await self._spare(now, then)
+            elif self._runs(now, then.lvc, WHOLE) is None:
+                await self._spare(now, Spared.UNCHANGED)
+            elif await self._is_by_author(now, then.lvc):
+                after = await self._after(then) if self.ask.is_undo and self.ask.only is not None else None
+                pasts.append(Past(now, content, Then(then.lvc, await self._reads.content(then), after)))
+        return pasts
+
+    async def _spare(self, now: PinnedVersion, why: Spared | str) -> None:
+        """Leaves a space as it is, and names it if the request would have changed it."""
+        ask = self.ask
+        if why is Spared.UNCHANGED:
+            if ask.where is not None and ask.by is None:
+                self.stays[now.space] = SAME
+        elif why is Spared.NOT_COVERED and ask.where is None and ask.names is None:
+            return
+        elif await self._is_by_author(now, 0):
+            self.stays[now.space] = why if isinstance(why, str) else why.value
+
+    async def _after(self, then: PinnedVersion) -> bytes | None:
+        """Returns the content that a rollback made of `then`, or the first one after it that is kept."""
+        with suppress(ProblemError):  # the space was deleted meanwhile
+            try:
+                done = await self._reads.pin(then.space, f"lvc:{then.lvc + 1}", "linearizable")
+            except ProblemError as refused:
+                body = refused.answer.body
+                if not is_problem(body) or body.get("after_lvc") is None:
+                    raise
+                done = await self._reads.pin(then.space, f"lvc:{body['after_lvc']}", "linearizable")
+            return await self._reads.content(done)
+        return None
+
+    # ------------------------------------------------------------ to the last good state
+
+    async def _last_few(self, some: list[Content]) -> list[Past]:
+        """Collects the last few states of each space."""
+        pasts, machine = [Past(*one) for one in some], self._host.machine
+        found = await self._reads.sliced(partial(machine.few_back_slices, [past.pinned for past in pasts]))
+        for past in pasts:
+            is_first_epoch = past.pinned.epoch == past.pinned.uid  # it was never rolled back
+            if not is_first_epoch and (space := machine.registry.by_uid.get(past.pinned.uid)) is not None:
+                past.note_rollbacks(resolved(machine.registry, space), self._part)
+        for past, steps in zip(pasts, found, strict=True):
+            past.add(steps)
+            if (shortcut := self._shortcuts.get(past.pinned.uid)) is not None:
+                while past.oldest > shortcut.base and await past.read_more(self._reads):
+                    pass
+                past.take(shortcut)
+            if not past.steps:
+                await past.read_more(self._reads)
+        return pasts
+
+    async def _goes_on(self, past: Past, made: Made) -> bool:
+        """Prepares the next part of a search, for members without a good value so far. False: it has ended."""
+        if made.paused_at is not None:
+            past.examined(made.paused_at, made.used)
+            return True
+        if past.then is not None or not made.without or made.why is not None:
+            return False
+        if past.shortcut is not None:
+            if past.shortcut.without.issuperset(made.without):
+                return False
+            past.leave(past.shortcut)
+            return True
+        steps = len(past.steps)
+        if not await past.read_more(self._reads):
+            return False
+        past.examined(steps, made.used)
+        return True
+
+    # ------------------------------------------------------------ new contents
+
+    async def _mend(self, todo: list[Past]) -> None:
+        while todo:
+            pairs, todo = zip(todo, await self._made(todo), strict=True), []
+            for past, made in pairs:
+                if await self._goes_on(past, made):
+                    todo.append(past)
+                else:
+                    await self._keep(past, made)
+
+    async def _made(self, todo: list[Past]) -> list[Made]:
+        try:
+            raw = await self.process.do(Mend([past.job() for past in todo], self.ask.where, self.ask.only))
+        except ProblemError as refused:
+            if len(todo) > 1 and refused.answer.status != 400:
+                return [made for past in todo for made in await self._made([past])]
+            return [Made([], without=[""], why=_why_unread(refused, todo[0].pinned.space))]
+        return msgspec.msgpack.decode(raw, type=list[Made])
+
+    async def _keep(self, past: Past, made: Made) -> None:
+        now, at_ms = past.pinned, self.ask.at_ms
+        lvc = past.oldest if past.then is None else past.then.lvc
+        if past.then is None and made.used:
+            step = past.steps[made.used[-1]]
+            lvc, at_ms = step.lvc, step.newer_ms - 1 if step.newer_ms else None
+        if past.then is None and not await self._is_by_author(now, lvc):
+            return
+        self._has_part.add(made.has_part)
+        if made.without or made.why:
+            self.stays[now.space] = made.why or self._without_good(past, made.without)
+        if made.size is None:
+            return
+        undone = self._runs(now, lvc, self._part) or []
+        whole = count(undone) if self.ask.only is None else None
+        replacement = ops.Replacement(now.uid, now.lvc, lvc, made.size, tuple(made.pages), made.content, whole)
+        self.rows[now.uid] = Row(now, replacement, at_ms, made, undone)
+        if now.lvc - min(lvc, past.oldest) > STEPS[0] and self._shortcut_bytes < SHORTCUT_BYTES_MAX:
+            before, self._shortcuts[now.uid] = self._shortcuts.get(now.uid), past.shortened(made.used, made.without)
+            self._shortcut_bytes += self._shortcuts[now.uid].nbytes - (0 if before is None else before.nbytes)
+
+    def _without_good(self, past: Past, without: list[str]) -> str:
+        """Names the members without a good value, and says so if an older one may have existed."""
+        more = f" and {len(without) - MEMBERS_TOLD} more" if len(without) > MEMBERS_TOLD else ""
+        members, end = ", ".join(filter(None, without[:MEMBERS_TOLD])) + more, ""
+        if past.then is None and past.shortcut is None and past.oldest > 1:
+            end = (ROLLBACKS_UNKNOWN if past.oldest <= past.horizon else NOT_KEPT).format(past.oldest)
+        return f"{members} ({end})" if members and end else members or end
+
+    def _runs(self, now: PinnedVersion, lvc: int, part: int) -> list[Run] | None:
+        space = brief(self._host.machine.registry, now.uid) if now.epoch != now.uid else None
+        if space is None:  # it was never rolled back
+            return None if lvc == now.lvc else [(lvc, now.lvc)]
+        return runs_between(space, now.lvc, lvc, part)
+
+    async def _is_by_author(self, now: PinnedVersion, lvc: int) -> bool:
+        """True if the request names no author, or the space has a change by that author since this version that was not
+        rolled back. Names the space if that is no longer known."""
+        by = self.ask.by
+        if by is None or now.uid in self._by_author:
+            return True
+        space, runs = brief(self._host.machine.registry, now.uid), self._runs(now, lvc, self._part)
+        runs = [] if runs is None or space is None else runs + rollbacks_beyond(space, now.lvc, lvc)
+        authors = await authors_of(self._reads, now.space, runs)
+        if any(is_by(by, author) for author in authors):
+            self._by_author.add(now.uid)
+        elif UNKNOWN_AUTHOR in authors:
+            self.stays[now.space] = BY_UNKNOWN
+        return now.uid in self._by_author
+
+
+def _is_readable(head: bytes) -> bool:
+    """True if content that begins with `head` is a state or a SQLite database."""
+    return looks_placed(head) or looks_like_memento(head) or head.startswith(DATABASE)
+
+
+def _why_unread(refused: ProblemError, name: str) -> str:
+    """Returns why one space can't be read. Raises any other error, such as time that has run out."""
+    if isinstance(refused, Unreadable):
+        return detail_of(refused)
+    if refused.answer.status == 413:
+        raise ProblemError("too_large", f"space {name!r}: {detail_of(refused)}. Nothing was changed")
+    raise refused

@@ -1,0 +1,160 @@
+"""One node that leads, from its storage to the handlers of rollbacks, without threads or processes."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from lastgood import requests
+from lastgood.answers import SpacesRolledBack
+from lastgood.api.operation import Author
+from lastgood.memento.anything import pack_anything, unpack_anything
+from lastgood.memento.placing import place, read_placed
+from lastgood_server.cluster.answer import Answer, ProblemError
+from lastgood_server.cluster.sandbox import last_good
+from lastgood_server.cluster.service.barrier import Barrier
+from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.rollback.many import Rollbacks
+from lastgood_server.cluster.service.rollback.one_space import OneSpace
+from lastgood_server.cluster.service.rollback.searches import Searches
+from lastgood_server.cluster.service.staging import StageQueue
+from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.cluster.threads import called_back
+from lastgood_server.node.archive.worker import Archive
+from lastgood_server.node.log.commands import Authored, LogOperation, RaiseLevel, Tx
+from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.results import Outcome
+from lastgood_server.wal.disk import RealDisk
+from tests.unit.cluster.storage.archiving import Inline
+from tests.unit.node.durable import DurableNode
+
+AHEAD_MS = 1_000_000  # the wall clock of such a node
+PAGE = 4096
+
+
+def shown(at_ms: int) -> str:
+    return datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="milliseconds")
+
+
+class Leader:
+    """Its clock goes on by hand. `between` is called wherever other clients may come between, `submitted` has the
+    operations of rollbacks, and `steps` counts the older states that the sandbox got."""
+
+    def __init__(self, folder: Path, limits: StateLimits | None = None) -> None:
+        self.folder, self.now_ms, self.limits = folder, 1_000, limits or StateLimits()
+        self.between, self.deferred, self.submitted, self.steps = lambda: None, frozenset(), [], 0
+        self.node = DurableNode(str(folder), [], limits=self.limits)
+        self.one(RaiseLevel(Build(LEVEL, "new")))
+        self.start()
+
+    def start(self) -> None:
+        machine, disk = self.node.machine, SimpleNamespace(total_bytes=1 << 40, needed_bytes=0, free_bytes=1 << 40)
+        self.archivist = Archivist(
+            member="n1", machine=machine, archive=Archive(RealDisk(), f"{self.folder}/archive"), bytes_max=None,
+            disks=SimpleNamespace(own=disk), threads=Inline(), post=lambda work: work(), now=time.monotonic,
+            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms,
+        )  # fmt: skip
+        replica = SimpleNamespace(
+            now=time.monotonic, state_invalid=False, installing=False, job_running=False, peers=list, term=1,
+            read_barrier=lambda done: done(1), accepting_writes=True,
+        )  # fmt: skip
+        host: Any = SimpleNamespace(
+            machine=machine, archivist=self.archivist, replica=replica, peer_history=SimpleNamespace(find=self.nowhere),
+            pipeline=SimpleNamespace(submit=self.submit, deferring=self.deferring),
+            feed=SimpleNamespace(wall_ms=lambda: self.wall_ms), repairs=None,
+            config=SimpleNamespace(id="n1", request_timeout_ms=60_000, batch_bytes_max=1 << 20, repair_wait_ms=0),
+            writers=SimpleNamespace(spaces=[], of=lambda *spaces: []),
+        )  # fmt: skip
+        self.reads, writes, searches = Reads(host, Barrier(host), asyncio.ensure_future), Writes(host), Searches()
+        for process in searches._all:
+            process.sandbox = SimpleNamespace(do=self.do)
+        self.one_space = OneSpace(host, self.reads, writes)
+        self.many = Rollbacks(host, self.reads, writes, StageQueue(host), searches, asyncio.ensure_future)
+
+    @property
+    def wall_ms(self) -> int:
+        return self.now_ms + AHEAD_MS
+
+    @property
+    def registry(self):
+        return self.node.machine.registry
+
+    async def nowhere(self, space: str, at: str, live: object, refused: Answer) -> None:
+        raise ProblemError.of(refused)
+
+    def submit(self, operation: LogOperation, nbytes: int, reply) -> None:
+        self.between()
+        self.submitted.append(operation)
+        reply(self.one(operation))
+
+    @contextmanager
+    def deferring(self, names, seconds):
+        self.deferred = names
+        yield
+        self.deferred = frozenset()
+
+    async def do(self, task) -> bytes:
+        self.steps += sum(len(job.steps) for job in getattr(task, "jobs", ()))
+        self.between()
+        return last_good.do(task)
+
+    def close(self) -> None:
+        self.archivist.stop()
+        self.node.close()
+
+    def restart(self) -> None:
+        self.close()
+        self.node = DurableNode(str(self.folder), self.node.log, limits=self.limits)
+        self.start()
+
+    def one(self, operation: LogOperation) -> Outcome:
+        (outcome,) = self.node.apply(operation, now_ms=self.now_ms)
+        return outcome
+
+    def spaces(self, prefix: str = "") -> dict[str, tuple[int, bytes]]:
+        """Returns uid and content by name."""
+        machine = self.node.machine
+        found = [info for info in machine.list_spaces(limit=100) if info.name.startswith(prefix)]
+        return {info.name: (info.uid, self.bytes_of(info.name)) for info in found}
+
+    def bytes_of(self, name: str) -> bytes:
+        return self.node.machine.read(name, 0, None).data
+
+    def save(self, name: str, state: object, by: str | None = None) -> bool:
+        """Returns False if writes to the space are deferred."""
+        if name in self.deferred:
+            return False
+        content, ident = self.bytes_of(name), None if by is None else Authored(Author(None, by, ""))
+        after, writes = place(pack_anything(state), PAGE, read_placed(content) if content else None)
+        self.one(Tx(name, [(at, memoryview(data)) for at, data in writes], ident, size=after.size))
+        return True
+
+    def load(self, name: str) -> Any:
+        content = self.bytes_of(name)
+        return unpack_anything(read_placed(content).memento) if content else None
+
+    async def answer(self, args: requests.PostRollback | requests.PostRollbacks) -> Answer:
+        handler: Any = self.many.post_rollbacks if hasattr(args, "prefix") else self.one_space.post_rollback
+
+        def run(reply: Any) -> None:
+            task = asyncio.ensure_future(handler(args, reply))
+            task.add_done_callback(lambda done: done.exception() and reply(done.exception()))
+
+        answer = await called_back(run)
+        if isinstance(answer, BaseException) and not isinstance(answer, ProblemError):
+            raise answer
+        return getattr(answer, "answer", answer)
+
+    async def ask(self, **args: Any) -> SpacesRolledBack:
+        """Rolls back spaces below `a`. Raises ProblemError."""
+        answer = await self.answer(requests.PostRollbacks(**{"prefix": "a", **args}))
+        if answer.status != 200:
+            raise ProblemError(answer.body["code"], answer.body["detail"])
+        return answer.body

@@ -1,0 +1,452 @@
+"""Rollbacks of only what is bad, on one state machine, while others write: beside a twin that keeps every state."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import random
+
+import pytest
+
+from lastgood import requests
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.sandbox import last_good, tasks
+from lastgood_server.cluster.sandbox.process import TimeIsUp
+from lastgood_server.cluster.service.rollback import past, plan, report, select, submit
+from lastgood_server.node.log.commands import (
+    AbortUpdateOp,
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    OpenUpdateOp,
+    RollbackSpacesOp,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+)
+from tests.effort import first
+from tests.unit.cluster.sandbox.twin import twin
+from tests.unit.cluster.service.rollback.leader import Leader
+
+
+@pytest.fixture
+async def rooms(tmp_path):
+    """`rooms(names)` returns a leader with these empty spaces."""
+    leader = Leader(tmp_path)
+
+    def make(names: list[str]) -> Leader:
+        for name in names:
+            leader.one(CreateSpaceOp(name))
+        return leader
+
+    yield make
+    leader.close()
+
+
+def change(rng: random.Random, state: dict) -> dict:
+    state, name = copy.deepcopy(state), rng.choice(["ann", "bob", "cy"])
+    state["players"].setdefault(name, {})["gold"] = rng.randrange(-1, 5)
+    state["gold"], state["note"] = rng.randrange(-1, 5), rng.randrange(1_000)
+    return state
+
+
+@pytest.mark.parametrize("seed", first(5, range(40)))
+async def test_as_the_twin_does_it_while_others_write(rooms, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whoever writes during the rollback loses nothing: each result is made of the state that it replaces."""
+    rng = random.Random(seed)
+    monkeypatch.setattr(submit, "INLINE_BYTES_MAX", rng.choice([0, 1 << 20]))
+    monkeypatch.setattr(plan, "LOOKED_AT", 4)
+    for module in (plan, past):
+        monkeypatch.setattr(module, "STEPS", (seed % 2 + 1, 3))  # so that most pasts are long enough for a shortcut
+    monkeypatch.setattr(last_good, "PAUSE_AFTER_S", rng.choice([0, 9]))
+    monkeypatch.setattr(select, "NAMES_A_TICK", rng.choice([1, 4, 5, 99]))
+    names = [f"a{number}" for number in range(12)]
+    leader, rolled_back = rooms([*names, "b1"]), set()
+    states: dict[str, list[dict]] = {name: [] for name in [*names, "b1"]}  # newest first
+
+    def save(name: str, state: dict) -> None:
+        if leader.save(name, state):
+            states[name].insert(0, state)
+
+    for name in states:
+        save(name, {"players": {}, "gold": 1, "note": 0})
+    for _ in range(6):
+        for _ in range(rng.choice([5, 25])):
+            name = rng.choice([*names, "b1"])
+            save(name, change(rng, states[name][0]))
+        where = rng.choice(["gold < 0", "players/*/gold < 0"])
+        only = rng.choice([None, "gold", "note", "players/*/gold"])
+
+        def write(seq: int = leader.registry.bulk.seq) -> None:
+            if rng.random() < 0.3 and leader.registry.bulk.seq == seq:
+                name = rng.choice([*names, "b1"])
+                save(name, change(rng, states[name][0]))
+
+        leader.between = write
+        done = await leader.ask(where=where, only=requests.UNSET if only is None else only)
+        leader.between = lambda: None
+        assert done.changed == len(done.spaces)
+        switched = {one.space for one in done.spaces}
+        for name in states:
+            history = states[name]
+            now = leader.load(name)
+            if name not in switched:
+                assert now == history[0], "nobody touched it"
+                continue
+            standing = [state for state in history if id(state) not in rolled_back]
+            assert now == twin(standing, where, only)
+            if only is None:
+                rolled_back.update(map(id, standing[: standing.index(now)]))
+            history.insert(0, now)
+        if done.undo and rng.random() < 0.5:
+            undone = await leader.ask(to=done.undo, only="gold")
+            assert {one.space for one in undone.spaces} <= switched
+            for name in switched:
+                before, now = states[name][1], leader.load(name)
+                assert now == states[name][0] | {"gold": before["gold"]}
+                states[name].insert(0, now)
+        for _ in range(rng.choice([0, 3])):
+            leader.one(Tick())
+
+
+async def test_what_has_no_good_state_is_named_and_stays(rooms) -> None:
+    leader = rooms(["a1", "a2", "a3"])
+    for gold in (-1, -2):
+        leader.save("a1", {"gold": gold})
+    for gold in (3, -2):
+        leader.save("a2", {"gold": gold})
+    leader.save("a3", {"gems": 1})
+    seen = await leader.ask(where="gold < 0", dry_run=True)
+    assert (seen.changed, seen.seen, seen.without, seen.undo) == (1, 3, ["a1"], None)
+    (one,) = seen.spaces
+    assert (one.space, one.lvc, one.changes[0].before, one.changes[0].after) == ("a2", 1, -2, 3)
+    done = await leader.ask(where="gold < 0")
+    assert done.without == ["a1"] and [leader.load(name) for name in ("a1", "a2", "a3")] == [
+        {"gold": -2}, {"gold": 3}, {"gems": 1},
+    ]  # fmt: skip
+    again = await leader.ask(where="gold < 0")
+    assert (again.changed, again.undo, again.without) == (0, None, ["a1"])
+
+
+@pytest.mark.parametrize("only", [requests.UNSET, "gold"])
+async def test_no_state_that_was_rolled_back_counts_as_good(rooms, only) -> None:
+    """A mend of the bad value has failed, and went back."""
+    leader = rooms(["a1"])
+    for gold in (17, -1):
+        leader.save("a1", {"gold": gold})
+    leader.one(OpenUpdateOp("mend", 60_000, ["a1"]))
+    for gold in range(999, 1_020):
+        leader.save("a1", {"gold": gold})
+    leader.one(AbortUpdateOp(1))
+    await leader.ask(where="gold < 0", only=only)
+    assert leader.load("a1") == {"gold": 17}
+
+
+async def test_content_that_only_programs_can_read_stays(rooms) -> None:
+    leader = rooms(["a1", "a2"])
+    leader.save("a1", {"gold": 1})
+    leader.save("a1", {"gold": -1})
+    leader.one(Tx("a2", [(0, memoryview(b"gold < 0"))]))
+    done = await leader.ask(where="gold < 0")
+    assert (done.changed, done.seen, done.without) == (1, 2, [])
+    with pytest.raises(ProblemError, match="none of 2 spaces has what the condition names: gems < 0"):
+        await leader.ask(where="gems < 0")
+
+
+async def test_back_to_a_label_only_some_and_only_a_part(rooms) -> None:
+    leader = rooms(["a1", "a2", "b1"])
+    for name in leader.spaces():
+        leader.save(name, {"gold": 1, "note": "old"})
+    leader.one(TakeSnapshotsOp(prefix="", label="good"))
+    for name in leader.spaces():
+        leader.save(name, {"gold": 2, "note": "new"})
+    done = await leader.ask(to="@good", names=["a2", "b1"], only="gold")
+    assert [one.space for one in done.spaces] == ["a2"], "the prefix counts too"
+    assert leader.load("a2") == {"gold": 1, "note": "new"} and leader.load("a1")["gold"] == 2
+    await leader.ask(to="@good", where="gold == 2")
+    assert leader.load("a1") == {"gold": 1, "note": "old"} and leader.load("a2")["note"] == "new"
+
+
+async def test_a_space_that_is_newer_than_the_label_is_named_and_stays(rooms) -> None:
+    leader = rooms(["a1"])
+    leader.save("a1", {"gold": 1})
+    leader.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.one(CreateSpaceOp("a2"))
+    leader.save("a2", {"gold": -1})
+    done = await leader.ask(to="@good", where="gold < 0")
+    assert done.changed == 0 and [one[:3] for one in done.without] == ["a2:"]
+
+
+async def test_to_undo_a_rollback_of_a_part_changes_only_what_that_changed(rooms) -> None:
+    """Ann has won since, and she keeps it, however often it goes to and fro."""
+    leader = rooms(["a1"])
+    leader.save("a1", {"ann": {"gold": 5}, "bob": {"gold": 7}})
+    leader.save("a1", {"ann": {"gold": 5}, "bob": {"gold": -7}})
+    done = await leader.ask(where="*/gold < 0", only="*/gold")
+    leader.save("a1", {"ann": {"gold": 9}, "bob": {"gold": 7}, "cy": {"gold": 1}})
+    for bob, prefix in ((-7, "a"), (7, None), (-7, None)):
+        done = await leader.ask(prefix=prefix, to=done.undo, only="*/gold")
+        assert leader.load("a1") == {"ann": {"gold": 9}, "bob": {"gold": bob}, "cy": {"gold": 1}}
+
+
+@pytest.mark.parametrize("whole", [False, True])
+@pytest.mark.parametrize("spaces", [{"prefix": "a"}, {"prefix": None, "names": ["a1", "a2"]}])
+async def test_the_undo_of_a_part_leaves_spaces_that_the_rollback_had_left(rooms, spaces: dict, whole: bool) -> None:
+    leader = rooms(["a1", "a2"])
+    for name in leader.spaces():
+        leader.save(name, {"gold": 5})
+    leader.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.save("a1", {"gold": -1})
+    if whole:
+        undo = f"@{leader.one(RollbackSpacesOp(prefix='a', to='@good')).undo}"
+    else:
+        undo = (await leader.ask(where="gold < 0", only="gold")).undo
+    leader.save("a2", {"gold": 6})
+    done = await leader.ask(to=undo, only="gold", **spaces)
+    assert (leader.load("a1"), leader.load("a2"), done.without) == ({"gold": -1}, {"gold": 6}, [])
+
+
+def spoiled(rooms, *names: str) -> Leader:
+    """Makes spaces whose gold has gone from 5 to -1."""
+    leader = rooms([*names])
+    for name in names:
+        leader.save(name, {"gold": 5})
+        leader.save(name, {"gold": -1})
+    return leader
+
+
+@pytest.mark.parametrize("spaces", [{"prefix": "a"}, {"prefix": None, "names": ["a1"]}])
+async def test_an_undo_with_the_prefix_leaves_the_other_spaces_there(rooms, spaces: dict) -> None:
+    leader = spoiled(rooms, "a1", "a2")
+    leader.save("a2", {"gold": 6})
+    undo = (await leader.ask(where="gold < 0", **spaces)).undo
+    leader.save("a2", {"gold": 7})
+    leader.one(CreateSpaceOp("a3"))
+    done = await leader.ask(to=undo)
+    assert (done.prefix, done.changed, leader.load("a1"), leader.load("a2")) == ("a", 1, {"gold": -1}, {"gold": 7})
+    assert "a3" in leader.registry.by_name
+
+
+async def test_an_undo_never_goes_beyond_its_prefix(rooms) -> None:
+    leader = spoiled(rooms, "a1", "b1")
+    undo = (await leader.ask(prefix="", where="gold < 0")).undo
+    leader.one(CreateSpaceOp("a2"))
+    with pytest.raises(ProblemError, match="is of 2 spaces, 1 of them below 'a'"):
+        await leader.ask(to=undo)
+    await leader.ask(to=undo, names=["a1"])
+    assert (leader.load("a1"), leader.load("b1")) == ({"gold": -1}, {"gold": 5})
+    assert (await leader.ask(prefix="b", to=undo)).changed == 1
+
+
+async def test_the_undo_of_a_part_names_the_spaces_that_are_deleted(rooms) -> None:
+    leader = spoiled(rooms, "a1", "a2", "b1")
+    undo = (await leader.ask(prefix="", where="gold < 0", only="gold")).undo
+    leader.one(DeleteSpaceOp("a2"))
+    leader.one(DeleteSpaceOp("b1"))
+    done = await leader.ask(to=undo, only="gold")
+    assert (done.changed, done.seen, done.without) == (1, 2, [f"a2: {plan.DELETED}"])
+    leader.one(DeleteSpaceOp("a1"))
+    done = await leader.ask(prefix=None, to=undo, only="gold")
+    assert done.without == [f"{name}: {plan.DELETED}" for name in ("a1", "a2", "b1")]
+
+
+@pytest.mark.parametrize(
+    ("spaces", "gold"), [({"prefix": "a"}, 1), ({"prefix": None}, 1), ({"prefix": None, "names": ["a1"]}, 2)]
+)
+async def test_a_label_means_the_same_snapshot_as_in_a_full_rollback(rooms, spaces: dict, gold: int) -> None:
+    leader = rooms(["a1", "a2"])
+    leader.save("a1", {"gold": 1})
+    leader.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.save("a1", {"gold": 2})
+    leader.one(TakeSnapshotsOp(["a1"], label="good"))
+    leader.save("a1", {"gold": 3})
+    done = await leader.ask(to="@good", only="gold", **spaces)
+    assert (leader.load("a1"), done.without) == ({"gold": gold}, [])
+
+
+async def test_the_long_past_of_a_busy_space_is_read_once(rooms) -> None:
+    """To read it takes longer than its players leave it alone. Cy has never had good gold."""
+    leader = rooms(["a1"])
+    for gold in (3, 5):
+        leader.save("a1", {"ann": {"gold": gold}, "turn": 0})
+    bad = {"ann": {"gold": -1}, "cy": {"gold": -1}}
+    for turn in range(100):
+        leader.save("a1", bad | {"turn": turn})
+    turns = [100]
+
+    def play() -> None:
+        if turns and leader.steps > 50:
+            leader.save("a1", bad | {"turn": turns.pop()})
+
+    leader.between = play
+    done = await leader.ask(where="*/gold < 0", only="*/gold")
+    assert leader.load("a1") == {"ann": {"gold": 5}, "cy": {"gold": -1}, "turn": 100}
+    assert (done.without, done.spaces[0].lvc) == (["a1: cy"], 2)
+    assert leader.steps < 120
+
+
+async def test_spaces_that_all_change_all_the_time_go_back(rooms, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(submit, "LAST_FEW", 1)
+    leader = rooms(["a1", "a2", "a3"])
+
+    def play(gold: int = -1) -> None:
+        for name in leader.spaces():
+            leader.save(name, {"gold": gold, "turn": len(leader.node.log)})
+
+    play(17)
+    play()
+    leader.between = play
+    assert (await leader.ask(where="gold < 0", only="gold")).changed == 3
+
+
+async def test_a_space_that_is_deleted_meanwhile_does_not_stop_the_others(rooms) -> None:
+    leader = rooms(["a1", "a2"])
+    for gold in (5, *range(-9, 0)):
+        leader.save("a1", {"gold": gold})
+        leader.save("a2", {"gold": gold})
+    leader.between = lambda: leader.steps and leader.one(DeleteSpaceOp("a2"))
+    assert [one.space for one in (await leader.ask(where="gold < 0")).spaces] == ["a1"]
+
+
+async def test_back_to_when_it_was_empty_or_as_bad(rooms) -> None:
+    leader = rooms(["a1", "a2"])
+    leader.save("a2", {"gold": -1})
+    leader.one(TakeSnapshotsOp(prefix="", label="then"))
+    leader.save("a1", {"gold": -1})
+    done = await leader.ask(to="@then", where="gold < 0")
+    assert (done.changed, leader.bytes_of("a1"), done.without) == (1, b"", [f"a2: {tasks.SAME}"])
+
+
+async def test_an_open_update_refuses_the_dry_run_too(rooms) -> None:
+    leader = rooms(["a1"])
+    for gold in (5, -1):
+        leader.save("a1", {"gold": gold})
+    leader.one(OpenUpdateOp("v2", 60_000, ["a1"]))
+    with pytest.raises(ProblemError) as refused:
+        await leader.ask(where="gold < 0", dry_run=True)
+    assert refused.value.answer.body["code"] == "update_in_progress"
+
+
+async def test_a_space_is_named_if_nobody_knows_who_has_changed_it(rooms) -> None:
+    leader = rooms(["a1"])
+    for gold in (5, -1):
+        leader.save("a1", {"gold": gold})
+    assert (await leader.ask(where="gold < 0", changed_by="game")).without == [f"a1: {plan.BY_UNKNOWN}"]
+
+
+async def test_a_value_that_was_taken_back_does_not_return_with_a_whole_state(rooms) -> None:
+    leader = rooms(["a1", "a2"])
+    for gold, hp in (17, 5), (-1, 5), (-1, -3):
+        leader.save("a1", {"gold": gold, "hp": hp})
+    for gold, hp in (17, 5), (17, -3), (-1, -3):
+        leader.save("a2", {"gold": gold, "hp": hp})
+    await leader.ask(where="gold < 0", only="gold")
+    done = await leader.ask(where="hp < 0")
+    assert done.without == [f"a1: {tasks.RETURNS}"] and leader.load("a2") == {"gold": 17, "hp": 5}
+    await leader.ask(where="hp < 0", only="hp")
+    assert leader.load("a1") == {"gold": 17, "hp": 5}
+
+
+@pytest.mark.parametrize(("attempts", "gold"), [(20, 17), (70, -1)])
+async def test_no_value_of_a_failed_hotfix_counts_as_good(rooms, attempts: int, gold: int) -> None:
+    leader = spoiled(rooms, "a1")
+    for attempt in range(attempts):
+        update = leader.one(OpenUpdateOp("hotfix", 60_000, ["a1"])).id
+        leader.save("a1", {"gold": 999 + attempt})
+        leader.one(AbortUpdateOp(update))
+    done = await leader.ask(where="gold < 0", only="gold")
+    assert leader.load("a1")["gold"] == (5 if gold > 0 else -1)
+    assert ["were rolled back" in one for one in done.without] == [True] * (gold < 0)
+
+
+@pytest.mark.parametrize("only", [{}, {"only": "gold"}])
+async def test_changes_that_were_rolled_back_select_no_space_again(rooms, only: dict) -> None:
+    leader = rooms(["a1"])
+    leader.save("a1", {"gold": 17}, "game 1")
+    leader.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.save("a1", {"gold": 9_000}, "game/2")
+    done = await leader.ask(to="@good", changed_by="game/2", **only)
+    leader.save("a1", {"gold": 18}, "game 1")
+    assert (await leader.ask(to="@good", changed_by="game/2", **only)).changed == 0
+    await leader.ask(to=done.undo)
+    assert (await leader.ask(to="@good", changed_by="game/2", **only)).changed == 1
+    leader.save("a1", {"gold": 9_000}, "game/2")
+    assert (await leader.ask(to="@good", changed_by="game", **only)).changed == 1
+
+
+async def test_the_answer_counts_the_changes_that_it_overwrites_and_by_whom(rooms, monkeypatch) -> None:
+    leader = rooms(["a1"])
+    leader.save("a1", {"ann": 5, "bob": 1})
+    leader.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.save("a1", {"ann": 9_000, "bob": 1}, "bad")
+    for number in range(1, 41):
+        leader.save("a1", {"ann": 9_000 + number // 2, "bob": number}, "good")
+
+    async def costs(**args) -> tuple:
+        seen = await leader.ask(dry_run=True, **args)
+        return seen.writes, seen.at_most, [(one.program, one.count) for one in seen.authors]
+
+    assert await costs(to="@good") == await costs(where="ann > 99") == (41, requests.UNSET, [("good", 40), ("bad", 1)])
+    for how in ({"to": "@good", "changed_by": "bad"}, {"where": "ann > 99"}):
+        assert await costs(only="ann", **how) == (21, requests.UNSET, [("good", 20), ("bad", 1)])
+    monkeypatch.setattr(report, "COUNT_S_MAX", 0)
+    assert await costs(to="@good", only="ann") == (41, True, [(None, 41)])
+
+
+async def test_the_undo_of_a_part_changes_keys_with_it_as_a_fleet_asks(rooms) -> None:
+    leader = spoiled(rooms, "a1")
+    undo = (await leader.ask(where="gold < 0", only="gold")).undo
+    leader.save("a1", {"gold": 5, "xp": 50})
+    with pytest.raises(ProblemError):
+        await leader.ask(to=undo, steps=[requests.KeyStep("check-index", "k", index=7)])
+    done = await leader.ask(to=undo, steps=[requests.KeyStep("set", "k", b"done")])
+    assert (done.only, leader.load("a1"), leader.registry.kv.get("k").value) == (
+        "gold",
+        {"gold": -1, "xp": 50},
+        b"done",
+    )
+
+
+async def test_a_slow_search_holds_up_no_rollback_and_ends_as_an_error(rooms) -> None:
+    leader, slow = spoiled(rooms, "a1"), asyncio.Event()
+
+    async def do(task) -> bytes:
+        if getattr(task, "where", None) == "gold < 99" and isinstance(task, tasks.Judge):
+            await slow.wait()
+            raise TimeIsUp("too_large", "this takes more than 10 s")
+        return last_good.do(task)
+
+    for process in leader.many._searches._all:
+        process.sandbox.do = do
+    searches = [asyncio.ensure_future(leader.ask(where="gold < 99", dry_run=True)) for _ in range(3)]
+    assert (await leader.ask(where="gold < 0")).changed == 1
+    slow.set()
+    for refused in await asyncio.gather(*searches, return_exceptions=True):
+        assert "space 'a1': the search was given up" in refused.answer.body["detail"]
+
+
+@pytest.mark.parametrize(
+    ("args", "told"),
+    [
+        ({"where": "gold <"}, "character 7"),
+        ({"only": "gold"}, "name a moment"),
+        ({"names": ["a1"]}, "name a moment"),
+        ({"names": ["a9"], "to": "@good"}, "there is no space 'a9'"),
+        ({"names": ["a1"], "prefix": "b", "to": "@good"}, "no space begins with 'b' among these names"),
+        ({"where": "gold < 0", "to": "@typo"}, "there is no '@typo'"),
+        ({"names": ["a1"], "prefix": None, "to": "@typo"}, "there is no '@typo'"),
+        ({"only": "gold", "update": "typo"}, "there is no 'update:typo'"),
+        ({"only": "gld", "where": "gold < 0"}, "'gld' is in none of the versions"),
+        ({"at": "lvc:3"}, "many spaces go back to a time"),
+        ({"at": "1970-01-01T00:00:00Z", "prefix": None}, "needs a prefix"),
+        ({}, "exactly one of"),
+        ({"only": "gold", "update": "v2", "to": "@good"}, "at most one of to, update and at"),
+        ({"only": "gold", "at": "@bad", "to": "@good"}, "at most one of to, update and at"),
+        ({"only": "gold", "at": "lvc:3"}, "many spaces go back to a time"),
+        ({"names": ["a1", "a1"], "at": "lvc:3"}, "many spaces go back to a time"),
+        ({"where": "gold < 0", "keep_new": True}, "nothing but these spaces changes"),
+    ],
+)
+async def test_what_can_not_be_meant_is_refused(rooms, args: dict, told: str) -> None:
+    leader = spoiled(rooms, "a1")
+    with pytest.raises(ProblemError, match=told):
+        await leader.ask(**args)

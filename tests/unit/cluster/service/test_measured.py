@@ -1,0 +1,32 @@
+"""What rollbacks and snapshots leave in the metrics."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from lastgood.api import OPERATIONS
+from lastgood_server.cluster.answer import Answer
+from lastgood_server.cluster.service.measured import MEASURED, measured
+
+
+@pytest.mark.parametrize(
+    ("op", "role", "status", "counted"),
+    [
+        ("postRollback", "leader", 404, []),
+        ("postRollback", "leader", 507, [("rollback", False)]),
+        ("postRollbacks", "leader", 200, [("rollback", True)]),
+        ("postRollbacks", "leader", 504, [("rollback", False)]),
+        ("postRollbacks", "follower", 200, []),
+        ("abortUpdate", "candidate", 503, [("rollback", False)]),
+        ("createSnapshots", "leader", 201, [("snapshot", True)]),
+    ],
+)
+def test_each_outcome_counts_but_a_mistyped_label_is_no_failure(op, role, status, counted):
+    found, answers = [], []
+    metrics = SimpleNamespace(
+        rollback_done=lambda seconds, ok: found.append(("rollback", ok)),
+        snapshot_done=lambda seconds, ok: found.append(("snapshot", ok)),
+    )
+    host = SimpleNamespace(metrics=metrics, replica=SimpleNamespace(role=role))
+    measured(host, op, answers.append)(Answer(status, None))
+    assert found == counted and len(answers) == 1 and {row.id for row in OPERATIONS} >= MEASURED
