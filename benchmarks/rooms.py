@@ -135,8 +135,7 @@ class Rooms:
 async def _measure(report: Report, name: str, load: Load, seconds: float, nodes_s: Callable[[], float]) -> Measured:
     nodes_before_s, client_before_s = nodes_s(), time.process_time()
     rate, times, errors = await load(seconds)
-    if errors:
-        report.note(f"{name}: {errors} requests were refused")
+    report.note(f"{name}: {rate:.0f}/s" + (f", {errors} requests were refused" if errors else ""))
     each_us = 1e6 / max(1, len(times))
     return Measured(
         rate, times, (nodes_s() - nodes_before_s) * each_us, (time.process_time() - client_before_s) * each_us
