@@ -29,6 +29,7 @@ PLAYER_BYTES = 84  # as JSON
 STATES = 100  # different ones
 SAVES = ("sdk_save_1_connection", "sdk_save_64_connections", "http_save")
 LOADS = ("sdk_load_1_connection", "sdk_load_64_connections", "http_load", "http_load_of_a_snapshot")
+ETCD_BYTES_MAX = 16_000  # `grpc_load` knows no flow control
 # The versions of large states would soon fill etcd's default quota.
 ETCD_OPTIONS = ("--quota-backend-bytes", str(8 << 30))
 
@@ -176,8 +177,9 @@ def main(arguments: list[str]) -> int:
         rooms, etcd = Rooms(cluster, given.rooms, given.state_bytes), None
         report.note(f"{given.rooms} rooms of {len(rooms.texts[0])} bytes, {CLIENTS} clients")
         uvloop.run(rooms.fill())
-        if "etcd" in names and missing():
-            report.note(f"{missing()}: nothing to compare with")
+        lacking = missing() or ("states too large for etcd's load" if given.state_bytes > ETCD_BYTES_MAX else "")
+        if "etcd" in names and lacking:
+            report.note(f"{lacking}: nothing to compare with")
         elif "etcd" in names:
             etcd = others.enter_context(EtcdNodes(given.folder, options=ETCD_OPTIONS))
             uvloop.run(rooms.fill_etcd(etcd))
