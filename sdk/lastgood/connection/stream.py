@@ -41,7 +41,8 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _UNSENDABLE: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
 """Exceptions of encoding arguments with wrong types or sizes."""
 EARLY_CALLS: Final = 32
-"""So many calls are sent before the tick ends, so that the node works on them while the program makes the next ones."""
+"""So many calls are sent before the tick ends, so that the node works on them while the program makes the next ones.
+Not raw writes: the program makes them quickly, and they would only fill more log entries."""
 ELSEWHERE: Final = object()
 _decode: Final = msgspec.msgpack.Decoder(list[tuple[int, int, msgspec.Raw]]).decode
 
@@ -218,7 +219,12 @@ class Stream:
         call.trace = traced(op, future)  # only after the call was accepted
         if self._ticker is None:  # here, so that the call ends in time even if sending hangs
             self._ticker = self._loop.call_later(self._timing.tick_s, self._tick)
-        if len(self._calls.queue) == EARLY_CALLS and self._link is not None and not self._calls.rotate:
+        if (
+            len(self._calls.queue) == EARLY_CALLS
+            and op != "putData"
+            and self._link is not None
+            and not self._calls.rotate
+        ):
             self._used = True
             self._send_next(self._link)
         self._wake()
