@@ -91,7 +91,7 @@ class Views:
             if not host.disks.others_have_room:
                 room += "; no other node has room, so this one stays in service"
             checks.append(("disk", not host.disks.others_have_room, room))
-        if host.caught_up and not replica.is_open:
+        if not replica.is_open and (host.caught_up or replica.core.membership.founds):
             checks.append(("open", False, "a new cluster takes no write before all of its nodes have started"))
         if host.draining:
             checks.append(("draining", False, "this node was told to stop"))
