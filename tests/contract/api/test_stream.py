@@ -407,7 +407,7 @@ def test_frames_are_packed_in_order():
 async def test_who_writes_is_told_in_words_that_a_terminal_can_show(door):
     """Clients of other nodes are told of there."""
     said = {"User-Agent": "gäme (pid 7)" + 300 * "!", "Content-Type": "application/json"}
-    shown = "g?me (pid 7)" + 188 * "!"
+    shown = "g%C3%A4me (pid 7)" + 174 * "!" + "~ca97e4fb"
     async with stream(door, headers=said) as socket, stream(door, headers=from_node("n2")) as passing_on:
         await socket.send_bytes(encode([put(1), (2, "getData", {"space": "b"})]))
         await gather(socket, 2)
