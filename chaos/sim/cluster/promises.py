@@ -66,6 +66,7 @@ class Promises:
                 self._alarmed(node, core.rewind_detector.broken)
 
         def appended(command: bytes, index: int, term: int) -> None:
+            self._roster.last_index = max(self._roster.last_index, index)
             found = configuration_of(command)
             if found is not None:
                 self._roster.appended[index, term] = found.configuration
@@ -141,8 +142,12 @@ class Promises:
         """A leader counts a follower for what that one has on its disk, in a term that it has heard of."""
         checker, core, journal = self._checker, node.replica.core, node.journal
         nodes = checker.world.nodes if checker.world is not None and not checker.world.violations else {}
+        lost_at = self._roster.lost_at if nodes else {}
+        recorded = (lost_at and core.membership.recorded) or {}
         for peer in core.membership.followers:
             follower, index = nodes.get(peer.id), core.engine.match_index.get(peer.node, 0)
+            if index > lost_at.get(recorded.get(peer.id, ""), index):
+                checker.bad("1 durable", f"{node.name} counts {peer.id} for entry {index}, made after it lost its disk")
             if index <= 1 or follower is None or follower.runtime is None or peer.id in checker.lost | checker.rotten:
                 continue
             there, known = journal.term_at(index), follower.journal.term

@@ -19,6 +19,8 @@ class Roster:
         self._checker = checker
         self.committed = Configuration(0, ())  # the newest one that any node has applied
         self.appended: dict[tuple[int, int], Configuration] = {}  # by index and term, in any log
+        self.last_index = 0  # highest that any log has had
+        self.lost_at: dict[str, int] = {}  # incarnation of a member's lost disk -> `last_index` at that time
         self.leaving: set[str] = set()  # members whose removal the operator has asked for
 
     @property
@@ -63,6 +65,8 @@ class Roster:
         """Gives a machine an empty disk. A member is lost until it is removed."""
         node.lose_disk()
         self._checker.forget(node.name)
+        if incarnation := self.committed.incarnations.get(node.name):
+            self.lost_at.setdefault(incarnation, self.last_index)
         if any(found.find(node.name) for found in self.in_play):
             self._checker.lost.add(node.name)
 
