@@ -163,6 +163,8 @@ class ManyTruth:
             self.set_aside(space)
         for space in back:
             self.bring_back(space, outcome.epoch)
+        if moment.changes is not None and truth.level >= RESOLVED:  # an undo leaves spaces that have that state already
+            covered -= then.keys() - goes - back_uids
         for uid in sorted(covered):
             space = truth.spaces[uid]
             if truth.living.get(space.name) is space:
