@@ -32,7 +32,7 @@ LATE = {
     "stale-epoch": 2,
     "stands-by-name": 16,
     "untold": 36,
-    "unverified-counted": 31,
+    "unverified-counted": 15,
 }
 QUICK = {
     "no-barrier": "1 durable",

@@ -49,7 +49,7 @@ def asked_twice(patches: Patches) -> None:
     patches.set(Receiver, "planned", doubled)
 
 
-@planted("transfer", {**LAGGARDS, "bad_page": 4.0}, sizes=SHORT)
+@planted("transfer", {"lag": 2.0, "bad_page": 4.0}, sizes={**SHORT, "space_count": 1, "padding_bytes": 8192})
 def unverified_counted(patches: Patches) -> None:
     """Pages that are not what they should be count as done."""
     take = TransferStore.take_pages
