@@ -31,6 +31,7 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.tables import bulk
 from tests.effort import first
 from tests.unit.cluster.service.rollback.leader import Leader, shown
+from tests.unit.cluster.service.rollback.two_leaders import TwoLeaders
 
 NAMES = ("a1", "a2", "a3", "b1")
 PREFIXES = ("a", "a", "", "a1")
@@ -68,10 +69,10 @@ class Moment(NamedTuple):
 
 
 class History:
-    def __init__(self, folder: Path, seed: int) -> None:
+    def __init__(self, folder: Path, seed: int, kind: Any = Leader) -> None:
         rng = self.rng = Random(seed)
         limits = StateLimits(update_spaces_max=rng.choice([1, 1_024]), updates_kept_max=rng.choice([3, 1_000]))
-        self.leader, self.world = Leader(folder, limits), World()
+        self.leader, self.world = kind(folder, limits), World()
         self.moments: list[Moment] = []
         self.times: list[Moment] = []
         self.number = self.done = 0
@@ -287,5 +288,16 @@ async def test_every_form_keeps_the_laws(seed: int, tmp_path: Path, monkeypatch:
         for _ in range(history.rng.randrange(1, 12)):
             history.step()
         await history.go_back()
+    history.leader.close()
+    assert history.done
+
+
+@pytest.mark.parametrize("seed", first(2, range(int(os.environ.get("SEEDS", "10")))))
+def test_a_fleet_keeps_the_laws(seed: int, tmp_path: Path) -> None:
+    history = History(tmp_path, seed, TwoLeaders)
+    for _ in range(10):
+        for _ in range(history.rng.randrange(1, 12)):
+            history.step()
+        assert [*history.go_back().__await__()] == []  # it never waits: the fleet has its own event loop
     history.leader.close()
     assert history.done
