@@ -19,7 +19,7 @@ INSTALL := deploy/install.py constraints.txt pyproject.toml
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test lint check sim chaos faults fuzz trust bench bench-transfer bench-hotupdate compose-partition damage example players up format wheels bom clean
+.PHONY: help setup demo test lint check sim chaos faults fuzz trust bench bench-transfer bench-hotupdate compose-partition damage example players up reference format wheels bom clean
 
 help:
 	@echo "make demo    a game room on three nodes survives a bad update and lost nodes (under 90 s)"
@@ -117,6 +117,11 @@ up: $(RUNS)
 # Every file of a node's folder × every kind of damage, on a real cluster; ROUNDS= more nodes, ONLY= a part of the names.
 damage: setup
 	@$(BIN)/python -m lastgood_server.chaos.damage --seed $(SEED) $(ROUNDS:%=--rounds %) $(ONLY:%=--only %)
+
+# The pages of docs/ that are made from the code.
+reference: setup
+	@$(BIN)/python -m lastgood_server.tools.cli.reference docs
+	@$(BIN)/python -m lastgood_server.cluster.api.errorsdoc > docs/errors.md
 
 format: setup
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .

@@ -120,7 +120,7 @@ groups:
           summary: "{{ $labels.job }} has refused {{ $value | humanize }} requests for their tokens within five minutes"
           description: >-
             The lines request.refused in the logs of its nodes name token, program and address. See
-            docs/operations.md#who-did-it
+            docs/monitoring.md#who-did-it
 
       # ---------------------------------------------------------------- disks and writes
       # Disks need milliseconds. Every write waits for this, and at 0.1 s heartbeats (50 ms) suffer too.

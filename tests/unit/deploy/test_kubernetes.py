@@ -105,7 +105,7 @@ def test_nodes_reach_names_and_the_collector_of_the_manual(name: str, folder: Pa
     anywhere = {
         (port["port"], port.get("protocol", "TCP")) for one in egress if "to" not in one for port in one["ports"]
     }
-    (collector,) = re.findall(r'trace_to = "http://\w+:(\d+)', (ROOT / "docs/operations.md").read_text())
+    (collector,) = re.findall(r'trace_to = "http://\w+:(\d+)', (ROOT / "docs/monitoring.md").read_text())
     names = {(port, protocol) for port in (53, 5353) for protocol in ("UDP", "TCP")}
     assert anywhere == names | {(int(collector), "TCP")}
 
