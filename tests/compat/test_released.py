@@ -25,7 +25,7 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.stored import AT_ONCE, compare, opened
 from tests.compat.surface import lost, lost_routes
-from tests.system.users import get, get_json
+from tests.system.contract_client import get, get_json
 
 RELEASES: Final = sorted(path.parent for path in Path(__file__).parent.glob("*/program.py"))
 

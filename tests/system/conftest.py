@@ -37,8 +37,8 @@ def contract_cluster(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def running(request, tmp_path_factory):
-    """Three nodes for the tests of one file. The file may name NODES and NODE_SETTINGS."""
-    nodes, settings = getattr(request.module, "NODES", 3), getattr(request.module, "NODE_SETTINGS", None)
+    """A node for the tests of one file. A file that is about several names NODES; it may name NODE_SETTINGS."""
+    nodes, settings = getattr(request.module, "NODES", 1), getattr(request.module, "NODE_SETTINGS", None)
     with LocalCluster.create(tmp_path_factory.mktemp("running"), nodes=nodes, settings=settings).up() as made:
         yield made
 

@@ -1,4 +1,4 @@
-"""A client for the contract test: plain requests to a real node, every answer held against the served OpenAPI."""
+"""The tests' client for plain HTTP to real nodes. `Client` also holds every answer against the served OpenAPI."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import base64
 import http.client
 import json
+from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -18,16 +19,20 @@ from lastgood_server.cluster.api.requests import Router
 from tests.waiting import until
 
 PROBLEM = {"type", "title", "status", "detail", "code", "retryable"}
+PATIENCE_S = 60.0
 ROUTER = Router(OPERATIONS)
 
 
 class Reply:
     """One answer. `body` is parsed when JSON, else bytes."""
 
-    def __init__(self, status: int, headers: dict[str, str], body: Any) -> None:
+    def __init__(self, status: int, headers: dict[str, str], content: bytes) -> None:
         self.status = status
         self.headers = headers
-        self.body = body
+        self.content = content
+        kind = headers.get("content-type", "").partition(";")[0]
+        is_json = content and kind in ("application/json", "application/problem+json")
+        self.body: Any = json.loads(content) if is_json else content
 
     @property
     def code(self) -> str | None:
@@ -35,6 +40,48 @@ class Reply:
 
     def __repr__(self) -> str:
         return f"{self.status} {self.body!r}"[:400]
+
+
+def send(method: str, url: str, body: bytes | None, headers: dict[str, str] | None, timeout_s: float) -> Reply:
+    """Sends one request as it is, and follows no redirect."""
+    where = urlsplit(url).netloc
+    connection = http.client.HTTPConnection(where, timeout=timeout_s)
+    try:
+        connection.request(method, url.partition(where)[2], body=body, headers=headers or {})
+        answer = connection.getresponse()
+        return Reply(answer.status, {name.lower(): value for name, value in answer.headers.items()}, answer.read())
+    finally:
+        connection.close()
+
+
+def with_a_leader(ask: Callable[[], Reply], what: str, timeout_s: float) -> Reply:
+    """The first answer but `no_leader`, with which nothing has happened: busy machines have elections unasked."""
+
+    def answered() -> Reply | None:
+        reply = ask()
+        return None if reply.code == "no_leader" else reply
+
+    return until(answered, f"no leader for {what}", timeout_s=timeout_s)
+
+
+def _send_json(url: str, body: Any, method: str | None) -> Reply:
+    sent = None if body is None else json.dumps(body).encode()
+    return send(
+        method or ("GET" if sent is None else "POST"), url, sent, {"Content-Type": "application/json"}, PATIENCE_S
+    )
+
+
+def get(url: str, body: Any = None, method: str | None = None) -> tuple[int, bytes]:
+    """Returns status and body of an answer. With `body`, which is sent as JSON, the usual method is POST."""
+    reply = _send_json(url, body, method)
+    return reply.status, reply.content
+
+
+def get_json(url: str, body: Any = None, method: str | None = None) -> Any:
+    """Returns the document of an answer that must be a success."""
+    reply = with_a_leader(lambda: _send_json(url, body, method), url, PATIENCE_S)
+    assert reply.status < 300, (url, reply)
+    return json.loads(reply.content or "null")
 
 
 class Client:
@@ -58,27 +105,11 @@ class Client:
         self, method: str, target: str, body: bytes | None = None, headers: dict[str, str] | None = None, node: str = ""
     ) -> Reply:
         """One request as it is; nothing is checked."""
-        where = urlsplit(self.endpoints[node or self.next_node()])
-        connection = http.client.HTTPConnection(where.hostname or "", where.port, timeout=self.timeout_s)
-        try:
-            connection.request(method, target, body=body, headers=headers or {})
-            answer = connection.getresponse()
-            content: Any = answer.read()
-            kind = answer.headers.get_content_type()
-            if content and kind in ("application/json", "application/problem+json"):
-                content = json.loads(content)
-            return Reply(answer.status, {name.lower(): value for name, value in answer.headers.items()}, content)
-        finally:
-            connection.close()
+        return send(method, self.endpoints[node or self.next_node()] + target, body, headers, self.timeout_s)
 
     def ask(self, method: str, target: str, document: Any = None, **rest: Any) -> Reply:
-        """The first answer but `no_leader`, with which nothing has happened: busy machines have elections unasked."""
-
-        def answered() -> Reply | None:
-            reply = self.ask_once(method, target, document, **rest)
-            return None if reply.code == "no_leader" else reply
-
-        return until(answered, f"no leader for {method} {target}", timeout_s=self.timeout_s)
+        """Like `ask_once`, but waits for a leader."""
+        return with_a_leader(lambda: self.ask_once(method, target, document, **rest), target, self.timeout_s)
 
     def ask_once(self, method: str, target: str, document: Any = None, *, node: str = "", **headers: str) -> Reply:
         """A request with a JSON body (or bytes as they are); the answer must be one that OpenAPI tells of."""

@@ -13,7 +13,8 @@ from lastgood_server.chaos.network.proxied import Fabric, bound_socket
 from lastgood_server.cluster.config import Peer, load_config
 from lastgood_server.tools.local import LocalCluster, free_ports, write_config
 from lastgood_server.tools.probe import cluster_view, ready, ready_checks
-from tests.system.users import User, get
+from tests.system.contract_client import get
+from tests.system.users import User
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster

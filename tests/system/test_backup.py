@@ -28,7 +28,6 @@ from tests.system.users import User
 from tests.unit.tools.backups.bucket_server import KEY_ID, SECRET, BucketServer, serving
 
 pytestmark = pytest.mark.cluster
-NODES = 1
 
 
 @pytest.fixture

@@ -22,7 +22,6 @@ from tests.unit.tools.backups.bucket_server import KEY_ID, SECRET
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
-NODES = 1
 Server = Callable[[Path, int], "subprocess.Popen[bytes] | None"]
 
 

@@ -20,6 +20,7 @@ from tests.system.contract_client import Client
 from tests.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
+NODES = 3
 DRIVERS = Path(__file__).parent / "clients"
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "clients"
 

@@ -12,7 +12,8 @@ import pytest
 
 import lastgood
 import lastgood.sqlite
-from tests.system.users import User, get_json
+from tests.system.contract_client import get_json
+from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
 NODE = """

@@ -21,6 +21,7 @@ from lastgood_server.tools.probe import NO_TRUST
 from tests.system import browser
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 TOKENS = {"read": "may-look", "write": "may-go-back"}
 MARKUP = "<img src=x onerror=hurt=1>"
 REFUSED = tuple(f"Failed to load resource: the server responded with a status of {status}" for status in (401, 409))

@@ -11,7 +11,8 @@ import lastgood
 from lastgood_server.chaos.damage.bench import SETTINGS
 from lastgood_server.chaos.run import PLANTED_COMMAND
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster
-from tests.system.users import get, metric
+from tests.system.contract_client import get
+from tests.system.users import metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster

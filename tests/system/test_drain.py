@@ -20,6 +20,7 @@ from lastgood_server.wal.disk import RealDisk
 from tests.system.users import Writer, metric
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 WRITERS = 6
 BLOCKED_DRAIN_MS = 60_000
 # A leader that hears nobody would step down after a second, and end the write that its drain is to wait for.

@@ -24,6 +24,7 @@ from tests.system.contract_client import Client
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 LONG_S = 600.0  # a deadline that nothing here waits for
 GOOD = {"gold": 20}

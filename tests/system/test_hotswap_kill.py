@@ -14,6 +14,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.system import host_child
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 CONTEXT = multiprocessing.get_context("forkserver")
 CONTEXT.set_forkserver_preload([host_child.__name__])
 MOMENTS = [("probation", 90), ("live", 100), ("probation", 90), ("switching", 1), ("confirming", 1), ("probation", 90)]

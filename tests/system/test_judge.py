@@ -13,7 +13,6 @@ from lastgood_server.chaos.clients.workload import Shape, Workload
 from lastgood_server.chaos.verdict.judge import Judge
 
 pytestmark = pytest.mark.cluster
-NODES = 1
 PREFIXES = (f"judged-{number}" for number in itertools.count())
 SMALL = Shape(clients=9, spaces=3, registers=3, think_s=0.001, op_deadline_s=30)
 

@@ -18,6 +18,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 
 async def test_whoever_waits_hears_of_a_change_below_on_every_node(running: LocalCluster) -> None:

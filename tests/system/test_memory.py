@@ -23,7 +23,6 @@ from lastgood.arena import SyncArena
 from lastgood.space import SyncSpace
 
 pytestmark = pytest.mark.cluster
-NODES = 1
 GOOD = 1_000
 REFUSED = (lastgood.StaleEpoch, apsw.ReadOnlyError)
 

@@ -11,9 +11,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import lastgood
-from tests.system.users import User, get_json
+from tests.system.contract_client import get_json
+from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 STEP_S = 0.5
 
 

@@ -10,7 +10,8 @@ import pytest
 import lastgood
 from lastgood_server.chaos.clients import openloop
 from lastgood_server.chaos.network.proxied import Fabric
-from tests.system.users import get_json, metric
+from tests.system.contract_client import get_json
+from tests.system.users import metric
 
 pytestmark = pytest.mark.cluster
 STREAMS = 32

@@ -21,7 +21,6 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.skipif(NGINX is None, reason="nginx is not installed (Debian: apt-get install nginx-light)"),
 ]
-NODES = 1
 MANUAL = Path(__file__).parents[2] / "docs/operations.md"
 
 

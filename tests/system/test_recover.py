@@ -24,8 +24,9 @@ from lastgood_server.node.tables.lineage import JUMP
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.recover import look
 from lastgood_server.tools.local import LocalClusterError
+from tests.system.contract_client import get
 from tests.system.recovering import recover, set_cluster
-from tests.system.users import User, get
+from tests.system.users import User
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster

@@ -25,6 +25,7 @@ from tests.system.games import PATIENT, ROOMS, Version
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 KILLED = ("leader", "follower", "command", "none")
 

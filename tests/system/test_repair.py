@@ -16,10 +16,12 @@ from lastgood_server.node.checkpoint.rows import LEAF, TABLES
 from lastgood_server.node.checkpoint.store import CheckpointStore
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
-from tests.system.users import get, get_json, metric
+from tests.system.contract_client import get, get_json
+from tests.system.users import metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 PAGE = 4096
 PAGES = 48
 ROTTEN = 20  # fewer than half: more would be taken for another heap file

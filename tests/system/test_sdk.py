@@ -16,6 +16,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 NODE_SETTINGS = {"journal_bytes_max": 16 << 20}
 
 

@@ -30,6 +30,7 @@ from tests.system.contract_client import Client
 from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 
 def test_sql_over_http_at_any_moment(running: LocalCluster) -> None:

@@ -18,7 +18,6 @@ import pytest
 
 from lastgood_server.tools.local import LocalCluster
 
-NODES: Final = 1  # thousands of commits: other tests ask what more nodes make of them
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.timeout(1_800)]
 
 

@@ -22,6 +22,7 @@ from tests.system.users import User
 from tests.unit.tools.streams.made import frames, head
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 
 @pytest.fixture

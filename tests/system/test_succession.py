@@ -14,8 +14,9 @@ import lastgood.sync
 from lastgood_server.cluster.storage.folder_lock import HALTED
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import wait_until
+from tests.system.contract_client import get
 from tests.system.recovering import recover
-from tests.system.users import get, metric
+from tests.system.users import metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster

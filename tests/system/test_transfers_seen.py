@@ -12,8 +12,8 @@ import lastgood
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.chaos.scenarios.base import SMALL
 from lastgood_server.tools.cli.main import cli as main
-from tests.system.contract_client import Client
-from tests.system.users import get_json, metric
+from tests.system.contract_client import Client, get_json
+from tests.system.users import metric
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster

@@ -20,7 +20,7 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, NotReady, free_ports
 from lastgood_server.tools.localfiles import ClusterFile, LocalNode, last_endpoints, note_last, write_cluster
 from lastgood_server.tools.probe import why_not_ready
-from tests.system.users import get, get_json
+from tests.system.contract_client import get, get_json
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster

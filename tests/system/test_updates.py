@@ -13,6 +13,7 @@ from lastgood.files import in_parallel
 from lastgood_server.tools.local import LocalCluster
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 LONG_S = 600.0  # nothing here waits for it
 PATIENCE_S = 120.0  # only guards against hanging

@@ -13,6 +13,7 @@ import lastgood
 from tests.system.contract_client import Client
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 numbers = itertools.count(1)
 
 

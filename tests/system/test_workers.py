@@ -19,6 +19,7 @@ import lastgood.sqlite
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 ROOT = Path(__file__).resolve().parents[2]
 PARTITIONS = ("a", "b", "c")
 

@@ -1,4 +1,4 @@
-"""Ways in which users reach real nodes: the command line, plain HTTP, metrics, a program that keeps writing."""
+"""Ways in which users reach real nodes: the command line, metrics, a program that keeps writing."""
 
 from __future__ import annotations
 
@@ -9,8 +9,6 @@ import socket
 import subprocess
 import sys
 import threading
-import urllib.error
-import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, Self
@@ -62,30 +60,6 @@ class User:
 
     def root(self, space: str) -> str:
         return self.json("snapshot", "create", space)["root"]
-
-
-def get(url: str, body: Any = None, method: str | None = None) -> tuple[int, bytes]:
-    """Returns status and body of an answer. With `body`, which is sent as JSON, the usual method is POST."""
-    sent = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(url, sent, {"Content-Type": "application/json"}, method=method)
-    try:
-        with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
-            return answer.status, answer.read()
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, error.read()
-
-
-def get_json(url: str, body: Any = None, method: str | None = None) -> Any:
-    """Returns the document of an answer that must be a success."""
-
-    def answered() -> tuple[int, bytes] | None:
-        status, raw = get(url, body, method)
-        return None if status == 503 and b"no_leader" in raw else (status, raw)  # an election: nothing has happened
-
-    status, raw = until(answered, f"no leader for {url}")
-    assert status < 300, (url, raw)
-    return json.loads(raw or "null")
 
 
 def metric(url: str, name: str, trust: Any = NO_TRUST) -> float:
