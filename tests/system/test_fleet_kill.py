@@ -186,9 +186,8 @@ class World:
             await asyncio.to_thread(self.clusters[victim].start)
             await asyncio.to_thread(self.clusters[victim].wait_ready)
         await program.communicate()
-        while [
-            one for one in (await store.kv.list("fleet/")).entries if one.key != "fleet/map" and one.key != "fleet/done"
-        ]:
+        lasting = {"fleet/map", "fleet/name", "fleet/done"}
+        while {one.key for one in (await store.kv.list("fleet/")).entries} - lasting:
             await asyncio.sleep(0.05)
 
     async def release(self, rounds: int) -> None:
