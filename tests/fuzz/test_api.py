@@ -120,7 +120,7 @@ def test_queries_of_any_text_get_an_answer():
             ) as response:
                 body = await response.read()
             assert response.status < 500, body
-            if response.status >= 400:
+            if response.status >= 400 and row.content != "consul":  # Consul's clients expect plain text
                 assert response.headers["Content-Type"] == "application/problem+json"
 
     example()

@@ -70,7 +70,7 @@ def test_every_name_of_ours_has_the_prefix(metrics):
 
 
 @pytest.mark.parametrize(
-    "place", ["docs/monitoring.md", "deploy/prometheus/alerts.yml", "deploy/grafana/dashboards/lastgood.json"]
+    "place", ["docs/operations.md", "deploy/prometheus/alerts.yml", "deploy/grafana/dashboards/lastgood.json"]
 )
 def test_names_in_the_manual_alerts_and_dashboards_are_those_that_are_scraped(metrics, place):
     """An alert on a counter without its `_total` never fires."""

@@ -1,5 +1,6 @@
 """Rows of bulk operations have a bound that does not depend on how many spaces there are."""
 
+from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.tables import bulk
 from lastgood_server.node.tables.bulk import BulkBook, BulkSnapshot
 
@@ -12,7 +13,7 @@ def test_the_oldest_bulk_snapshots_go_once_too_many_spaces_have_their_snapshots(
         book.add(BulkSnapshot(seq=seq, prefix="", counter=50, index=seq, now_ms=seq, wall_ms=seq, pin=pin))
         for uid in range(1, 41):
             book.note(seq, uid)
-        book.forget(opened=())
+        book.forget(opened=(), level=LEVEL)
         assert sum(map(len, book.taken.values())) <= 100
     assert list(book.operations) == [2, 10]
     assert list(book.taken) == [2, 10]

@@ -13,7 +13,6 @@ from aiohttp import web
 
 import lastgood
 from lastgood import requests
-from lastgood.connection.stream import EARLY_CALLS
 from lastgood.process.forks import FORKED
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
@@ -25,7 +24,7 @@ async def test_calls_that_start_together_travel_together(room: lastgood.Space, c
     await room.write(0, b"session is open")
     cluster.messages.clear()
     await asyncio.gather(*(room.write(number, b"x") for number in range(50)))
-    assert max(cluster.messages) == EARLY_CALLS and sum(count > 1 for count in cluster.messages) == 2
+    assert max(cluster.messages) == 50
 
 
 @pytest.mark.parametrize("fault", ["drop_after", "drop_before"])
@@ -220,12 +219,12 @@ async def test_closing_ends_open_calls(nodes: list[FakeNode], cluster: FakeClust
 
 async def test_cancelled_calls_do_no_harm(room: lastgood.Space, cluster: FakeCluster) -> None:
     await room.write(0, b"x")
-    writes = [asyncio.ensure_future(room.write(number, b"y")) for number in range(30)]  # too few to be sent early
+    writes = [asyncio.ensure_future(room.write(number, b"y")) for number in range(100)]
     for write in writes[::2]:
         write.cancel()
     done = await asyncio.gather(*writes, return_exceptions=True)
-    assert sum(isinstance(one, asyncio.CancelledError) for one in done) == 15
-    assert (await room.write(0, b"z")).lvc == 17
+    assert sum(isinstance(one, asyncio.CancelledError) for one in done) == 50
+    assert (await room.write(0, b"z")).lvc == 52
     gc.collect()
 
 
