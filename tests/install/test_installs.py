@@ -58,5 +58,5 @@ def test_what_is_packed(venv: Callable[..., Venv], clone: Path, tmp_path: Path) 
     modules = {f"lastgood_server/{path.relative_to(clone)}" for part in SERVER for path in (clone / part).rglob("*.py")}
     assert modules <= found[0]
     sources = {str(path.relative_to(clone / "src")) for path in (clone / "src").rglob("*")}
-    assert "lastgood_server/tools/lastgood.service" in found[0] and "lastgood_server/chaos/shim.c" in found[0]
+    assert "lastgood_server/tools/lastgood.service" in found[0] and "lastgood_server/chaos/machines/shim.c" in found[0]
     assert not [entry for entry in found[0] if not entry.startswith(("lastgood/", "lastgood_server/"))], sources
