@@ -28,6 +28,7 @@ from lastgood_server.node.log.commands import (
     decode_command,
     emptied,
 )
+from lastgood_server.node.log.levels import WHOLE_ENTRIES
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.log.results import Outcome, Refusal, VersionRow
@@ -179,6 +180,7 @@ class StateMachine(StateReader):
         return self._job.step(AT_ONCE_MS) or self._job
 
     def _slices(self, index: int, term: int, command: Command, outcomes: list[Outcome]) -> Slices:
+        bulk_seq = self.registry.bulk.seq
         yield from self.applier.begin(index, command)
         due_ms = self.registry.updates.next_due_ms
         expires = due_ms is not None and due_ms <= self.registry.now_ms
@@ -188,6 +190,9 @@ class StateMachine(StateReader):
                 yield None
             else:
                 yield from self._until_settled(damage)
+        if self.registry.bulk.seq != bulk_seq and self.registry.level >= WHOLE_ENTRIES:
+            # Not earlier: a rollback adds several operations, which could push out the one that it goes back to.
+            self.registry.bulk.forget(self.registry.updates.open, self.registry.level)
         yield from self.registry.book.flush_in_slices()
         self._end(index, term, None if expires else command.operations)
         self._job = None

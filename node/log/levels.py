@@ -50,6 +50,7 @@ WATCH_JUMPS: Final = 5  # indexes of watches jump at a recovery, as all counters
 DOWNTIME: Final = 5  # deadlines of updates count the time in which the cluster was off
 REAL_MAP: Final = 5  # the keys below `fleet/` are a fleet's only if `fleet/map` holds a map
 CONDITIONS: Final = 5  # a policy can refuse writes without a condition; a refused If-Match tells of a new epoch
+WHOLE_ENTRIES: Final = 5  # old bulk operations are dropped only between entries, and none that spaces must follow
 RESOLVED: Final = 5  # a label of many spaces keeps its meaning; a rollback tells "there was none" from "it is gone"
 ROLLBACKS: Final = 5  # each space remembers its newest rollbacks, and an undo which part its rollback changed
 

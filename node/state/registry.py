@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from itertools import islice, takewhile
 from typing import Any, Final
 
-from lastgood_server.node.log.levels import FIRST, NAMES, Build
+from lastgood_server.node.log.levels import FIRST, NAMES, WHOLE_ENTRIES, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.log.results import PolicyRecord, Refusal
@@ -443,7 +443,8 @@ class Registry:
         """Adds a bulk operation. The spaces that it covers follow later: see node/rollback/catch_up.py."""
         self.bulk.add(operation)
         self.updates.link(operation)
-        self.bulk.forget(self.updates.open, self.level)
+        if self.level < WHOLE_ENTRIES:
+            self.bulk.forget(self.updates.open, self.level)
 
     def next_uid(self) -> int:
         self.counter += 1

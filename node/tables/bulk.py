@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from lastgood_server.node.log.commands import EVERY, Replacement, named
-from lastgood_server.node.log.levels import RESOLVED
+from lastgood_server.node.log.levels import RESOLVED, WHOLE_ENTRIES
 from lastgood_server.node.tables.rows import Rows
 
 # Apply depends on these: a change needs a new feature level (node/log/levels.py).
@@ -399,6 +399,9 @@ class BulkBook:
         if not self._full():
             return
         needed = {work.take for work in self.pending} | {work.seq for work in self.pending}
+        if level >= WHOLE_ENTRIES:  # spaces that have yet to follow a rollback need all that came with it, and since
+            since = min(self.operations[seq].index for seq in (self.seq, *(work.seq for work in self.pending)))
+            needed |= {seq for seq, operation in self.operations.items() if operation.index >= since}
         updates = set(opened)
         spared = self._newest_of_labels() if level >= RESOLVED else set()
         for seq, operation in sorted(self.operations.items(), key=lambda one: one[0] in spared):
