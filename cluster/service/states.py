@@ -284,7 +284,7 @@ class States:
                 following = None if older is None else older.next
                 break
             following = backs[traced.done - 1].lvc
-            if len(values) >= args.limit or asyncio.get_running_loop().time() > until_s:
+            if len(values) >= args.limit or (following and asyncio.get_running_loop().time() > until_s):
                 break
             pinned = await reads.pin_or_before(pinned.space, f"lvc:{following}", "stale")
         reply(Answer(200, msgspec.json.encode(FieldLog(values, following, args.anchor)), JSON_HEADERS, about=about))
