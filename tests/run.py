@@ -61,7 +61,11 @@ PROMISES: Final = {
     ),
     "no input crashes a node": ("test_api.py", "test_corpora.py"),
     "a step reaches all clusters of a fleet, or none": (),  # simulated: tests/sim/test_cluster_fleet.py
-    "the tests find bugs": ("test_judge.py",),  # and planted in simulated nodes: tests/sim/test_cluster_plants.py
+    "the tests find bugs": (
+        "test_judge.py",
+        "test_cluster_plants.py::test_a_planted_bug_is_found[no-barrier]",
+        "test_cluster_plants.py::test_a_planted_bug_is_found[stands-by-name]",
+    ),
     "what was released goes on working": ("test_released.py::test_stored_data_opens_whole",),
     "the features work together": (
         "test_contract.py",
@@ -81,9 +85,11 @@ PROMISES: Final = {
 }
 # Without real nodes, but long: others find most of what these do.
 LATER: Final = (
+    "test_alerts.py::test_each_alert_fires_when_it_must_and_only_then",
     "test_any_second.py::test_every_second_of_hours_is_kept[1]",
     "test_any_second.py::test_every_second_of_hours_is_kept[2]",
     "test_arena_kill.py",
+    "test_cluster_plants.py::test_a_planted_bug_is_found",
     "test_cluster_world.py::test_one_seed_is_one_run_whatever_ran_before",
     "test_effects.py",
     "test_played_day.py",

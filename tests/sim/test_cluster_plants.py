@@ -16,6 +16,7 @@ LATE = {
     "cut-early": 1,
     "done-forgotten": 3,
     "empty-nodes-elect": 4,
+    "end-forgotten": 2,
     "fork-epoch": 2,
     "freed-early": 2,
     "half-group": 2,

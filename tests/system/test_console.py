@@ -326,6 +326,7 @@ async def test_only_what_is_bad_is_taken_back_by_clicks(page, endpoint):
         await page.open(f"{endpoint}/")
         await page.type("input[name=token]", TOKENS["write"])
         await page.click("form button")
+        await page.until(shown("The cluster is well"))  # this line pushes the band down when it comes
         await draw(page, ".band svg", 0.5, 1)
         await page.until(shown("game-server 2.3.1"))
         await page.type("input[name=prefix]", "pit-")

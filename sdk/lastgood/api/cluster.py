@@ -177,6 +177,8 @@ class Member(Struct, frozen=True):
     >>> me = [node for node in (await store.cluster()).nodes if node.id == "n1"][0]
     >>> (await store.add_member("n1", raft=me.raft, bulk=me.bulk, http=me.http)).role
     'voter'
+    >>> (await store.update_member("n1", raft=me.raft, bulk=me.bulk, http=me.http)).http == me.http
+    True
     """
 
     id: str
