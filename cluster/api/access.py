@@ -32,7 +32,7 @@ TOLD_EVERY_S: Final = 1.0
 REFUSED_EVERY_S: Final = 60.0  # at most one log line per token and address in this time
 REFUSED_MAX: Final = 1_000  # tokens and addresses that are counted separately
 AGENT_CHARS_MAX: Final = 200
-SDK_AGENT: Final = re.compile(r"lastgood \((.*), pid \d+ on [^()]*\)")  # as the SDK's lastgood/http_client.py makes it
+SDK_AGENT: Final = re.compile(r"lastgood \((.*), pid \d+ on [^()]*\)")  # made by connection/http_client.py of the SDK
 
 NOBODY: Final = Author(None, "", "")
 

@@ -205,7 +205,7 @@ class ReadIndex:
 
     def _release(self) -> None:
         if self._core.applier.job_running or self._core.installer.state_invalid:
-            return  # the machine is between two states: tests/sim/test_consensus_slice.py
+            return  # the machine is between two states
         applied = self._core.engine.applied
         while self._unapplied and self._unapplied[0][0] <= applied:
             index, _, _, done = heapq.heappop(self._unapplied)

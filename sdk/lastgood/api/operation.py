@@ -43,7 +43,7 @@ REST: Final = "{key}"  # in a path: all that is left of it, slashes too
 END: Final = r"(?![\s\S])"
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 _REFERENCE: Final = r"[1-9][0-9]{0,17}|@[\s\S]{1,128}"
-_RECEIVING: Final = r"\.receive-[0-9a-f]{32}"  # name of a space that receives a stream, see hidden.py
+_RECEIVING: Final = r"\.receive-[0-9a-f]{32}"  # name of a space that receives a stream, see files/hidden_spaces.py
 _HOST: Final = r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?)"
 HOLDER: Final = (
     "Lastgood-Holder"  # a header of the stream: the process that it belongs to, under which it holds updates
