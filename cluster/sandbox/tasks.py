@@ -13,7 +13,7 @@ from lastgood_server.node.log.commands import Replacement
 GOOD, BAD, UNKNOWN = 0, 1, 2
 NOT_THERE: Final = "it did not have that part then"
 SAME: Final = "it was the same then"
-RETURNS: Final = "its last good state holds a value that a rollback with only (--only) took back: name a part again"
+RETURNS: Final = "its last good state holds a value that a rollback with only (--only) replaced: name a part again"
 
 
 class Check(msgspec.Struct, tag=True):

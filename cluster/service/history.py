@@ -30,8 +30,8 @@ ONE_CAUSE_MS: Final = 10_000  # longest gap within a series of rollbacks or dele
 ONE_ABSENCE_MS: Final = 40_000
 AWAY: Final = "node {} could not be reached for {:,.0f} s"
 ENDED: Final = {
-    "aborted": "went back",
-    "expired": "was not confirmed in time and went back",
+    "aborted": "was rolled back",
+    "expired": "was not confirmed in time and was rolled back",
     "confirmed": "was confirmed",
 }
 
@@ -80,7 +80,7 @@ async def recent_activity(
         if number % EVENTS_A_TICK == 0:
             await asyncio.sleep(0)
     for row in summary.taken_back:
-        row.state, row.what = "back", f"{row.what}, and taken back later"
+        row.state, row.what = "back", f"{row.what}, and rolled back later"
         row.named = [TouchedSpace(one.space) for one in row.named]
     rows = [*summary.updates.values(), *summary.rows, *_troubles(own, summary.absences)]
     rows.sort(key=lambda row: row.at, reverse=True)
@@ -174,7 +174,7 @@ class _Summary:
             return
         writes = event.body["from_lvc"] - event.body["to_lvc"]
         if writes or event.body["snapshot"] is not None:
-            row = self._add_to_series(event, "rollback", "went back", "back")
+            row = self._add_to_series(event, "rollback", "was rolled back", "back")
         else:  # by an import, or by received data
             row = self._add_to_series(event, "rollback", "was replaced", "done")
         if row is not None:
@@ -224,7 +224,7 @@ class _Summary:
 
     def _keys_rolled_back(self, event: EventRecord) -> None:
         keys, prefix = event.body["keys"], event.body["prefix"]
-        self._add("keys", f"{keys:,} key{'s' * (keys != 1)} below {prefix!r} went back", event, "back")
+        self._add("keys", f"{keys:,} key{'s' * (keys != 1)} below {prefix!r} rolled back", event, "back")
 
     def _node_away(self, event: EventRecord) -> None:
         member, away_s = event.body["member"], event.body["away_s"]

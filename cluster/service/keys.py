@@ -296,7 +296,7 @@ def _open_release(registry: Registry, prefix: str) -> UpdateInfo | None:
 def _refused_by_release(release: UpdateInfo, prefix: str) -> ProblemError:
     service = release.keys.prefix.split("/")[1] if isinstance(release.keys, KeptKeys) else "SERVICE"
     detail = (
-        f"the release of {release.label} (update {release.id}) moves what is below {prefix!r}: wait, or take it back "
+        f"the release of {release.label} (update {release.id}) moves what is below {prefix!r}: wait, or roll it back "
         f"with `lastgood route rollback {service}`"
     )
     return ProblemError("update_in_progress", detail, update=release.id)

@@ -94,5 +94,5 @@ const Changes = ({ dry, info, moment }) => html`<ul class="facts" id="dry-run">
   <li>${Counted(dry, info)}</li>
   ${info.lvc > moment.lvc && html`
     <li>${many(info.lvc - moment.lvc, "later change")} would be undone, up to version ${info.lvc}.</li>`}
-  <li>What is there now stays as a snapshot, so that you can come back.</li>
+  <li>What is there now stays as a snapshot, so that you can undo the rollback.</li>
 </ul>`;

@@ -39,8 +39,8 @@ function BringBack({ one }) {
   const [missing, setMissing] = useState(null);
   if (one.spaces > one.named.length) return html`<code>lastgood space restore</code>`;
   const go = async () => setMissing(await run(() => bringBack(one)));
-  const told = missing?.length ? `Back already, or not kept any more: ${missing.join(", ")}` : "They are back.";
-  return html`<div>${missing ? told : html`<${Action} disabled=${busy} onClick=${go}>Bring back<//>`}
+  const told = missing?.length ? `Restored already, or not kept any more: ${missing.join(", ")}` : "They are restored.";
+  return html`<div>${missing ? told : html`<${Action} disabled=${busy} onClick=${go}>Restore<//>`}
     <${Trouble} problem=${problem} /></div>`;
 }
 
@@ -82,11 +82,11 @@ function TakeBack({ one, onClose }) {
     <form onSubmit=${go}>
       <ul class="facts">
         <li>It is over <b>${many(one.spaces, "space")}</b>. Each that changed becomes what it was before, at ${timeAndDay(one.began, clock.now())}.</li>
-        ${one.only ? html`<li>Only <b>${one.only}</b> goes back, and nothing else that was changed since.</li>`
+        ${one.only ? html`<li>Only <b>${one.only}</b> is rolled back, and nothing else that was changed since.</li>`
           : dry.value ? html`<${Undone} ...${dry.value.found} />`
           : html`<li>All that was written there since is undone.</li>`}
         ${one.service && html`<li>Everybody meets the version of <b>${one.service}</b> that was there before.</li>`}
-        <li>What is there now stays as a snapshot of each space, so that you can come back.</li>
+        <li>What is there now stays as a snapshot of each space, so that you can undo this.</li>
       </ul>
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>
       <${Trouble} problem=${problem ?? dry.problem}>${problem?.open && " It may have happened. Ask again: it happens once at most."}<//>

@@ -25,11 +25,11 @@ function summary({ seen, changed, spaces, without = [] }, { where, only, to }) {
 /** What a rollback of everything would do: it deletes what was made since, and undoes good changes too. */
 export const Undone = ({ changed, writes, made, restored, deleted = [] }) => html`
   <li>${writes > 0
-    ? html`<b>${many(writes, "change")}</b> since then would be undone, in ${many(changed, "space")}. That takes good changes back too.`
+    ? html`<b>${many(writes, "change")}</b> since then would be undone, in ${many(changed, "space")}. That includes good changes.`
     : changed > 0 ? html`Nobody has written there since. <b>${many(changed, "space")}</b> would change.` : "No space that was there has changed since."}</li>
   ${made > 0 && html`<li><b>${many(made, "space")}</b> made since would be deleted: ${deleted.slice(0, NAMED).join(", ")}${
     made > NAMED && ", …"}</li>`}
-  ${restored > 0 && html`<li>${many(restored, "space")} deleted since would come back.</li>`}`;
+  ${restored > 0 && html`<li>${many(restored, "space")} deleted since would be restored.</li>`}`;
 
 /** The time that a dry run went back to, if it was a time. */
 const timeOf = ({ to }) => /^\d{4}-/.test(to) ? to : null;
@@ -98,7 +98,7 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
   if (done) {
     return html`<${Dialog} title="Roll back" onClose=${onClose}>
       <p class="good" role="status" id="taken-back">${told(done, dry.asked)}</p>
-      ${done.undo && html`<p><a href="#/happened" onClick=${onClose}>What happened</a> has the way back.</p>`}
+      ${done.undo && html`<p><a href="#/happened" onClick=${onClose}>What happened</a> has the undo.</p>`}
       <footer><button type="button" onClick=${onClose}>Close</button></footer>
     <//>`;
   }
@@ -126,7 +126,7 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
       <footer>
         <${Cancel} sent=${dry && (busy || problem?.open)} onClose=${onClose} />
         ${dry ? html`<button class="danger" id="go" key="go" disabled=${busy || !(dry.found.changed || dry.found.made || dry.found.restored)}>
-            ${busy ? "Taking back …" : problem?.open ? "Ask again"
+            ${busy ? "Rolling back …" : problem?.open ? "Ask again"
               : dry.found.made || dry.found.restored ? "Roll back" : `Roll back in ${many(dry.found.changed, "space")}`}</button>`
           : html`<button class="main" key="look" disabled=${busy}>${busy ? "Looking …" : "Show what would change"}</button>`}
       </footer>

@@ -42,7 +42,7 @@ export function UpdateRow({ update }) {
     <div><b>${update.label}</b> <span class="dim">on</span> ${links(update, 3)}</div>
     <div class="countdown">
       <progress max=${whole} value=${Math.max(0, left)} aria-label="Time left"></progress>
-      <span>${left > 0 ? `${release ? "goes on by itself, or back" : "goes back"} in ${duration(left)}` : "goes back now"}</span>
+      <span>${left > 0 ? `${release ? "goes on by itself, or rolls back" : "rolls back"} in ${duration(left)}` : "rolls back now"}</span>
     </div>
     <div class="buttons">${ofFleet
       ? html`<span>Over all clusters: <code>lastgood update confirm ${update.id}</code>, or <code>abort</code></span>`
@@ -72,7 +72,7 @@ export function Updates() {
     ${open.map((one) => html`<${UpdateRow} key=${one.id} update=${one} />`)}
     ${updates && !open.length && html`<p class="dim">
       No update is open. Before a deploy run <code>lastgood update open SPACE --label v2 --deadline-s 60</code>:${" "}
-      unless it is confirmed in time, the space goes back.</p>`}
+      unless it is confirmed in time, the space is rolled back.</p>`}
     ${ended.length > 0 && html`<div class="wide"><table>
       <thead><tr><th>Update</th><th>How it ended</th><th>Spaces</th><th>Opened</th><th class="number">Took</th></tr></thead>
       <tbody>${ended.map((one) => html`<${Ended} key=${one.id} update=${one} />`)}</tbody>

@@ -229,7 +229,7 @@ func (r *Room) Save(ctx context.Context, state any) error {
 	return r.know(r.get(ctx, "/state"+next))
 }
 
-// Guard runs block. The room goes back to its present state if the block fails, takes longer than deadline, or this
+// Guard runs block. The room rolls back to its present state if the block fails, takes longer than deadline, or this
 // process dies. Then Guard returns an error, and the room must be loaded again.
 func (r *Room) Guard(ctx context.Context, label string, deadline time.Duration, block func() error) error {
 	holder := map[string]any{"id": r.holder, "lost_s": holderLost.Seconds()}

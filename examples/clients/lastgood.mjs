@@ -121,7 +121,7 @@ class Room {
 
   #know({ headers }) { [this.#etag, this.#lvc] = [headers.get('etag'), Number(headers.get('x-lastgood-lvc'))]; }
 
-  /** Runs `block`. The room goes back to its present state if the block throws, takes longer than `deadlineS`, or
+  /** Runs `block`. The room rolls back to its present state if the block throws, takes longer than `deadlineS`, or
    * this process is silent for `lostS`. Then this throws, and the room must be loaded again. */
   async guard(label, deadlineS, block, { lostS = 5 } = {}) {
     const wish = { label, deadline_s: deadlineS, holder: { id: this.#holder, lost_s: lostS } };

@@ -178,9 +178,7 @@ class StaleEpoch(Refused, code="stale_epoch"):
     def __str__(self) -> str:
         if "owner" in self.extra:
             return super().__str__()
-        return (
-            f"{super().__str__()}; it went back or was made anew since: load() the state again, or read() and resync()"
-        )
+        return f"{super().__str__()}; it was rolled back or made anew since: load() again, or read() and resync()"
 
 
 class UpdateInProgress(Refused, code="update_in_progress"):

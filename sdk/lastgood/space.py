@@ -637,7 +637,7 @@ class Space:
         self, to: MomentLike | None, lvc: int | None, update: int | str | None
     ) -> requests.PostRollback:
         if [to, lvc, update].count(None) != 2:
-            raise ValueError("name one of a moment, an LVC and an update to go back to")
+            raise ValueError("name one of a moment, an LVC and an update to roll back to")
         ref = None if to is None else await self._moment(to)
         args = requests.PostRollback(space=self.name, lvc=lvc, epoch=self._own_epoch)
         if ref is not None and is_snapshot_text(ref):

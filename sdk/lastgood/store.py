@@ -481,7 +481,7 @@ class Store:
         names: Iterable[Space | str] | None,
     ) -> requests.PostRollbacks:
         if (to is None) == (update is None) and (to is not None or where is None):
-            raise ValueError("name a label, a time or an update to go back to, or with where what is bad")
+            raise ValueError("name a label, a time or an update to roll back to, or with where what is bad")
         args = requests.PostRollbacks(prefix=prefix, update=UNSET if update is None else update)
         args.where, args.only, args.changed_by = (UNSET if one is None else one for one in (where, only, by))
         args.names = UNSET if names is None else [_name_of(space) for space in several(names)]

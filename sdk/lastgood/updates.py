@@ -389,7 +389,7 @@ class Window:
             names = f"keys {found.keys}…{' and ' * bool(names)}{names}"
         why = "was aborted" + (f" ({found.reason})" if found.reason else "")
         why = "was not confirmed in time" if found.state == "expired" else why
-        return f"update {found.id} ({found.label!r}) {why}: {names} went back to the state before it"
+        return f"update {found.id} ({found.label!r}) {why}: {names} rolled back to the state before it"
 
     async def finish(self, error: BaseException | None) -> None:
         """Ends the update after its block: confirms it if `error` is None, else aborts it. The caller re-raises

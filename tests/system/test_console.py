@@ -175,7 +175,7 @@ async def test_open_updates_are_ended_by_clicks(page, endpoint):
             update = await store.updates.open([room.name], label=label, deadline_s=600)
             await room.save(state)
             await page.until(shown(label))
-            await page.until(shown("goes back in 9 min"))
+            await page.until(shown("rolls back in 9 min"))
             for text in clicks:
                 await press_button(page, text)
             await page.until("!document.querySelector('.update-row')")
@@ -292,7 +292,7 @@ async def test_whoever_took_back_too_much_undoes_it(page, endpoint):
         await store.updates.confirm(update)
         await store.rollback(update=update.id, keep_new=True)
         await sign_in(page, endpoint, "write")
-        await page.until(shown("update fences was confirmed, and taken back later"))
+        await page.until(shown("update fences was confirmed, and rolled back later"))
         await page.click(".happened button")  # of the newest, the rollback
         await page.until(
             "document.querySelector('dialog').innerText.includes('Nobody has written there since. 2 spaces would')"
@@ -416,7 +416,7 @@ async def test_the_space_that_a_line_tells_of_is_brought_back(page, endpoint):
         ".querySelector('button').click() ?? true"
     )
     await page.until(shown("shed was restored"))
-    await page.until(shown("They are back."))
+    await page.until(shown("They are restored."))
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         assert await (await store.space("shed")).load() == "first"
 
@@ -440,7 +440,7 @@ async def test_no_step_of_a_fleet_is_ended_or_undone_in_one_cluster(page, tmp_pa
             await page.until(shown(f"lastgood rollback --update {update.id} --keep-new"))
             await press_button(page, "Cancel")
             done = await store.rollback(update=update.id, keep_new=True)
-            await page.until(shown("taken back later"))
+            await page.until(shown("rolled back later"))
             await press_button(page, "Undo …")
             await page.until(shown(f"lastgood rollback {done.undo}"))
             assert await page.value("document.querySelector('dialog button.danger').disabled")

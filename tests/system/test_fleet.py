@@ -173,7 +173,7 @@ async def test_a_guard_covers_all_clusters(fleet):
         assert await states(store) == {b"new!"}
         assert {one.label for one in await store.updates.list()} >= {"v2", "v3", "v4", "v5"}
         told = [(one.what, one.update, one.spaces) for one in await store.history() if "update v5" in one.what]
-        assert told == [("update v5 went back", opened.id, 30)]
+        assert told == [("update v5 was rolled back", opened.id, 30)]
 
 
 async def names(store: lastgood.Store, prefix: str) -> list[str]:

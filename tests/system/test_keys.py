@@ -136,7 +136,7 @@ def test_the_commands(running: LocalCluster, tmp_path: Path) -> None:
     _, *rows = run("rollback", "cli/", "--to", str(before), "--dry-run").splitlines()
     assert [row.split()[:2] for row in rows] == [["cli/a", "v2"], ["cli/b", "-"]]
     undo = run("rollback", "cli/", "--to", str(before), "--reason", "v2 is bad").partition("undo it: lastgood kv ")[2]
-    assert "nothing to take back" in run("rollback", "cli/", "--to", str(before))
+    assert "nothing to roll back" in run("rollback", "cli/", "--to", str(before))
     redo = run(*undo.split()).partition("undo it: lastgood kv ")[2]
     assert run("get", "cli/a") == "v2"
     run(*redo.split())

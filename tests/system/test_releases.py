@@ -78,7 +78,7 @@ async def fail(cluster: LocalCluster, url: str, victim: str, chance: random.Rand
         node = leader if victim == "leader" else chance.choice([one for one in cluster.ids if one != leader])
         cluster.kill(node)
     steps, said = await process.communicate()
-    assert process.returncode != 0 and (victim == "command" or b"went back" in said), (victim, steps, said)
+    assert process.returncode != 0 and (victim == "command" or b"rolled back" in said), (victim, steps, said)
     if node is not None:
         cluster.restart(node)
 
@@ -184,7 +184,7 @@ async def test_a_thousand_users_write_while_releases_fail_go_well_and_are_taken_
             """Its release, which says how much was undone."""
             while (row := next(one for one in await store.history() if one.service == "town")).state == "open":
                 await asyncio.sleep(0.05)
-            assert (row.what, row.state) == (f"town: release of {version.name} went back", "back")
+            assert (row.what, row.state) == (f"town: release of {version.name} was rolled back", "back")
             await eventually(lambda: not version.writing, "answers are on their way")
             assert version.writes <= row.undone <= version.writes + len(version.unsure)
 
@@ -331,7 +331,7 @@ async def test_one_way_back_ends_a_release_and_keeps_what_the_old_version_writes
                 await forbidden
         words = ["update", "confirm", "v2", "--endpoints", running.endpoints[0]]
         confirmed = await asyncio.to_thread(CliRunner().invoke, cli, words)  # it would stay, and nobody would watch it
-        assert confirmed.exit_code == 1 and "`lastgood route rollback bank` takes it back" in confirmed.output
+        assert confirmed.exit_code == 1 and "`lastgood route rollback bank` rolls it back" in confirmed.output
         await store.routes.start("bank", "v1", url="http://127.0.0.1:3")  # an instance may say where it is at any time
         assert (await store.routes.rollback("bank")).rules.default == "v1"
         old = await route.space("bank-1", "v1")
@@ -445,7 +445,7 @@ async def test_a_release_is_taken_back_long_after_it_ended_well(running: LocalCl
         with pytest.raises(lastgood.StaleEpoch):
             await new.save({"eggs": -3})
         assert await (await route.space("farm-new", "v1")).load() == {"eggs": 9}
-        with pytest.raises(lastgood.Conflict, match=r"nothing to take back.*rollback --prefix farm- "):
+        with pytest.raises(lastgood.Conflict, match=r"nothing to roll back.*rollback --prefix farm- "):
             await store.routes.take_back("farm")
 
 
@@ -461,16 +461,16 @@ async def test_a_bad_release_is_taken_back_after_good_ones(running: LocalCluster
         for version in ("bad", "v2", "v1"):
             assert (await store.routes.take_back("barn")).version == version
             assert await (await route.space("barn-1", version)).load() == version
-        with pytest.raises(lastgood.Conflict, match="nothing to take back"):
+        with pytest.raises(lastgood.Conflict, match="nothing to roll back"):
             await store.routes.take_back("barn")
         for version in ("v5", "v6", "v5"):
             await store.release("barn", version, weights=[100], every_s=0)
         assert (await store.routes.take_back("barn")).version == "v6"
-        with pytest.raises(lastgood.Conflict, match="nothing to take back"):
+        with pytest.raises(lastgood.Conflict, match="nothing to roll back"):
             await store.routes.take_back("barn")  # v6 came after what is no more known as it was
         await store.release("barn", "v7", weights=[100], every_s=0)
         await store.routes.rollback("barn")
-        with pytest.raises(lastgood.Conflict, match="nothing to take back"):
+        with pytest.raises(lastgood.Conflict, match="nothing to roll back"):
             await store.routes.take_back("barn")
 
 
@@ -616,7 +616,7 @@ async def test_whoever_interrupts_a_release_is_told_that_it_goes_back(running: L
         await until(store, "crane", 50)
         release.send_signal(signal.SIGINT)
         _, said = await release.communicate()
-        assert release.returncode == 1 and b"crane and its spaces go back to what they were before v2" in said
+        assert release.returncode == 1 and b"crane and its spaces roll back to before v2" in said
         assert (await store.updates.list(limit=1))[0].reason == "interrupted"
         assert (await store.routes.get("crane")).version == "v1"
 

@@ -117,7 +117,7 @@ def test_by_every_door(lastgood_cluster, lastgood_store, tmp_path) -> None:
     assert "3 of 6 spaces match; each has a good value" in seen and "door-0   gold: -1 → 17" in seen
     assert "changes of gold to undo, good or bad: 3\n  3 by " in seen and rooms[0].load()["gold"] == -1
     (tmp_path / "names").write_text("door-0\r\n\r\ndoor-4\r\n", encoding="utf-8-sig")
-    assert "gold taken back in 1 space," in ask("rollback", *only, "--names", str(tmp_path / "names")).output
+    assert "gold rolled back in 1 space," in ask("rollback", *only, "--names", str(tmp_path / "names")).output
     asked = json.dumps({"prefix": "door-", "where": "gold < 0", "only": "gold"}).encode()
     headers = {"Content-Type": "application/json", "Idempotency-Key": "door"}
     for endpoint in lastgood_cluster.endpoints:
@@ -129,7 +129,7 @@ def test_by_every_door(lastgood_cluster, lastgood_store, tmp_path) -> None:
     assert states == [{"gold": 17, "chat": ["hi"] if 1 <= number < 5 else []} for number in range(6)]
     with pytest.raises(lastgood.StaleEpoch):
         rooms[1].save({})
-    assert "gold taken back in 2 spaces" in ask("rollback", done["undo"]).output
+    assert "gold rolled back in 2 spaces" in ask("rollback", done["undo"]).output
     assert "6 spaces examined, none matches 'gold > 99'" in ask("rollback", *only[:3], "gold > 99").output
     assert "2 spaces examined, none differs from @" in ask("rollback", done["undo"], "--only", "gold").output
     assert [lastgood_store.space(name).load()["gold"] for name in names] == [17, -1, -1, 17, 17, 17]
@@ -172,7 +172,10 @@ def test_deleted_spaces_are_shown_with_the_way_back(lastgood_cluster, lastgood_s
     now()
     room.delete()
     told = ask("changed", "--prefix", "shut-", "--since", began.isoformat())
-    assert "1 of them deleted" in told and "shut-1 (deleted)   1   gold: 17 → -1" in told
+    assert (
+        "1 of them deleted" in told
+        and "\nSPACE             CHANGES  DIFFERS\nshut-1 (deleted)        1  gold: 17 → -1" in told
+    )
     assert "`lastgood space restore shut-1`" in ask("rollback", "shut-1", "lvc:1")
     between = now()
     lastgood_store.restore_space("shut-1")
@@ -202,7 +205,9 @@ def test_only_what_one_program_has_done(lastgood_cluster, lastgood_store) -> Non
     ]
     assert [(one.before, one.after) for one in found.authors[0].example.changes] == [(17, -1)]
     asked = ["changed", "--prefix", "who-", "--since", "1m ago", "--endpoints", lastgood_cluster.endpoints[0]]
-    assert "game 2.3.1   3   who-0   gold: 17 → -1" in CliRunner().invoke(cli, asked).output
+    told = CliRunner().invoke(cli, asked).output
+    assert "\nAUTHOR      CHANGES  FOR EXAMPLE  DIFFERS\n" in told
+    assert "\ngame 2.3.1        3  who-0        gold: 17 → -1" in told
     for by, wanted in (("game 2.3.1", 3), ("game 2", 0), ("nobody", 0), ("game", 5)):
         for how in ({"where": "gold < 0"}, {"to": began}, {"to": began, "only": "gold"}):
             assert lastgood_store.rollback_dry_run("who-", by=by, **how).changed == wanted, (by, how)

@@ -231,7 +231,7 @@ sys.exit(125 if gold is None else gold < 0)""")
         assert (found.good, found.bad, len(found.changes), len(sums)) == (6, 7, 2, len(set(sums)))
         assert user.json("bisect", space, *check) == msgspec.to_builtins(found)
         told = user.run("bisect", space, *check)
-        assert "gold: 5 → -6\n" in told and told.endswith(f"take it back: lastgood rollback {space} lvc:6\n")
+        assert "gold: 5 → -6\n" in told and told.endswith(f"roll back: lastgood rollback {space} lvc:6\n")
         assert "fails the check" in user.run("bisect", space, *check, "--good", "lvc:7", code=1)
         assert "passes the check" in user.run("bisect", space, "--check", "true", code=1)
         with lastgood.sqlite.connect(store, f"{space}-shop") as db:

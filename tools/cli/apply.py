@@ -65,7 +65,7 @@ class Change(NamedTuple):
 @click.option(
     "--watch", is_flag=True, help="Keep running: follow the files, revert changes by others, make the backups."
 )
-@click.option("--prune", is_flag=True, help="Delete all spaces that no file names. This can't be undone.")
+@click.option("--prune", is_flag=True, help="Delete all spaces that no file names. `space restore` brings them back.")
 @click.option("--prefix", default=None, help="With --prune: only spaces with this prefix.")
 @client_options
 def apply(client: Client, place: Path, dry_run: bool, watch: bool, prune: bool, prefix: str | None) -> None:

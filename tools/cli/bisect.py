@@ -72,7 +72,7 @@ def bisect(client: Client, space: str, words: list[str], good: str | None, bad: 
             client.out.say(f"what differs from now: lastgood sql {space}@lvc:{found.good} --diff")
         if found.bad - (found.good or 0) > 1:
             client.out.say(f"nothing between lvc:{found.good} and lvc:{found.bad} is kept that could be checked")
-        client.out.say(f"take it back: lastgood rollback {space} lvc:{found.good}")
+        client.out.say(f"roll back: lastgood rollback {space} lvc:{found.good}")
 
     client.out.document(found, human)
 

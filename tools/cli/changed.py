@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from lastgood.api.states import ChangedBy, ChangedSpace
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.refs import TIME
 from lastgood_server.tools.cli.state import change_text
@@ -23,15 +24,27 @@ def changed(client: Client, prefix: str, since: str, until: str | None, limit: i
         out = client.out
         deleted = f", {found.deleted:,} of them deleted" if found.deleted else ""
         out.say(f"{found.count:,} changes in {found.changed:,} of {found.seen:,} spaces{deleted}")
-        for author in found.authors if any(one.program or one.by for one in found.authors) else []:
-            who = " ".join(filter(None, [author.program, author.by and f"({author.by})"])) or "(not known)"
-            differ = ", ".join(map(change_text, author.example.changes)) + (" …" if author.example.more else "")
-            out.say(f"{who}   {author.count:,}   {author.example.space}   {differ}".rstrip())
-        for one in found.spaces[:limit]:
-            differ = ", ".join(map(change_text, one.changes)) + (" …" if one.more else "")
-            fate = " (deleted)" if one.deleted else " (restored)" if one.restored else ""
-            out.say(f"{one.space}{fate}   {one.count:,}   {differ}".rstrip())
+        if any(one.program or one.by for one in found.authors):
+            out.say("")
+            rows = [(_who(one), one.count, one.example.space, _differences(one.example)) for one in found.authors]
+            out.table(["author", "changes", "for example", "differs"], rows)
+        if found.spaces:
+            out.say("")
+            rows = [(_name(one), one.count, _differences(one)) for one in found.spaces[:limit]]
+            out.table(["space", "changes", "differs"], rows)
         if found.changed > limit:
             out.say(f"… ({limit} of {found.changed:,}; --limit shows more)")
 
     client.out.document(found, human)
+
+
+def _who(author: ChangedBy) -> str:
+    return " ".join(filter(None, [author.program, author.by and f"({author.by})"])) or "(not known)"
+
+
+def _name(one: ChangedSpace) -> str:
+    return one.space + (" (deleted)" if one.deleted else " (restored)" if one.restored else "")
+
+
+def _differences(one: ChangedSpace) -> str:
+    return ", ".join(map(change_text, one.changes)) + (" …" if one.more else "")

@@ -135,7 +135,7 @@ def rollback(
     *,
     dry_run: bool,
 ) -> None:
-    """Bring all keys that begin with PREFIX back to what they were at a time: 14:05, 'yesterday 18:00', '5m ago'."""
+    """Roll all keys that begin with PREFIX back to a time: 14:05, 'yesterday 18:00', '5m ago'."""
     then = time or index or undo
     if then is None or [time, index, undo].count(None) != 2:
         raise click.UsageError("name a TIME, or an index with --to or --undo")
@@ -151,7 +151,7 @@ def rollback(
     def human() -> None:
         out = client.out
         if not done.keys:
-            out.say(f"nothing to take back: no key below {prefix!r} differs from then")
+            out.say(f"nothing to roll back: no key below {prefix!r} differs from then")
         elif dry_run:
             rows = [(one.key, _shown(one.value), _shown(one.then)) for one in done.changes or []]
             out.table(["key", "is", "was"], rows)

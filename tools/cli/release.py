@@ -83,7 +83,7 @@ def release(
     """Release a version of a service step by step, with its spaces.
 
     The check is repeated all the time. If it fails, or this command ends for whatever reason, route and spaces are
-    rolled back within about a second. `lastgood route` pauses the release and takes it back from elsewhere.
+    rolled back within about a second. `lastgood route` pauses the release and rolls it back from elsewhere.
     """
 
     def tell(step: lastgood.ReleaseStep) -> None:
@@ -97,9 +97,9 @@ def release(
         return await store.release(service, version, check=looks, tell=tell, **options), await store.routes.get(service)
 
     try:
-        done, found = client.run(work, doing=f"releasing {version}; Ctrl-C takes it back")
+        done, found = client.run(work, doing=f"releasing {version}; Ctrl-C rolls it back")
     except KeyboardInterrupt:
-        raise Failure(f"interrupted: {service} and its spaces go back to what they were before {version}") from None
+        raise Failure(f"interrupted: {service} and its spaces roll back to before {version}") from None
     others = () if found.rules is None else [one for one in found.rules.cohorts if one.target != version]
     but = ", ".join(f"cohort {one.name}, which meets {one.target}" for one in others)
     client.out.line(done, f"everybody{f' but {but},' * bool(but)} meets {version}: update {done.id} is {done.state}")

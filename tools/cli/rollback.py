@@ -46,8 +46,10 @@ _choice = partial(click.option, multiple=True, callback=_once)
 @click.argument("space", metavar="[SPACE]", type=SPACE_OR_MOMENT, required=False)
 @click.argument("target", metavar="[MOMENT]", type=MOMENT, required=False)
 @click.option("--prefix", default=None, help="All spaces whose name starts so, instead of one: all or none.")
-@click.option("--lvc", type=NATURAL, default=None, help="Go back to the state right after this LVC, not to a snapshot.")
-@click.option("--update", default=None, metavar="LABEL|ID", help="Go back to before this update, confirmed or not.")
+@click.option(
+    "--lvc", type=NATURAL, default=None, help="Roll back to right after this version (LVC), not to a snapshot."
+)
+@click.option("--update", default=None, metavar="LABEL|ID", help="Roll back to before this update, confirmed or not.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--if-lvc", type=NATURAL, default=None, help="Refuse unless the space is at this version (LVC).")
 @click.option("--keep-new", is_flag=True, help="Of many: don't delete the spaces that were made since.")
@@ -87,7 +89,7 @@ def rollback(
     tells how far back they go. The state before the rollback is kept as a snapshot, so you can undo it.
 
     CONDITION compares fields of the state: 'gold < 0', 'players/*/gold < 0 and round > 5'; of SQLite databases it is a
-    query that returns rows where something is bad. Without a MOMENT each space goes back to its own newest state that
+    query that returns rows where something is bad. Without a MOMENT each space rolls back to its own newest state that
     is not so. With --only all other fields keep what has been changed since; good changes of that field go too.
     """
     chosen: dict[str, Any] = {
@@ -104,15 +106,15 @@ def rollback(
                 "--where, --only, --by and --names go with one moment, and none of --lvc and --keep-new"
             )
         if (space is None) == (update is None) and (space is not None or where is None):
-            raise click.UsageError("name a moment to go back to, or with --where what is bad")
+            raise click.UsageError("name a moment to roll back to, or with --where what is bad")
         how = {"to": space, "update": update, "or_before": or_before, **chosen}
         selective(client, prefix, reason, dry_run=dry_run, **how)
         return
     if prefix is not None or space is None or not is_space_name(space):
         if target is not None or lvc is not None or if_lvc is not None or (space is None) == (update is None):
-            raise click.UsageError("many spaces go back to a @LABEL, to a time or with --update LABEL|ID")
+            raise click.UsageError("many spaces roll back to a @LABEL, to a time or with --update LABEL|ID")
         if prefix is None and space is not None and not space.startswith("@"):
-            raise click.UsageError(f"name the space that goes back to {space!r}, or --prefix for many")
+            raise click.UsageError(f"name the space to roll back to {space!r}, or --prefix for many")
         how = {"to": space, "update": update, "keep_new": keep_new, "or_before": or_before}
         _many(client, prefix, reason, dry_run=dry_run, **how)
         return
@@ -191,7 +193,7 @@ async def _check_label(store: lastgood.Store, to: str | None) -> None:
     prefixes = (await past_guards(store, lambda: store.rollback_dry_run(to=to))).prefixes or []
     if len(prefixes) > 1:
         choices = " or ".join(f"--prefix {shell_word(prefix)}" for prefix in prefixes[:SHOWN])
-        raise lastgood.Conflict(f"snapshots {to} were taken of several prefixes: say which goes back, {choices}")
+        raise lastgood.Conflict(f"snapshots {to} were taken of several prefixes: say which to roll back, {choices}")
 
 
 async def _tell_of_others(store: lastgood.Store, label: str) -> None:
@@ -237,7 +239,7 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
             return
         names = ["went back", "changes undone", "deleted, made since", "restored, deleted since"]
         if dry_run:
-            names = ["would go back", "changes to undo", "to delete, made since", "to restore, deleted since"]
+            names = ["to roll back", "changes to undo", "to delete, made since", "to restore, deleted since"]
         then = None if done.to is None else time_told(time_of(done.to, datetime.now().astimezone()))
         back_to = [] if then is None else [("back to", then)]
         counts = done.changed, done.writes, done.made, done.restored
@@ -262,7 +264,7 @@ def _why_nothing(done: lastgood.SpacesRolledBack, where: str | None, by: str | N
         return "no space that matches has a good state"
     none = f"none matches {where!r}" if where else f"none differs from {done.to}"
     if by:
-        none = f"none has a change by {by!r} to take back"
+        none = f"none has a change by {by!r} to roll back"
     return f"{done.seen or 0:,} space{'' if done.seen == 1 else 's'} examined, {none}"
 
 
@@ -298,11 +300,11 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
         if len(spaces) > SHOWN:
             out.say(f"… ({SHOWN} of {done.changed:,}; --json has all)")
     elif not done.changed:
-        out.say(f"nothing was taken back: {_why_nothing(done, how['where'], how['by'])}")
+        out.say(f"nothing was rolled back: {_why_nothing(done, how['where'], how['by'])}")
     elif only:
-        out.say(f"{only} taken back in {count}, no other field was touched")
+        out.say(f"{only} rolled back in {count}, no other field was touched")
     else:
-        out.say(f"{count} went back, no other was touched")
+        out.say(f"{count} rolled back, no other was touched")
     if done.writes:
         what = f"changes{f' of {only}' if only else ''} {'to undo' if done.dry_run else 'undone'}, good or bad"
         out.say(f"{what}: {'at most ' if done.at_most else ''}{done.writes:,}")

@@ -74,20 +74,20 @@ def promote(client: Client, service: str) -> None:
 @click.option(
     "--spaces", is_flag=True, help="After a release: also undo what was written to its spaces since it began."
 )
-@click.option("--reason", default="taken back", help="With --spaces: kept with the events.")
+@click.option("--reason", default="rolled back", help="With --spaces: kept with the events.")
 @client_options
 def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
-    """Go back to the rules of the version before, also after it was promoted.
+    """Roll back to the rules of the version before, also after it was promoted.
 
-    A release that is under way ends, and its spaces go back with the route. With --spaces that also works long after
-    the release: each space is rolled back to before it. The replaced state is kept as a snapshot.
+    A release that is under way ends, and its spaces roll back with the route. With --spaces that also works long
+    after the release: each space is rolled back to before it. The replaced state is kept as a snapshot.
     """
     if not spaces:
         _change(client, lambda store: store.routes.rollback(service))
         return
-    done = client.run(lambda store: store.routes.take_back(service, reason), doing=f"taking {service} back")
+    done = client.run(lambda store: store.routes.take_back(service, reason), doing=f"rolling {service} back")
     writes = "" if done.writes is None else f", by {done.writes:,} change{'s' * (done.writes != 1)} in all"
-    said = f"everybody meets {done.version}: {done.spaces:,} space{'s' * (done.spaces != 1)} went back{writes}"
+    said = f"everybody meets {done.version}: {done.spaces:,} space{'s' * (done.spaces != 1)} rolled back{writes}"
     if done.undo is not None:
         said += f"; what was there: lastgood rollback {done.undo}"
     client.out.line(done, said)

@@ -113,7 +113,7 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
     default="name",
     help="The largest, or the busiest, first.  [default: name]",
 )
-@click.option("--deleted", is_flag=True, help="Those that were deleted and can come back, newest first.")
+@click.option("--deleted", is_flag=True, help="Those that were deleted and can be restored, newest first.")
 @client_options
 def list_(client: Client, prefix: str | None, sort: str, deleted: bool) -> None:
     """List spaces.

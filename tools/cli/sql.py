@@ -133,7 +133,7 @@ def _stopped(error: Stopped, script: bool, local: bool) -> Failure:
     """Converts a failed statement into a `Failure`. For a `script` it names the line, and the last committed one."""
     told = _failure(error.__cause__ or error, local)
     went_back = error.__cause__ is not None and isinstance(error.__cause__.__cause__, lastgood.StaleEpoch)
-    text = "the database went back while this ran" if went_back else told.message
+    text = "the database was rolled back while this ran" if went_back else told.message
     if script:
         text = f"line {error.line}: {text}"
     if went_back:

@@ -167,7 +167,7 @@ async def _confirm(store: lastgood.Store, number: int) -> lastgood.Update:
     if found.state == "open" and (service := _released(found)) is not None:
         raise lastgood.Conflict(
             f"update {number} is a release, which confirms it after its last step: `lastgood route resume {service}` "
-            f"lets it go on if it waits, `lastgood route rollback {service}` takes it back"
+            f"lets it go on if it waits, `lastgood route rollback {service}` rolls it back"
         )
     return await store.updates.confirm(number)
 
@@ -223,7 +223,7 @@ async def tell_on_trial(
             over = any(space in spaces or (prefix is not None and space.startswith(prefix)) for space in named)
         if over and one.state == "open":
             before = f"{spaces[0] if spaces else 'SPACE'}@update:{one.label}"
-            tell(f"update {one.label!r} is open: if it goes back, this still holds what it wrote; {before} does not")
+            tell(f"update {one.label!r} is open: if it rolls back, this still holds what it wrote; {before} does not")
 
 
 def _last(newest: list[lastgood.Update]) -> str:
@@ -232,15 +232,15 @@ def _last(newest: list[lastgood.Update]) -> str:
 
 
 def _fate(one: lastgood.Update) -> str:
-    """Says how an update ended, and how to go back: a user who confirms too late must know whether it was rolled
+    """Says how an update ended, and how to roll back: a user who confirms too late must know whether it was rolled
     back."""
     if one.state == "confirmed":
         service = _released(one)
         back = f"rollback --update {one.id}" if service is None else f"route rollback {service} --spaces"
-        return f"was confirmed at {moment(one.ended)}: `lastgood {back}` takes it back"
+        return f"was confirmed at {moment(one.ended)}: `lastgood {back}` rolls it back"
     undo = _undo(one)
     again = f": `{undo[0]}` brings back what it wrote" if len(undo) == 1 else ""
-    return f"is {one.state}, its spaces went back at {moment(one.ended)}{again}"
+    return f"is {one.state}, its spaces rolled back at {moment(one.ended)}{again}"
 
 
 def _undo(one: lastgood.Update) -> list[str]:

@@ -71,7 +71,7 @@ async def parse(host: NodeParts, args: requests.PostRollbacks) -> Ask:
     if len(named) > 1:
         raise ProblemError("bad_request", "at most one of to, update and at may be given")
     if not named and ask.where is None:
-        raise ProblemError("bad_request", "name a moment to go back to, or with where what is bad")
+        raise ProblemError("bad_request", "name a moment to roll back to, or with where what is bad")
     if named:
         ask = ask._replace(moment=_settled(host, ask, await with_time(host, named[0])))
     if ask.only is None and (only := part_undone(host.machine.registry, ask.to)) is not None:
@@ -92,11 +92,11 @@ def _settled(host: NodeParts, ask: Ask, text: str) -> Moment:
     if moment.at_ms is None:
         is_of_one = label is None or label.isdigit()
         if moment == Moment() or (is_of_one and len(ask.names or ()) != 1):
-            detail = f"many spaces go back to a time, @label or update:LABEL, not to {text!r}"
+            detail = f"many spaces roll back to a time, @label or update:LABEL, not to {text!r}"
             raise ProblemError("bad_request", detail)
         return moment
     if prefix is None and ask.names is None:
-        raise ProblemError("bad_request", "a rollback to a time needs a prefix: whose names begin with it go back")
+        raise ProblemError("bad_request", "a rollback to a time needs a prefix of the names of its spaces")
     if label is not None and registry.knows_label(label, prefix, ask.names):
         return Moment(snapshot=label)
     return Moment(at_ms=conditions.check_past(moment.at_ms, host.feed.wall_ms()))

@@ -104,7 +104,7 @@ class OneSpace:
         at = f"lvc:{args.lvc}" if isinstance(named, UnsetType) else await with_time(self._host, named)
         space, moment = registry.by_name.get(args.space), conditions.moment_of(at)
         if moment == conditions.Moment():
-            raise ProblemError("bad_request", "a space can't go back to what it is now")
+            raise ProblemError("bad_request", "a space can't roll back to what it is now")
         # The name belonged to another space then, whose state the present one gets.
         if self._reads.key_at(args.space, moment) != args.space:
             return await self._reads.pin(args.space, at, "linearizable")

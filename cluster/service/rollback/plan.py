@@ -109,7 +109,7 @@ class Plan:
     async def _look(self, names: Sequence[str]) -> None:
         await each([names[at : at + LOOKED_AT] for at in range(0, len(names), LOOKED_AT)], self._look_at_some)
         if len(self.rows) > SPACES_MAX:
-            raise ProblemError("too_large", f"{len(self.rows)} spaces would go back, at most {SPACES_MAX} at once")
+            raise ProblemError("too_large", f"{len(self.rows)} spaces would roll back, at most {SPACES_MAX} at once")
         nbytes = sum(len(row.replacement.content) for row in self.rows.values())
         if nbytes > STATE_BYTES_MAX:
             detail = f"{nbytes} bytes would change, packed, at most {STATE_BYTES_MAX} at once: take fewer spaces"

@@ -172,7 +172,7 @@ class Member(Struct, frozen=True):
     """A member of the cluster.
 
     role: A `learner` copies the log and becomes a `voter` by itself once it has caught up.
-    incarnation: Number of its data folder, null until that is known.
+    incarnation: Number of its data directory, null until that is known.
 
     >>> me = [node for node in (await store.cluster()).nodes if node.id == "n1"][0]
     >>> (await store.add_member("n1", raft=me.raft, bulk=me.bulk, http=me.http)).role
@@ -191,7 +191,7 @@ class Member(Struct, frozen=True):
 
 @operation("GET", "/v1/cluster/members/{id}", Role.READ, Member, "not_found")
 class GetMember(Question, kw_only=True):
-    """Returns one member: whether it votes yet, and whether its data folder is known.
+    """Returns one member: whether it votes yet, and whether its data directory is known.
 
     id: Id of the member.
     """

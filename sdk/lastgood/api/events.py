@@ -302,14 +302,14 @@ class Happening(Struct, frozen=True):
     update: Id of the update that it was, null if it was none.
     service: Name of the service whose route it moved, null if it moved none.
     undo: For a rollback of many spaces, the label that undoes it; null if it has been undone.
-    only: The part of the spaces that went back. Absent if all of them did.
+    only: The part of the spaces that rolled back. Absent if all of them did.
     program: Name of the program that asked for it, null if none did or it is not known any more.
     address: Address of that program.
 
     >>> before = await room.snapshot("good")
     >>> done = await room.rollback(before, reason="the scores were wrong")
     >>> newest = (await store.history())[0]
-    >>> newest.what == f"{room.name} went back", newest.state, newest.reason
+    >>> newest.what == f"{room.name} was rolled back", newest.state, newest.reason
     (True, 'back', 'the scores were wrong')
     """
 
@@ -336,7 +336,10 @@ NAMED: Final = 5  # spaces that a Happening names
 
 
 def rollback_text(facts: dict[str, Any], named: list[TouchedSpace]) -> str:
-    """Returns `what` of a Happening for the facts of an event `spaces.rolled_back`."""
+    """Returns `what` of a Happening for the facts of an event `spaces.rolled_back`.
+
+    The wording is fixed: released SDKs find the parts of a fleet's rollback by this text (`fleet/history.py`).
+    """
     what = f"{facts['changed']:,} space{'' if facts['changed'] == 1 else 's'}" + (
         f" below {facts['prefix']!r}" if facts["prefix"] else ""
     )

@@ -220,7 +220,7 @@ class PostKeysRollback(Accountable, kw_only=True):
     index: The `index` of an answer or of a change; the state right after it comes back. Give either this or `at`.
     at: A time (RFC 3339), or how long ago: `10m ago`.
     dry_run: Only tell what would change.
-    undo: Take back only the keys that the change at `index` changed, to what they were before it.
+    undo: Roll back only the keys that the change at `index` changed, to what they were before it.
     """
 
     prefix: Prefix

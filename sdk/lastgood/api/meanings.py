@@ -62,7 +62,7 @@ ANY: Final = {
     "tx_id": "Name of the transaction: yours, or one that the cluster gave it.",
     "uid": "Number of the space. A later space of the same name has another one.",
     "owner": "Number of the space's owner, if it has one: see `POST …/owner`.",
-    "undo_bytes": "Bytes of before-images to keep, so that the space can go back to any version in them.",
+    "undo_bytes": "Bytes of before-images to keep, so that the space can roll back to any version in them.",
     "wire_bytes": "Bytes that crossed the network, after compression.",
 }
 

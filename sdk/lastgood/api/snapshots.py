@@ -49,7 +49,7 @@ class Snapshot(Struct, frozen=True):
     space: Name of the space that it was taken of.
     label: Name that it was given, null if none.
     reason: Why it was taken: on request, by a rule of the policy, before a rollback or update, or for a `moment` that
-        many spaces go back to.
+        many spaces roll back to.
     base: Id of the snapshot that it is a difference to, null for a full one.
     root: Checksum over all of its pages, null while it is computed.
     pages: Pages that hold something.
@@ -242,7 +242,7 @@ class DiffSnapshots(SpaceQuestion, kw_only=True):
     b: SnapshotOrLive
 
 
-# ---------------------------------------------------------------- going back
+# ---------------------------------------------------------------- rollbacks
 
 
 class Writer(Struct, frozen=True):
@@ -261,12 +261,12 @@ class Writer(Struct, frozen=True):
 class RolledBack(Struct, frozen=True):
     """A rollback that happened.
 
-    snapshot: Id of the snapshot that it went back to, null if a version was named.
+    snapshot: Id of the snapshot that it rolled back to, null if a version was named.
     pages_reverted: Number of pages that it changed.
     verified: Whether the content was compared with its checksums.
     took_ms: Milliseconds that it took, null in the answer to a repeated request.
     writers: Connected clients that have written to the space lately, newest first. Absent if there are none.
-    undone: How many changes it took back, without earlier rollbacks. Absent below feature level 4.
+    undone: How many changes it rolled back, without earlier rollbacks. Absent below feature level 4.
 
     >>> before = await room.snapshot("good")
     >>> written = await room.write(0, b"bad")
@@ -326,7 +326,7 @@ class PostRollback(Accountable, kw_only=True):
     """Brings a space back to a snapshot, to a version, or to before an update.
 
     to: The moment: a snapshot's id or `@label`, or any other as in `at`. Give either this, `lvc`, `update` or `at`.
-    lvc: The version to go back to. `undo_from_lvc` of the space is the oldest.
+    lvc: The version to roll back to. `undo_from_lvc` of the space is the oldest.
     update: Label or id of an update over the space, however it ended; of several with that label the newest.
     dry_run: Only tell what would change.
     at: The moment: a time (RFC 3339), or any of the others as `17`, `@good`, `lvc:1042` and `update:v2`.
@@ -344,9 +344,9 @@ class PostRollback(Accountable, kw_only=True):
 
 
 class SpaceMended(Struct, frozen=True):
-    """One space of a rollback that takes back only what is bad.
+    """One space of a rollback of only what is bad.
 
-    lvc: Version that it, or a part of it, went back to.
+    lvc: Version that it, or a part of it, rolled back to.
     at: End of the time in which the space had that version (RFC 3339).
     changes: Some of the fields that differ, as they were before and after the rollback.
     more: Whether there are more of these.
@@ -388,18 +388,18 @@ class SpacesRolledBack(Struct, frozen=True):
     dry_run: True for a dry run: nothing has changed.
     took_ms: Milliseconds that it took, null where nothing has happened.
     writers: Connected clients that have written to these spaces lately, newest first. Absent if there are none.
-    to: What they went back to: a label, an update, or a time (RFC 3339).
+    to: What they rolled back to: a label, an update, or a time (RFC 3339).
     earlier: Number of spaces of which only a state from before that time was kept. Only with `or_before`.
     deleted: Names of the first of these spaces that were deleted. Absent if none was.
     seen: Number of spaces that were looked at. Only for a selective rollback, like `spaces` and `without`.
-    spaces: The first 10,000 of those that went back.
+    spaces: The first 10,000 of those that rolled back.
     without: Selected spaces that stay unchanged, with the reason or the members that have no good value. After 10,000
         the last item counts the others.
     authors: Who made the changes that `writes` counts, the one with most first. Absent if there are none.
     at_most: True if `writes` may be too high, because not each change could be looked at. Absent otherwise.
-    only: The part of the states that went back, also if an undo has not named it. Absent for whole states.
-    prefixes: Of a dry run to a `@label` without a prefix: all that have this label, newest first. The first goes back.
-    missing: From the SDK in a fleet: the clusters whose spaces have not gone back, with the reason. Absent if all have.
+    only: The part of the states that rolled back, also if an undo has not named it. Absent for whole states.
+    prefixes: Of a dry run to a `@label` without a prefix: all that have this label, newest first. The first rolls back.
+    missing: From the SDK in a fleet: the clusters that have not rolled back, with the reason. Absent if all have.
 
     >>> cut = await store.snapshot_many(prefix=room.name, label="good")
     >>> written = await room.write(0, b"bad")
@@ -449,7 +449,7 @@ class PostRollbacks(Accountable, kw_only=True):
     to: `@label` of snapshots that were taken of all of them, or any other moment as in `at`. Give either this, `update`
         or `at`.
     update: Label or id of an update over them, however it ended; of several with that label the newest. If the spaces
-        below `prefix` had updates of their own with that label, each goes back to its newest one.
+        below `prefix` had updates of their own with that label, each rolls back to its newest one.
     dry_run: Only tell what would change.
     keep_new: Leave spaces that were made since as they are, instead of deleting them.
     fence: Give new epochs to all spaces whose names begin with this, so that writes with an old one are refused.
@@ -459,11 +459,11 @@ class PostRollbacks(Accountable, kw_only=True):
     or_before: If a space's state at that time is no longer kept, use its latest earlier state. Without this option the
         whole rollback is refused.
     where: Roll back only spaces that match: a condition on their states, such as `players/*/gold < 0`, or a query that
-        returns rows of a SQLite database. Without a moment, each goes back to its own newest state that does not match.
+        returns rows of a SQLite database. Without a moment, each gets its own newest state that does not match.
         With this, `only`, `changed_by` or `names` no space is deleted or restored.
-    only: Take back only this part of the states, `players/*/gold`, or one table of a SQLite database.
-    changed_by: Take back only spaces that this program or token has changed since.
-    names: Take back only these spaces.
+    only: Roll back only this part of the states, `players/*/gold`, or one table of a SQLite database.
+    changed_by: Roll back only spaces that this program or token has changed since.
+    names: Roll back only these spaces.
     """
 
     prefix: Prefix | None = None

@@ -86,7 +86,7 @@ class SpaceInfo(Struct, frozen=True):
     dirty_ratio: `baseline_dirty_pages` as a share of `pages`.
     baseline: Id of the last full or hybrid snapshot, null if there is none.
     last_snapshot: Id of the newest snapshot, null if there is none.
-    undo_from_lvc: Oldest version that the space can go back to without a snapshot.
+    undo_from_lvc: Oldest version that the space can roll back to without a snapshot.
     owner: Number of the owner, the only client that may write; null if there is none.
 
     >>> written = await room.write(0, b"ten bytes.")
@@ -170,7 +170,7 @@ class ListedSpace(Struct, frozen=True):
     name: Name of the space.
     state: `updating` while an update waits for its confirmation, `rolling_back` during a rollback.
     size: Length of its content in bytes.
-    undo_from_lvc: Oldest version that the space can go back to without a snapshot.
+    undo_from_lvc: Oldest version that the space can roll back to without a snapshot.
     last_snapshot: Id of the newest snapshot, null if there is none.
     changed: When it was changed last (RFC 3339), null if it never was or that is not kept.
 
@@ -225,7 +225,7 @@ class BrowseSpaces(Question, kw_only=True):
 
 
 class DeletedSpace(Struct, frozen=True):
-    """A space that was deleted and can come back.
+    """A space that was deleted and can be restored.
 
     name: Name that the space had.
     size: Length of its content in bytes.
@@ -255,7 +255,7 @@ class DeletedSpace(Struct, frozen=True):
 
 @operation("GET", "/v1/deleted", Role.READ, list[DeletedSpace])
 class ListDeletedSpaces(Question, kw_only=True):
-    """Lists the spaces that were deleted and can come back, newest first.
+    """Lists the spaces that were deleted and can be restored, newest first.
 
     prefix: Return only spaces whose names begin with this.
     from: Place of the first one.
@@ -556,7 +556,7 @@ class GetMoment(SpaceQuestion, kw_only=True):
 
 
 class Reach(Struct, frozen=True):
-    """The oldest time that a space can go back to, at each resolution (RFC 3339); null where nothing is kept.
+    """The oldest time that a space can roll back to, at each resolution (RFC 3339); null where nothing is kept.
 
     change: As it was after each change.
     second: As it was at each second.
@@ -620,7 +620,7 @@ class WalRecord(Struct, frozen=True):
     before_crc: Checksum of the bytes before.
     after_crc: Checksum of the bytes after.
     at: When it happened (RFC 3339).
-    snapshot: Id of the snapshot that a rollback went back to, null if a version was named.
+    snapshot: Id of the snapshot that a rollback restored, null if a version was named.
     by: Name of the token that it was made with, null if there was none or it is not known any more.
     program: Name of the program that made it, null if it is not known any more.
     address: Address of that program, null if it is not known any more.
@@ -671,7 +671,7 @@ class Version(Struct, frozen=True):
     bytes: Number of bytes that were written.
     at: When it happened (RFC 3339).
     to_lvc: Version whose content a rollback brought back, else null.
-    snapshot: Id of the snapshot that a rollback went back to, else null.
+    snapshot: Id of the snapshot that a rollback restored, else null.
     by: Name of the token that it was made with, null if there was none or it is not known any more.
     program: Name of the program that made it, null if it is not known any more.
     address: Address of that program, null if it is not known any more.

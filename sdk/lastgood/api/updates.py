@@ -46,10 +46,10 @@ class UpdateHolder(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class UpdatePart(Struct, frozen=True):
-    """One space of an update: the snapshot that was taken of it, and how it went back if it did.
+    """One space of an update: the snapshot that was taken of it, and how it rolled back if it did.
 
     snapshot: Id of the snapshot that was taken before the update.
-    rollback: How the space went back, null if it did not.
+    rollback: How the space rolled back, null if it did not.
 
     >>> update = await store.updates.open([room.name], label="v2", deadline_s=60)
     >>> update.spaces[0].space == room.name
@@ -65,24 +65,24 @@ class UpdatePart(Struct, frozen=True):
 
 
 class Update(Struct, frozen=True):
-    """An update that must be confirmed, or the cluster takes it back.
+    """An update that must be confirmed, or the cluster rolls it back.
 
     label: Name of the update.
     state: `expired`: the deadline passed without a confirmation, so the cluster rolled back.
     opened: When it was opened (RFC 3339).
-    deadline: When the cluster takes it back unless it is confirmed (RFC 3339).
+    deadline: When the cluster rolls it back unless it is confirmed (RFC 3339).
     spaces: What happened to each of its spaces.
     space: Name of its only space, null when there are several.
     snapshot: Id of the snapshot before the update; null when there are several spaces.
-    rollback: How its only space went back, null if it did not or there are several.
-    ended: When it was confirmed or taken back (RFC 3339), null while it is open.
-    keys: Keys that begin with this go back with the spaces; null if none do.
+    rollback: How its only space rolled back, null if it did not or there are several.
+    ended: When it was confirmed or rolled back (RFC 3339), null while it is open.
+    keys: Keys that begin with this roll back with the spaces; null if none do.
     prefix: All spaces whose names begin with this belong to it. Absent where they were named.
     count: Number of its spaces, if there are more than 1,024. Then `spaces` is empty.
     touched: How many of its spaces have been changed since it was opened. Absent where they were named.
     made: How many spaces below `prefix` were made since. Unless it is confirmed, they are deleted at its end.
-    epoch: Epoch that its spaces have since they went back, where `spaces` is empty.
-    reason: Why it was taken back. While it is open, `waits for a decision` after an extension by the longest deadline.
+    epoch: Epoch that its spaces have since they rolled back, where `spaces` is empty.
+    reason: Why it was rolled back. While it is open, `waits for a decision` after an extension by the longest deadline.
     writers: For an aborted update, the connected clients that have written to its spaces lately. Absent if there are
         none.
 
@@ -132,7 +132,7 @@ class OpenUpdates(Accountable, kw_only=True):
     """Opens one update of several spaces, which are all confirmed or all rolled back.
 
     label: Name of the update and of the snapshots that are taken first.
-    keys: Take back the keys that begin with this, too. Then it may begin without spaces.
+    keys: Roll back the keys that begin with this, too. Then it may begin without spaces.
     """
 
     spaces: Annotated[list[SpaceName], Meta(min_length=1, max_length=1_024)] | None = None

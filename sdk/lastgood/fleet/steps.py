@@ -518,9 +518,9 @@ class Steps:
                 looked[name] = one  # for the others, which another client may have asked, the dry run's numbers stay
                 missing.pop(name, None)
             elif isinstance(one, LastgoodError) and _is_late(one):
-                missing[name] = self._fleet.down[name] = f"it goes back as soon as it can ({one})"
+                missing[name] = self._fleet.down[name] = f"it rolls back as soon as it can ({one})"
             elif isinstance(one, Refused):
-                raise _named(name, one, f". The others went back; `lastgood rollback {_undo(held.step)}` undoes it")
+                raise _named(name, one, f". The others rolled back; `lastgood rollback {_undo(held.step)}` undoes it")
             elif isinstance(one, BaseException):
                 raise one
             elif one is not None and one.is_told:
@@ -581,7 +581,7 @@ class Steps:
             would = await self._first.stream.ask(replace(args, dry_run=True, idempotency_key=None))
             if would.keys > len(would.changes):
                 raise TooLarge(
-                    f"in a fleet at most {len(would.changes):,} keys go back with routes: name a longer prefix"
+                    f"in a fleet at most {len(would.changes):,} keys roll back with routes: name a longer prefix"
                 )
             moved = moved_spaces((await self._first.kv.list(ROUTES)).entries, would.changes)
             if not moved:
@@ -712,7 +712,7 @@ class Steps:
             )
         if why := "; ".join(f"cluster {name}: {one}" for name, one in found.items() if isinstance(one, BaseException)):
             await self.end(requests.AbortUpdate(id=args.id, reason=why[:1_000]))
-            raise Conflict(f"update {args.id} went back: {why}")
+            raise Conflict(f"update {args.id} was rolled back: {why}")
         if None in found.values():  # another client was faster
             return await self.get(found[self._first.name])
         return joined(found[self._first.name], found.values())
@@ -831,7 +831,7 @@ class Steps:
             raise
         told = await self.tell(record, ended)
         if refusal is not None:
-            raise Conflict(f"update {args.id} went back: {refusal}")
+            raise Conflict(f"update {args.id} was rolled back: {refusal}")
         return joined(ended, told.values())
 
     async def _vote(self, record: OpenUpdate) -> str | None:

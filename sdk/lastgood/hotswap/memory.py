@@ -78,7 +78,7 @@ class MemorySync(StateSync):
         await self._ask(self._link.flush)
         now = await self._ask(self.room.info)
         if now.epoch != self._position.epoch:
-            raise StaleEpoch("it went back")
+            raise StaleEpoch("it was rolled back")
         if now.lvc != self._position.lvc:
             await self._ask(self._link.check)  # it may be a commit by the program itself
 

@@ -205,7 +205,7 @@ class StateSync:
         if self._good is not None and bytes(memento.payload) == bytes(self._good[1].payload):
             now, memory = await self._ask(self.room.info), self._state.memory
             if now.epoch != memory.epoch:
-                raise StaleEpoch("it went back")
+                raise StaleEpoch("it was rolled back")
             if now.lvc == memory.lvc:
                 return
         await self._put(memento)
@@ -314,7 +314,7 @@ class StateSync:
             if host._swapping is not None and host._swapping.switching:
                 raise SwapInProgress(f"a swap is {host.phase}: its end decides")
             if told is None:
-                raise HotswapError("there is no version to go back to: none was swapped in since this host began")
+                raise HotswapError("there is no version to roll back to: none was swapped in since this host began")
             before = self._before[-1]
             await self._ask(lambda: self.room.rollback(before.snapshot, reason=str(told)))
             memento = await self._get()

@@ -106,7 +106,7 @@ class Routes:
             await self._store.updates.abort(release, "the route was rolled back")
         return await self.get(service)
 
-    async def take_back(self, service: str, reason: str = "taken back") -> TakenBack:
+    async def take_back(self, service: str, reason: str = "rolled back") -> TakenBack:
         """Takes back the newest release, under way or ended long ago: route and spaces become what they were before it.
 
         Both happen in one step. Spaces that were made since stay. The state before this call is kept as snapshots.

@@ -201,7 +201,7 @@ async def take_back(store: Store, service: str, reason: str) -> TakenBack:
         return TakenBack(service, (await store.routes.get(service)).version or "", ended.touched or touched, writes)
     spaces = draft.state.spaces
     if not draft.released:
-        why = f"route {service!r} was changed since its last release, or had none: there is nothing to take back"
+        why = f"route {service!r} was changed since its last release, or had none: there is nothing to roll back"
         if spaces is not None:
             command = f"lastgood rollback --prefix {shlex.quote(spaces)} --keep-new --update VERSION"
             why += f". `{command}` undoes what was written since the release of a version"

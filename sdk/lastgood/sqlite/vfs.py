@@ -571,7 +571,7 @@ class WriteLease:
 
 # For each kind of error: the exception, its code, and the words in front of the text. The first match counts.
 
-WENT_BACK: Final = "the database went back, and this transaction is of the state before: "
+WENT_BACK: Final = "the database was rolled back, and this transaction is of the state before: "
 _Answers = tuple[tuple[Any, type[apsw.Error], int, str], ...]
 # All of these make SQLite roll back the transaction. Only after an I/O error it may have been committed, as on a disk.
 COMMIT: Final[_Answers] = (

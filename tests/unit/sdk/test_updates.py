@@ -138,7 +138,7 @@ async def test_a_good_block_is_confirmed_although_its_end_was_cancelled(
 
 async def test_the_deadline_came_first(cluster: FakeCluster, room: lastgood.Space) -> None:
     await room.write(0, b"good")
-    with pytest.raises(lastgood.UpdateRolledBack, match="was not confirmed in time: room went back") as late:
+    with pytest.raises(lastgood.UpdateRolledBack, match="was not confirmed in time: room rolled back") as late:
         async with room.guard("v2", deadline_s=LONG_S) as update:
             await room.write(0, b"bad!")
             cluster.expire(update.id)

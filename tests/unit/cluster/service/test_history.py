@@ -63,7 +63,7 @@ async def test_a_release_is_one_row_with_its_steps(rig: Rig) -> None:
     rig.one(Tx(ROOMS[0], [(0, b"y")]))
     rig.one(AbortUpdateOp(1, reason="CheckFailed: 500"))
     (row,) = await told(rig)
-    assert (row.what, row.state, row.by) == ("shop: release of v2 went back", "back", "ann")
+    assert (row.what, row.state, row.by) == ("shop: release of v2 was rolled back", "back", "ann")
     assert (row.reason, row.spaces, row.undone, row.service) == ("CheckFailed: 500", len(ROOMS), 1, "shop")
     assert [(one.what, one.by) for one in row.steps] == [("10 %", "ann"), ("50 %", "ann")]
     left = rig.machine.snapshots(ROOMS[0])[0].id
@@ -77,8 +77,8 @@ async def test_many_rollbacks_of_one_hand_are_one_row(rig: Rig) -> None:
     rig.one(RollbackOp(ROOMS[-1], to_lvc=1, ident=ANN, reason="wrong scores"))  # again: that is no ninth space
     rig.one(RollbackOp("room-0", to_lvc=1, ident=WithCaller("bob"), reason="they were right"))
     assert [(row.what, row.by, row.undone) for row in await told(rig)] == [
-        ("room-0 went back", "bob", 1),
-        ("8 spaces went back", "ann", 9),
+        ("room-0 was rolled back", "bob", 1),
+        ("8 spaces were rolled back", "ann", 9),
     ]
     assert len(await told(rig, limit=1)) == 1
     left = [snapshot.id for snapshot in rig.machine.snapshots(ROOMS[-1]) if snapshot.reason == "rollback"]
@@ -119,7 +119,7 @@ async def test_what_was_taken_back_can_not_be_taken_back_again(rig: Rig) -> None
     undo = rig.one(RollbackSpacesOp("update:1", reason="bad")).undo
     assert [(row.what, row.state, row.undo) for row in await told(rig)] == [
         ("1 space went back", "back", f"@{undo}"),
-        ("update v2 was confirmed, and taken back later", "back", None),
+        ("update v2 was confirmed, and rolled back later", "back", None),
     ]
     rig.now_ms += 1_000
     rig.one(RollbackSpacesOp(f"@{undo}", reason="it was good"))
@@ -136,7 +136,7 @@ async def test_the_same_rollback_twice_takes_an_update_back_once(rig: Rig) -> No
     for _ in range(2):
         rig.now_ms += 1_000
         rig.one(RollbackSpacesOp("update:1"))
-    assert (await told(rig))[-1].what == "update v2 was confirmed, and taken back later"
+    assert (await told(rig))[-1].what == "update v2 was confirmed, and rolled back later"
 
 
 async def test_what_is_no_release_has_a_row_of_its_own(rig: Rig) -> None:
@@ -189,7 +189,7 @@ async def test_going_back_to_what_is_still_so_is_no_import(rig: Rig) -> None:
     rig.one(TakeSnapshotsOp(["room-0"], label="good"))
     rig.one(RollbackOp("room-0", "@good"))
     (row,) = await told(rig)
-    assert (row.what, row.undone, row.state) == ("room-0 went back", 0, "back")
+    assert (row.what, row.undone, row.state) == ("room-0 was rolled back", 0, "back")
 
 
 async def test_an_import_takes_no_changes_back(rig: Rig) -> None:

@@ -153,7 +153,7 @@ async def test_after_the_probation_a_tick_may_fail(tmp_path: Path, room: lastgoo
 
 async def test_back_to_the_version_before(tmp_path: Path, room: lastgood.Space) -> None:
     async with made(tmp_path, room) as host:
-        with pytest.raises(hotswap.HotswapError, match="no version to go back to"):
+        with pytest.raises(hotswap.HotswapError, match="no version to roll back to"):
             await host.take_back()
         assert host.way_back is None
         await host.tick()

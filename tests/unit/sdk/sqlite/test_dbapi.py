@@ -68,7 +68,7 @@ def test_what_was_read_before_a_rollback_is_not_written_after_it(
     (gold,) = db.execute("select gold from a").fetchone()
     operator.rollback("good")
     for _ in range(2):
-        with pytest.raises(dbapi.OperationalError, match="went back"):
+        with pytest.raises(dbapi.OperationalError, match="was rolled back"):
             db.execute("update a set gold = ?", (gold + 5,))
     if end == "text" and db.in_transaction:
         db.execute("rollback")
@@ -80,7 +80,7 @@ def test_what_was_read_before_a_rollback_is_not_written_after_it(
     assert db.execute("select gold from a").fetchone() == (15,)
     db.rollback()
     operator.rollback("good")
-    with pytest.raises(dbapi.OperationalError, match="went back"):
+    with pytest.raises(dbapi.OperationalError, match="was rolled back"):
         db.execute("update a set gold = 16")
     db.rollback()
     db.execute("update a set gold = gold + 1")
@@ -88,7 +88,7 @@ def test_what_was_read_before_a_rollback_is_not_written_after_it(
     db.isolation_level = None
     assert db.execute("select gold from a").fetchone() == (11,)
     operator.rollback("good")
-    with pytest.raises(dbapi.OperationalError, match="went back"):
+    with pytest.raises(dbapi.OperationalError, match="was rolled back"):
         db.execute("update a set gold = 13")
     db.execute("update a set gold = gold + 2")
     assert db.execute("select gold from a").fetchone() == (12,)
@@ -108,7 +108,7 @@ def test_new_connections_on_an_old_handle_are_refused_only_once_after_a_rollback
         handle.snapshot(label)
         run("insert into a values ('bad')")
         store.space("a.db").rollback(label)
-        with pytest.raises(dbapi.OperationalError, match="went back"):
+        with pytest.raises(dbapi.OperationalError, match="was rolled back"):
             run("insert into a values ('from memory')")
         run(f"insert into a values ('{label}')")
     with closing(dbapi.connect(store, handle)) as db:

@@ -162,7 +162,7 @@ def test_migrations_of_django_end_with_a_rollback(url: str, tmp_path: Path, stor
     done = subprocess.run(
         [sys.executable, "-c", MIGRATE], env=given, capture_output=True, text=True, timeout=60, check=False
     )
-    assert "OperationalError: the database went back" in done.stderr
+    assert "OperationalError: the database was rolled back" in done.stderr
     with lastgood.sqlite.connect(store, "shop.db") as db:
         assert db.execute("select price from items").fetchall() == [(3,)]
 
@@ -214,13 +214,13 @@ def test_an_object_that_was_read_before_a_rollback_is_not_saved_after_it(
             meanwhile()
             account.gold += 5
 
-    with pytest.raises(sqlalchemy.exc.OperationalError, match="went back"):
+    with pytest.raises(sqlalchemy.exc.OperationalError, match="was rolled back"):
         earn(lambda: shop.rollback("good"))
     earn(lambda: None)
     with engine.connect() as connection:
         assert connection.execute(sqlalchemy.text("select gold from accounts")).scalar() == 15
     shop.rollback("good")  # between two uses of the pool's connection
-    with pytest.raises(sqlalchemy.exc.OperationalError, match="went back"), engine.begin() as connection:
+    with pytest.raises(sqlalchemy.exc.OperationalError, match="was rolled back"), engine.begin() as connection:
         connection.execute(sqlalchemy.text("update accounts set gold = 16"))
     with engine.begin() as connection:
         connection.execute(sqlalchemy.text("update accounts set gold = gold + 1"))

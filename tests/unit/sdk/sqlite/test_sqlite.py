@@ -75,7 +75,7 @@ def test_a_migration_does_not_go_on_after_a_rollback(db: lastgood.sqlite.Connect
     migration.execute("alter table items add column stock")
     db.space.rollback("good")
     for _ in range(2):
-        with pytest.raises(apsw.ReadOnlyError, match="went back"):
+        with pytest.raises(apsw.ReadOnlyError, match="was rolled back"):
             migration.execute("update items set price = -1")
     assert prices(db) == [1, 2]
 
@@ -224,7 +224,7 @@ def test_who_writes_alone_goes_on_after_a_rollback_in_the_middle_of_a_transactio
         db.execute("update items set price = price + 1")
     db.execute("begin immediate; update items set price = 7")
     other.rollback(other.snapshot())
-    with pytest.raises(apsw.ReadOnlyError, match="went back"):
+    with pytest.raises(apsw.ReadOnlyError, match="was rolled back"):
         db.execute("commit")
     db.execute("update items set price = 8")
     assert prices(db) == [8, 8]
@@ -239,7 +239,7 @@ def test_who_only_asked_for_the_schema_is_refused_once_too(
     other = store.space("shop.db")
     other.rollback(other.snapshot())
     db.execute("pragma table_info(items)").fetchall()
-    with pytest.raises(apsw.ReadOnlyError, match="went back"):
+    with pytest.raises(apsw.ReadOnlyError, match="was rolled back"):
         db.execute("update items set price = 7")
     db.execute("update items set price = 8")
     assert prices(db) == [8, 8]
@@ -416,7 +416,7 @@ def test_a_transaction_that_was_open_at_a_rollback_fails(
         room.snapshot("good")
         db.space.resync() if turn == 1 else None
         for one in pool:
-            with pytest.raises(apsw.ReadOnlyError, match="went back") as raised:
+            with pytest.raises(apsw.ReadOnlyError, match="was rolled back") as raised:
                 one.execute("update items set price = 4; commit")
             assert isinstance(raised.value.__cause__, lastgood.StaleEpoch)
             if one.in_transaction:
@@ -461,7 +461,7 @@ def test_who_has_read_nothing_since_a_rollback_is_told_by_any_write(
     db.execute("update notes set text = x'62616462'")
     room.rollback("good")
     good = room.read()
-    with pytest.raises(apsw.ReadOnlyError, match="went back"):
+    with pytest.raises(apsw.ReadOnlyError, match="was rolled back"):
         write(db)
     assert room.read() == good
     write(db)

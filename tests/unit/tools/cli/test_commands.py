@@ -278,7 +278,7 @@ def test_updates(run: Run, cluster: FakeCluster) -> None:
     assert (nothing_open.code, nothing_open.json["error"]["code"]) == (1, "not_found")
     assert "the last one, 1 (v2), was confirmed" in nothing_open.json["error"]["detail"]
     too_late = run("update", "abort", opened["id"])
-    assert too_late.code == 1 and "`lastgood rollback --update 1` takes it back" in too_late.err
+    assert too_late.code == 1 and "`lastgood rollback --update 1` rolls it back" in too_late.err
 
     group = run("update", "open", "--prefix", "", "--label", "v3", "--deadline-s", 30, "--json").json
     assert [part["space"] for part in group["spaces"]] == ["other", "room"]
@@ -292,7 +292,7 @@ def test_updates(run: Run, cluster: FakeCluster) -> None:
     cluster.expire(3)
     late = run("update", "confirm", 3)
     assert late.code == 1 and "expired" in late.err
-    assert "the last one, 3 (v4), is expired, its spaces went back" in run("update", "confirm", "other").err
+    assert "the last one, 3 (v4), is expired, its spaces rolled back" in run("update", "confirm", "other").err
     assert "`lastgood rollback other " in late.err
     assert [(one["id"], one["state"]) for one in run("update", "list", "--json").json] == [
         (3, "expired"),
