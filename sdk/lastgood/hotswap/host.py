@@ -73,7 +73,7 @@ class Host(BaseHost[Guard]):
     breaks the invariant is replaced by the last saved one; see `health` and `take_back`. If somebody else rolls the
     room back or saves to it, the host takes over that state between two ticks.
 
-    A `room` may also be a `lastgood.Arena` with a space. The state is then its memory: docs/hotswap.md.
+    A `room` may also be a `lastgood.Arena` with a space. The state is then its memory: docs/arena.md.
 
     Without a room, `guard` is opened at each switch, and ended with the swap.
 

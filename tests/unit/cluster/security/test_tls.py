@@ -69,7 +69,7 @@ def test_keys_are_for_their_owner_alone_and_names_are_in(pki: Path) -> None:
 
 @pytest.mark.parametrize(("mode", "warned"), [(0o600, False), (0o640, False), (0o644, True), (0o604, True)])
 def test_a_key_may_be_read_by_the_group_of_the_node(pki: Path, capsys: Any, mode: int, warned: bool) -> None:
-    """As docs/operations.md installs it: files of root, and a group for the node."""
+    """As docs/install.md installs it: files of root, and a group for the node."""
     own = files(pki)
     os.chmod(own.key, mode)
     config = NodeConfig(id="n1", data="/d", tls_cert=own.cert, tls_key=own.key, tls_ca=own.ca)
