@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 
 import msgspec
@@ -18,6 +18,7 @@ SHORT_BYTES_MAX: Final = 256 << 10  # of the states of one short task
 # Bytes of states that are loaded at once. On the way to a process and back, a state takes about four times its size.
 SHORT_SHARE_BYTES: Final = 16 << 20
 LONG_SHARE_BYTES: Final = 32 << 20
+SEARCH_SHARE_BYTES: Final = 8 << 20  # for each search. A slow one must not hold up loads, or another search
 WAITING_MAX: Final = 1_024  # for each share
 WAIT_S_MAX: Final = 20.0
 BATCH_BYTES_MAX: Final = 512 << 10
@@ -25,15 +26,25 @@ BATCH_BYTES_MAX: Final = 512 << 10
 _answers: Final = msgspec.msgpack.Decoder(list[Answered]).decode
 
 
-class _Share:
+class Share:
     """Admits requests by their bytes, first come first served. One that is larger than the share runs alone."""
 
-    def __init__(self, bytes_max: int, wait_s_max: float) -> None:
+    def __init__(self, bytes_max: int, wait_s_max: float | None = None) -> None:
         self.held = 0
         self._bytes_max, self._wait_s_max = bytes_max, wait_s_max
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
 
-    async def take(self, nbytes: int) -> None:
+    @asynccontextmanager
+    async def hold(self, nbytes: int) -> AsyncIterator[None]:
+        """Waits until states of `nbytes` may be loaded, and keeps the room during the block. Blocks must not be nested.
+        Raises ProblemError rate_limited if too many requests wait, or for too long."""
+        await self._take(nbytes)
+        try:
+            yield
+        finally:
+            self._give_back(nbytes)
+
+    async def _take(self, nbytes: int) -> None:
         if not self._waiting and self._fits(nbytes):
             self.held += nbytes
             return
@@ -49,10 +60,10 @@ class _Share:
         except BaseException:
             if not admitted.done():
                 self._waiting.remove((nbytes, admitted))
-            self.give_back(nbytes if admitted.done() else 0)
+            self._give_back(nbytes if admitted.done() else 0)
             raise
 
-    def give_back(self, nbytes: int) -> None:
+    def _give_back(self, nbytes: int) -> None:
         self.held -= nbytes
         while self._waiting and self._fits(self._waiting[0][0]):
             nbytes, admitted = self._waiting.popleft()
@@ -64,21 +75,14 @@ class _Share:
 
 
 class MemoryBudget:
-    """Memory for all decoding of states on a node. Short tasks have a share of their own."""
+    """Memory for the states that requests decode. Short tasks have a share of their own."""
 
     def __init__(self, *, wait_s_max: float = WAIT_S_MAX) -> None:
-        self._short, self._long = _Share(SHORT_SHARE_BYTES, wait_s_max), _Share(LONG_SHARE_BYTES, wait_s_max)
+        self._short, self._long = Share(SHORT_SHARE_BYTES, wait_s_max), Share(LONG_SHARE_BYTES, wait_s_max)
 
-    @asynccontextmanager
-    async def hold(self, nbytes: int) -> AsyncIterator[None]:
-        """Waits until states of `nbytes` may be loaded, and keeps the room during the block. Blocks must not be nested.
-        Raises ProblemError rate_limited if too many requests wait, or for too long."""
-        share = self._short if nbytes <= SHORT_BYTES_MAX else self._long
-        await share.take(nbytes)
-        try:
-            yield
-        finally:
-            share.give_back(nbytes)
+    def hold(self, nbytes: int) -> AbstractAsyncContextManager[None]:
+        """See `Share.hold`."""
+        return (self._short if nbytes <= SHORT_BYTES_MAX else self._long).hold(nbytes)
 
 
 class Decoders:

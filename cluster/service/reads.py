@@ -406,7 +406,7 @@ class Reads:
         )
 
     async def content(self, pinned: PinnedVersion) -> bytes:
-        """Loads all bytes of a pinned version. The caller holds as many of `memory`."""
+        """Loads all bytes of a pinned version. The caller holds as many of `memory`, or of a search's."""
         if pinned.size <= PIECE_BYTES:  # the usual case, and there may be a hundred thousand
             return await self.piece(pinned, 0, pinned.size)
         whole = BytesIO()  # which hands its bytes over without a copy

@@ -198,7 +198,7 @@ class ChangeReads:
 
     async def _compare(self, batch: list[list[PinnedVersion]], nbytes: int) -> list[msgspec.Raw]:
         content = self._reads.content
-        async with self._searches.process(is_read=True) as process, self._reads.memory.hold(nbytes):
+        async with self._searches.process(is_read=True) as process, process.memory.hold(nbytes):
             pairs = [(await content(both[0]), await content(both[1])) if both else (b"", b"") for both in batch]
             return msgspec.json.decode(await process.do(Differ(pairs)), type=list[msgspec.Raw])
 

@@ -117,7 +117,7 @@ class Plan:
 
     async def _look_at_some(self, names: Sequence[str]) -> None:
         pinned: list[PinnedVersion] = await self._reads.sliced(partial(self._host.machine.pin_slices, names))
-        some, nbytes = list[Content](), 0
+        some, nbytes = list[PinnedVersion](), 0
         for one in pinned:
             self.stays.pop(one.space, None)
             if one.size > STATE_BYTES_MAX:
@@ -128,11 +128,15 @@ class Plan:
                     self.stays[one.space] = f"it has {one.size} bytes, at most {STATE_BYTES_MAX} are looked at"
                 continue
             if nbytes + one.size > LOOKED_BYTES and some:
-                await self._choose(some)
+                await self._load(some, nbytes)
                 some, nbytes = [], 0
-            some.append((one, await self._reads.content(one)))
+            some.append(one)
             nbytes += one.size
-        await self._choose(some)
+        await self._load(some, nbytes)
+
+    async def _load(self, pinned: list[PinnedVersion], nbytes: int) -> None:
+        async with self.process.memory.hold(nbytes):
+            await self._choose([(one, await self._reads.content(one)) for one in pinned])
 
     async def _choose(self, some: list[Content]) -> None:
         if self.ask.where is not None and some:

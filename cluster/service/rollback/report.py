@@ -154,10 +154,14 @@ class _PartCosts:
                 nbytes = 0
             batches[-1].append(row)
             nbytes += row.now.size
-        await each(batches, self._count)
+        await each(batches, self._count_with_memory)
 
     def _has_time(self) -> bool:
         return asyncio.get_running_loop().time() < self._until_s
+
+    async def _count_with_memory(self, rows: list[Row]) -> None:
+        async with self._plan.process.memory.hold(sum(row.now.size for row in rows)):
+            await self._count(rows)
 
     async def _count(self, rows: list[Row]) -> None:
         if not self._has_time():

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal, TimeIsUp
 from lastgood_server.cluster.sandbox.tasks import Task
+from lastgood_server.cluster.service.decoding import SEARCH_SHARE_BYTES, Share
 from lastgood_server.cluster.service.pace import Places
 
 RUNNING_MAX: Final = 2  # searches of rollbacks, and as many of dry runs and other reads
@@ -29,6 +30,7 @@ class Process:
 
     def __init__(self) -> None:
         self.sandbox = Sandbox(module="lastgood_server.cluster.sandbox.last_good")
+        self.memory = Share(SEARCH_SHARE_BYTES)
 
     async def do(self, task: Task) -> bytes:
         """Raises Unreadable, and ProblemError for a wrong condition or if time runs out."""

@@ -12,6 +12,7 @@ from lastgood import requests
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox import last_good, tasks
 from lastgood_server.cluster.sandbox.process import TimeIsUp
+from lastgood_server.cluster.service.decoding import Share
 from lastgood_server.cluster.service.rollback import past, plan, report, select, submit
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
@@ -450,3 +451,25 @@ async def test_what_can_not_be_meant_is_refused(rooms, args: dict, told: str) ->
     leader = spoiled(rooms, "a1")
     with pytest.raises(ProblemError, match=told):
         await leader.ask(**args)
+
+
+async def test_a_search_loads_no_more_states_than_its_share_of_memory(rooms, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plan, "LOOKED_AT", 1)  # so that several spaces are worked on at the same time
+    monkeypatch.setattr(report, "MENDED", 1)
+    leader = rooms(names := [f"a{number}" for number in range(6)])
+    for name in names:
+        for gold in (17, -1, -2):
+            leader.save(name, {"gold": gold, "world": random.randbytes(100_000)})
+    content, held = leader.reads.content, []
+    for process in leader.many._searches._all:
+        process.memory = share = Share(250_000)
+
+    async def watched(pinned):
+        await asyncio.sleep(0)
+        held.append(share.held)
+        return await content(pinned)
+
+    monkeypatch.setattr(leader.reads, "content", watched)
+    await leader.ask(where="gold < 0", only="gold")
+    assert [leader.load(name)["gold"] for name in names] == [17] * 6
+    assert min(held) > 100_000 and 200_000 < max(held) <= 250_000
