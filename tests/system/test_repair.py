@@ -31,6 +31,7 @@ NODE_SETTINGS = {
     "segment_bytes": 1 << 20,
     "repair_wait_ms": 1500,
     "scrub_bytes_per_s": 0,
+    "archive_bytes": 0,  # the archive reads whole spaces too, and would find rotten pages before a test does
 }
 NAMES = (f"room-{number}" for number in itertools.count(1))
 
