@@ -70,7 +70,7 @@ export function Changed({ since = "", until = "", prefix = "", rows, show }) {
   return html`<section class="changes-then" aria-label="Changes">
     <${Band} rows=${rows} since=${since && ms(since)} until=${since && ms(until)} pick=${pick} />
     <form class="buttons" onSubmit=${look}>
-      <span class="dim">Draw over the time when it went wrong, or name it:</span>
+      <span class="dim">Drag over the time when it went wrong, or name it:</span>
       ${field("since", clockText(since, clock.now()), "from", { required: true, placeholder: "10:15" })}
       ${field("until", clockText(until, clock.now()), "to", { placeholder: "now" })}
       ${field("prefix", prefix, "names begin with", { placeholder: "all" })}

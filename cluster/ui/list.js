@@ -10,7 +10,8 @@ const REASONS = { requested: "", rollback: "left by a rollback" };  // else in t
 const WORDS = {
   snapshot: ({ one }) => [
     one.label ? `@${one.label}` : `snapshot ${one.id}`,
-    REASONS[one.reason] ?? one.reason.replace("_", " "),
+    // A later row names its base by number, so a labelled snapshot shows its number too.
+    [one.label && `snapshot ${one.id}`, REASONS[one.reason] ?? one.reason.replace("_", " ")].filter(Boolean).join(", "),
     one.base ? `${one.kind}: ${many(one.dirty_pages, "page")} changed since snapshot ${one.base}`
       : `${one.kind}: ${many(one.pages, "page")}`,
   ],
@@ -19,7 +20,7 @@ const WORDS = {
     one.update ? "end of an update" : "",
     [author(one) && `by ${author(one)}`, one.reason].filter(Boolean).join(": "),
   ],
-  update: ({ one }) => [`update ${one.label}`, one.state],
+  update: ({ one }) => [`update ${one.label}`, one.state, one.snapshot && `began with snapshot ${one.snapshot}`],
   oldest: ({ lvc }) => [`version ${lvc}`, lvc ? "each change since" : "the empty space"],
   earliest: () => ["earlier states", "not each of them"],
   writes: ({ one, count, lvc }) => [

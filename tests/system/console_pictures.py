@@ -12,7 +12,7 @@ import random
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from PIL import Image
@@ -23,33 +23,40 @@ from tests.system import browser
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "images"
 COLOURS = 256  # enough for a page without photos, in a third of the bytes
-WIDE, PHONE = (1180, 660), (390, 640)
+WIDE, PHONE = (1440, 800), (390, 760)
 
 
 def play(endpoint):
     """Some twenty seconds of a game; gives the id of the last good snapshot."""
     chance = random.Random(7)
-    state = {"season": "winter", "players": {name: {"gold": 20, "level": 3} for name in ("ann", "ben", "cleo", "dan")}}
-    with lastgood.sync.connect(endpoint) as store:
-        world = store.space("world", create=True)
+    state = {"season": "winter", "players": {name: {"gold": 120, "level": 3} for name in ("ann", "ben", "cleo", "dan")}}
+    state["tiles"] = [chance.randrange(1 << 16) for _ in range(40_000)]  # pages that stay clean
 
-        def rounds(many, gold):
-            for _ in range(many):
-                state["players"][chance.choice(list(state["players"]))]["gold"] += gold()
-                world.save(state)
-                time.sleep(0.25 * chance.random())
+    @contextmanager
+    def deployed(version):
+        with lastgood.sync.connect(endpoint, program=f"game {version}") as store:
+            yield store.space("world", create=True)
 
-        rounds(30, lambda: chance.randint(1, 5))
+    def rounds(world, many, least=1, most=5):
+        now = world.load(default=state)
+        for _ in range(many):
+            now["players"][chance.choice(list(now["players"]))]["gold"] += chance.randint(least, most)
+            world.save(now)
+            time.sleep(0.25 * chance.random())
+
+    with deployed("2.3.0") as world:
+        rounds(world, 30)
         world.snapshot("v2.3.0")
-        rounds(30, lambda: chance.randint(1, 5))
-        with suppress(PermissionError), world.guard("v2.4.0", deadline_s=60):
-            rounds(20, lambda: chance.randint(1, 5))
-            raise PermissionError("nobody can log in")
-        state = world.load()
-        rounds(20, lambda: chance.randint(1, 5))
+        rounds(world, 30)
+    with deployed("2.4.0") as world, suppress(PermissionError), world.guard("v2.4.0", deadline_s=60):
+        rounds(world, 20)
+        raise PermissionError("nobody can log in")
+    with deployed("2.4.1") as world:
+        rounds(world, 20)
         good = world.snapshot("v2.4.1")
-        rounds(25, lambda: -chance.randint(50, 90))
-        return good.id
+    with deployed("2.5.0") as world:
+        rounds(world, 25, -90, -50)
+    return good.id
 
 
 async def take(page, url, file, size, scheme):
