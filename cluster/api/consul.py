@@ -31,6 +31,8 @@ _PART: Final = re.compile(r"([0-9.]+)([a-zµ]+)")
 _UNIT_MS: Final = {"ns": 1e-6, "us": 1e-3, "µs": 1e-3, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
 _NO_LOCKS: Final = "there are no sessions and locks here, only keys"
 _LOCKS: Final = ("lock", "unlock", "check-session")
+# Paths of Consul that new users also guess, and the routes that they look for.
+_OURS: Final = {"status": "GET /v1/cluster", "health": "GET /readyz", "snapshot": "GET /v1/spaces/{space}/snapshots"}
 _encode: Final = msgspec.json.Encoder().encode
 _operations: Final = msgspec.json.Decoder(list[dict[str, Any]]).decode
 
@@ -45,7 +47,8 @@ def not_served(request: web.BaseRequest) -> ProblemError | None:
     found = _PATHS.match(request.raw_path)
     if found is None or found[1] in ("kv", "txn"):
         return None
-    return _refused(501, f"of Consul's API only /v1/kv and /v1/txn are served here, not /v1/{found[1]}")
+    guess = f". Did you mean {_OURS[found[1]]}?" if found[1] in _OURS else ""
+    return _refused(501, f"of Consul's API only /v1/kv and /v1/txn are served here, not /v1/{found[1]}{guess}")
 
 
 def token_of(request: web.BaseRequest) -> str | None:

@@ -91,7 +91,7 @@ function Dirty({ info, snapshots, turned }) {
   return html`<p class="dim" id="dirty">Since the baseline, snapshot ${baseline}:${" "}
     ${count(info.baseline_dirty_pages)} of ${many(info.pages, "page")} changed (${percent(info.dirty_ratio)})${
     kept && ` in ${many(writesSince(turned, info.lvc, kept.lvc), "version")}`}.${" "}
-    The next is due at ${percent(policy.dirty_ratio)} and at least ${many(policy.dirty_pages_min, "page")},${" "}
+    The next is due at <span class="whole">${percent(policy.dirty_ratio)}</span> and at least ${many(policy.dirty_pages_min, "page")},${" "}
     or at ${many(policy.lvc_delta, "version")}.</p>`;
 }
 

@@ -12,7 +12,7 @@ import msgspec
 
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, first, together
-from lastgood_server.tools.cli.output import Output, moment, size_text
+from lastgood_server.tools.cli.output import Output, moment, named, size_text
 from lastgood_server.tools.cli.refs import BYTES, SPACE, SPACE_AT, Duration
 
 
@@ -170,10 +170,9 @@ def show(client: Client, name: str) -> None:
     found = client.run(ask)
 
     def human() -> None:
-        _show(client.out, found)
-        if reach is not None:
-            since = {moment(at): step for step, at in reversed(msgspec.structs.asdict(reach).items()) if at}
-            client.out.facts([(f"each {step} since", at) for at, step in reversed(since.items())])
+        steps = {} if reach is None else msgspec.structs.asdict(reach)
+        since = {moment(at): step for step, at in reversed(steps.items()) if at}
+        _show(client.out, found, *((f"each {step} since", at) for at, step in reversed(since.items())))
 
     client.out.document(found, human)
 
@@ -223,10 +222,11 @@ async def _all(found: AsyncIterator[lastgood.DeletedSpace]) -> list[lastgood.Del
     return [one async for one in found]
 
 
-def _show(out: Output, found: lastgood.SpaceInfo) -> None:
+def _show(out: Output, found: lastgood.SpaceInfo, *more: tuple[str, str]) -> None:
     members = (
         "space=name uid state size page_size pages lvc epoch dirty_pages dirty_ratio baseline last_snapshot "
         "undo_from_lvc created policy"
     )
     rules = msgspec.structs.asdict(found.policy)
-    out.show(found, members, policy=lambda _: " ".join(f"{name}={value}" for name, value in rules.items()))
+    policy = " ".join(f"{name}={value}" for name, value in rules.items())
+    out.facts([*named(found, members, policy=lambda _: policy), *more])

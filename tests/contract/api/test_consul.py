@@ -147,6 +147,7 @@ async def test_a_transaction_is_read_as_consul_reads_it(door, operation, step):
         ("POST", "kv/a", None, 405, "DELETE, GET, HEAD, PUT"),
         ("PUT", "session/create", b"{}", 501, "only /v1/kv and /v1/txn are served here, not /v1/session"),
         ("GET", "health/service/shop?passing", None, 501, "not /v1/health"),
+        ("GET", "status", None, 501, "not /v1/status. Did you mean GET /v1/cluster?"),
         ("GET", "event", None, 501, "not /v1/event"),
         ("PUT", "kv/a?acquire=s", b"x", 501, "no sessions"),
         ("PUT", "kv/a?release=s", b"x", 501, "no sessions"),
