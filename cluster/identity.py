@@ -51,9 +51,9 @@ def load(disk: Disk, folder: str, *, cluster_id: str, node_id: str, name: str = 
         raise WrongFolder(
             f"{folder} belongs to node {found.node_id} of cluster {found.cluster_id}, "
             f"this is node {node_id} of cluster {cluster_id}. If `lastgood recover` has made cluster "
-            f"{found.cluster_id} of this folder, or the settings are wrong, correct `id`, `cluster_id`, `data` there. "
-            f"If a member of an older cluster is to join {cluster_id}, give it an empty folder. If only the file "
-            f"`{name}` was exchanged, put its own back"
+            f"{found.cluster_id} of this directory, or the settings are wrong, correct `id`, `cluster_id`, `data` "
+            f"there. If a member of an older cluster is to join {cluster_id}, give it an empty directory. If only the "
+            f"file `{name}` was exchanged, put its own back"
         )
     return found
 

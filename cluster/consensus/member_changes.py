@@ -134,8 +134,8 @@ class Changes:
             core.io.hang_up(
                 peer.id,
                 peer.cid,
-                f"the folder of {peer.id} founded a cluster of its own: stop it, set `join = true`, and start it "
-                "with an empty folder",
+                f"the directory of {peer.id} founded a cluster of its own: stop it, set `join = true`, and start it "
+                "with an empty directory",
             )
         elif not learner.incarnation:
             named = msgspec.structs.replace(learner, incarnation=peer.incarnation)

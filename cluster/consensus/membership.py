@@ -303,9 +303,9 @@ class Membership:
         if not any(told.records(member.id, member.incarnation) for member in own.members):
             raise SecondCluster(
                 f"cluster {self._core.settings.cluster_id} has the members {', '.join(told.incarnations)}, and knows "
-                f"{me} by another data folder; this folder holds a second cluster of that name. Move the folder away, "
-                f"set `join = true`, and replace the member: `lastgood members remove {me}`, then `lastgood members "
-                f"add {me} …`. If this is the cluster to keep, stop the other nodes instead"
+                f"{me} by another data directory; this directory holds a second cluster of that name. Move the "
+                f"directory away, set `join = true`, and replace the member: `lastgood members remove {me}`, then "
+                f"`lastgood members add {me} …`. If this is the cluster to keep, stop the other nodes instead"
             )
 
     def resign(self) -> None:
@@ -334,10 +334,11 @@ class Membership:
         if view is None or view.incarnation in ("", settings.incarnation):
             return None
         return (
-            f"The cluster knows {settings.node_id} by another data folder (incarnation {view.incarnation}, this one is "
-            f"{settings.incarnation}): votes and acknowledgements of the old one are gone, so this node neither votes "
-            "nor acknowledges. Stop it and put the old data folder back; or, if that is lost, `lastgood members remove "
-            f"{settings.node_id}` and then `lastgood members add {settings.node_id} …`: it joins as a new incarnation."
+            f"The cluster knows {settings.node_id} by another data directory (incarnation {view.incarnation}, this one "
+            f"is {settings.incarnation}): votes and acknowledgements of the old one are gone, so this node neither "
+            "votes nor acknowledges. Stop it and put the old data directory back; or, if that is lost, `lastgood "
+            f"members remove {settings.node_id}` and then `lastgood members add {settings.node_id} …`: it joins as a "
+            "new incarnation."
         )
 
     @property

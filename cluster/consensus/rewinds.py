@@ -80,9 +80,9 @@ class RewindDetector:
             f"The journal of {name} is an older one, or its end is missing: {peer.id} heard it promise term {term} up "
             f"to entry {index}, but it began with term {self._start_term} and has entries up to {log.last_index}. "
             "Votes and acknowledgements since then are lost, so this node neither votes nor acknowledges. Nothing else "
-            "is lost as long as a majority of the members is whole. Stop it and put the newest data folder back; or, "
-            f"if that is gone, `lastgood members remove {name}` and then `lastgood members add {name} …` with an empty "
-            "folder."
+            "is lost as long as a majority of the members is whole. Stop it and put the newest data directory back; "
+            f"or, if that is gone, `lastgood members remove {name}` and then `lastgood members add {name} …` with an "
+            "empty directory."
         )
         core.membership.resign()
 
@@ -92,7 +92,7 @@ class RewindDetector:
         if core.membership.opened_at is None and not core.installer.state_invalid:
             self.broken = (
                 f"{name} began to found another cluster before it heard of {leader.id}'s. Nothing is lost. Stop it, "
-                f"empty its data folder and set `join = true`; then `lastgood members remove {name}` and `lastgood "
+                f"empty its data directory and set `join = true`; then `lastgood members remove {name}` and `lastgood "
                 f"members add {name} …`."
             )
             return core.membership.resign()
@@ -100,8 +100,8 @@ class RewindDetector:
             f"{leader.id} leads, and lacks what {name} knows to be committed at entry {index}: acknowledged writes are "
             "lost on the other members, which were started from older copies of their disks. "
             f"{name} still has them, and neither votes nor acknowledges. To go back to what it has, stop all nodes and "
-            f"run `lastgood recover` on its data folder. To go on with what the others have, `lastgood members remove "
-            f"{name}` and then `lastgood members add {name} …` with an empty folder."
+            "run `lastgood recover` on its data directory. To go on with what the others have, `lastgood members "
+            f"remove {name}` and then `lastgood members add {name} …` with an empty directory."
         )
         return core.membership.resign()
 

@@ -104,7 +104,7 @@ STATE_FOLDERS: Final = (CHECKPOINT_FOLDER, HEAP_FOLDER, UNDO_FOLDER, "transfer")
 REJOIN: Final = (
     "Put the undamaged file back if there is one (only the newest copy will do), or let the member join anew: "
     "`lastgood members remove {node}`, move {folder} away, `lastgood members add {node} …`, and start it with an empty "
-    "folder: it fetches everything from the others."
+    "directory: it fetches everything from the others."
 )
 
 
@@ -134,7 +134,7 @@ def identity_damaged(node: str, folder: str, why: str) -> FolderDamaged:
     """Makes the error for a journal whose owner is unknown."""
     return FolderDamaged(
         f"{why}. It says to which node and incarnation the journal in {folder} belongs; with it the right to vote and "
-        f"to acknowledge is lost, so {node} does not start. The file never changes: any copy of this folder's own "
+        f"to acknowledge is lost, so {node} does not start. The file never changes: any copy of this directory's own "
         f"`identity` will do. {REJOIN.format(node=node, folder=folder)}"
     )
 
@@ -144,7 +144,7 @@ def only_copy(node: str, folder: str, damage: str) -> FolderDamaged:
     return FolderDamaged(
         f"The state of {node} is damaged: {damage}. There is no other member to fetch it from, and the journal gave up "
         f"what the checkpoint covered, so it is lost and {node} does not start. `lastgood verify {folder}` names all "
-        "that is damaged; put a copy of the folder back, or start with an empty one and import what was exported."
+        "that is damaged; put a copy of the directory back, or start with an empty one and import what was exported."
     )
 
 

@@ -78,7 +78,7 @@ def apply(client: Client, place: Path, dry_run: bool, watch: bool, prune: bool, 
     if prefix is not None and not prune:
         raise click.UsageError("--prefix goes with --prune")
     if watch and not (place.is_file() or place.is_dir()):
-        raise click.UsageError(f"{place} can be read only once: --watch needs a file or a folder")
+        raise click.UsageError(f"{place} can be read only once: --watch needs a file or a directory")
     if watch:
         with suppress(KeyboardInterrupt, asyncio.CancelledError), announced(f"watching {place}; Ctrl-C ends it"):
             asyncio.run(_watch(client, place))

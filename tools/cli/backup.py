@@ -1,4 +1,4 @@
-"""`lastgood backup …`: makes, checks and restores backups of spaces in a folder or bucket."""
+"""`lastgood backup …`: makes, checks and restores backups of spaces in a directory or bucket."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def _local(place: str, bucket: BucketOptions, work: Callable[[Repository], Await
 def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -> None:
     """List backups, oldest first, also damaged ones; without SPACE and --json also the runs. Needs no cluster.
 
-    The exit status is 1 if there is none of the named space, or a folder has none at all.
+    The exit status is 1 if there is none of the named space, or a directory has none at all.
     """
     out = Output(as_json=as_json)
     ran: list[tuple[str, str, str, int, str]] = []
@@ -634,7 +634,7 @@ class Saving:
 
 
 async def at_place(place: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
-    """Runs work on the backups in a folder or bucket."""
+    """Runs work on the backups in a directory or bucket."""
     objects = await asyncio.to_thread(open_objects, place, bucket)  # credentials may come over the network
     try:
         return await work(Repository(objects))

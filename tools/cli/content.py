@@ -183,7 +183,7 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
     if piped and sys.stdout.isatty():
         raise click.UsageError("these bytes are nothing to look at: pipe them somewhere")
     if not os.path.isdir(file.parent):
-        raise click.UsageError(f"the folder {file.parent} does not exist")
+        raise click.UsageError(f"the directory {file.parent} does not exist")
 
     async def work(store: lastgood.Store) -> lastgood.Exported:
         handle = await store.space(space)

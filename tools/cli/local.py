@@ -183,7 +183,7 @@ def _make_fleet(made: list[LocalCluster]) -> None:
 @_folder_option("that of the local cluster started last")
 @json_option
 def down(folder: Path | None, as_json: bool) -> None:
-    """Stop the local cluster of a folder; returns when all its nodes are gone. Its data stays.
+    """Stop the local cluster of a directory; returns when all its nodes are gone. Its data stays.
 
     Without --data it refuses if LASTGOOD_ENDPOINTS names another cluster than the one started last.
     """

@@ -48,7 +48,7 @@ _SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "release": ("release:release", "Move users and spaces to a version step by step, or back."),
     },
     "Copies and backups": {
-        "backup": ("backup:backup", "Back up to a folder or bucket; verify and restore."),
+        "backup": ("backup:backup", "Back up to a directory or bucket; verify and restore."),
         "send": ("send:send", "Send a snapshot to a file, a pipe, a bucket, a cluster."),
         "receive": ("send:receive", "Receive a snapshot that was sent."),
     },

@@ -48,7 +48,7 @@ def show_member(client: Client, member_id: str) -> None:
 
 @members.command(
     epilog="\b\nExample:\n  lastgood members add n4 --raft 10.0.0.4:7811 --bulk 10.0.0.4:7821 --http http://10.0.0.4:7801"
-    "\n  lastgood node --config n4.toml          # on the new machine, with an empty data folder"
+    "\n  lastgood node --config n4.toml          # on the new machine, with an empty data directory"
 )
 @click.argument("member_id", metavar="ID", type=MEMBER)
 @click.option(

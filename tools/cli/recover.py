@@ -131,7 +131,7 @@ def _open(system: System, folder: str, cluster_id: str | None) -> Survivor:
     folder = posixpath.normpath(folder)
     who = identities.read(system.disk, folder)
     if who is None:
-        raise FolderDamaged(f"{folder} has no identity: it is no node's data folder")
+        raise FolderDamaged(f"{folder} has no identity: it is no node's data directory")
     config = NodeConfig(id=who.node_id, cluster_id=who.cluster_id, data=folder)
     with ThreadPoolExecutor(1) as pool:
         storage = NodeStorage(config, system, pool, lambda call: call(), owner=bytes.fromhex(who.incarnation))

@@ -56,7 +56,7 @@ from lastgood_server.tools.streams.sinks import (
 )
 
 # ------------------------------------------------------------------
-# Places for streams and backups, as users write them: a file, `-`, a folder, `s3://bucket/prefix`.
+# Places for streams and backups, as users write them: a file, `-`, a directory, `s3://bucket/prefix`.
 #
 # Secrets come from the environment or a file. Never from the command line, which every user of the machine can read.
 
@@ -116,7 +116,7 @@ def is_folder(text: str) -> bool:
 
 
 def open_objects(text: str, options: BucketOptions) -> Objects:
-    """Opens a folder or bucket. Raises UsageError, which contains no secrets."""
+    """Opens a directory or bucket. Raises UsageError, which contains no secrets."""
     if not is_bucket(text):
         return FolderObjects(text)
     from lastgood_server.tools.backups.s3 import S3
@@ -194,13 +194,13 @@ def send(
     codec: str,
     bucket: BucketOptions,
 ) -> None:
-    """Send a snapshot, or what a space was at a time, to a file, a pipe, a folder, a bucket or another cluster.
+    """Send a snapshot, or what a space was at a time, to a file, a pipe, a directory, a bucket or another cluster.
 
     Run it again to continue after a failure; for a pipe also give --resume. Without @MOMENT it takes a snapshot and
     deletes it afterwards.
     """
     if (target is None) == (to is None):
-        raise click.UsageError("name a file, -, a folder or a bucket, or give --to")
+        raise click.UsageError("name a file, -, a directory or a bucket, or give --to")
     if to is None and (to_token_file or to_cacert or to_space or replace):
         raise click.UsageError("--to-token-file, --to-cacert, --to-space and --replace go with --to")
     if target == "-" and sys.stdout.isatty():
@@ -393,7 +393,7 @@ def receive(
     the token that this command prints when it stops; --pending shows it again.
     """
     if sum((source is not None, pending, abort is not None)) != 1:
-        raise click.UsageError("name a file, -, a folder or a bucket; or give --pending, or --abort")
+        raise click.UsageError("name a file, -, a directory or a bucket; or give --pending, or --abort")
     try:
         if pending:
             _show_pending(client)

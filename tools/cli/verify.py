@@ -37,7 +37,7 @@ FACTS: Final = (
     "checkpoint_index journal_segments journal_frames journal_bytes undo_records undo_bytes rows spaces snapshots "
     "roots leaves pages page_bytes"
 )
-_MARKS: Final = ("identity", "journal")  # exist only in a node's data folder
+_MARKS: Final = ("identity", "journal")  # exist only in a node's data directory
 
 
 @click.command(
@@ -80,7 +80,7 @@ def verify(
 
 
 def _data_folders(folder: Path) -> list[Path]:
-    """Returns the data folders that DIR names. Raises UsageError."""
+    """Returns the data directories that DIR names. Raises UsageError."""
     with wrong_usage(BadClusterFile):
         cluster = read_cluster(folder)
     if cluster is not None:
@@ -88,11 +88,11 @@ def _data_folders(folder: Path) -> list[Path]:
     for data in (folder, folder / "data"):
         if any((data / mark).exists() for mark in _MARKS):
             return [data]
-    raise click.UsageError(f"{folder} is neither a node's data folder nor the folder of a local cluster")
+    raise click.UsageError(f"{folder} is neither a node's data directory nor the directory of a local cluster")
 
 
 def _check(data: Path) -> VerifyReport:
-    """Checks a data folder. Holds its lock, so that no node starts meanwhile. Raises Failure if one is running."""
+    """Checks a data directory. Holds its lock, so that no node starts meanwhile. Raises Failure if one is running."""
     try:
         lock = DataLock.take(data)
     except FolderBusy as error:

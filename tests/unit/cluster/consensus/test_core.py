@@ -318,7 +318,7 @@ def test_an_empty_disk_under_an_old_id_neither_votes_nor_acknowledges() -> None:
     wiped.disk, wiped.machine, wiped.incarnation = type(wiped.disk)(seed=2), type(wiped.machine)(), wiped.id + "-2"
     wiped.start()
     cluster.connect(wiped.id)
-    assert "put the old data folder back" in wiped.core.membership.lost_disk
+    assert "put the old data directory back" in wiped.core.membership.lost_disk
     other.stop()
     outcome = cluster.propose(b"alone")
     cluster.run(3)

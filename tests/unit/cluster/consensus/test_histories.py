@@ -54,7 +54,7 @@ def test_an_empty_node_listens_before_it_founds_a_cluster():
     for solo in (unheard, called):
         solo.tick(after=0.2)
     assert (unheard.core.role, called.core.role) == ("leader", "follower")
-    assert "another data folder" in called.core.membership.lost_disk
+    assert "another data directory" in called.core.membership.lost_disk
 
 
 @pytest.mark.parametrize("told", [None, configuration(4, a="", b="b-1"), configuration(5, a="a-1", b="b-1")])
@@ -68,7 +68,7 @@ def test_a_node_that_is_to_join_founds_nothing(told):
 def test_a_node_that_has_founded_a_second_cluster_halts_when_it_hears_of_the_first():
     cluster = LittleCluster("a")
     cluster.until(lambda: cluster["a"].core.accepting_writes)
-    with pytest.raises(SecondCluster, match="has the members a, b, and knows a by another data folder"):
+    with pytest.raises(SecondCluster, match="has the members a, b, and knows a by another data directory"):
         cluster["a"].core.on_connect("b", 1, "b-1", configuration(6, a="a-0", b="b-1"))
     assert not cluster["a"].core.accepting_writes
 
@@ -76,7 +76,7 @@ def test_a_node_that_has_founded_a_second_cluster_halts_when_it_hears_of_the_fir
 def test_the_old_disk_of_a_replaced_member_is_no_second_cluster():
     solo = follower_of_b()
     hello(solo, "b", "b-1", configuration(6, **ABC | {"a": "a-2"}))
-    assert "another data folder" in solo.core.membership.lost_disk
+    assert "another data directory" in solo.core.membership.lost_disk
 
 
 @pytest.mark.parametrize("third", ["is down", "is to join"])
