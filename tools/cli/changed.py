@@ -26,8 +26,8 @@ def changed(client: Client, prefix: str, since: str, until: str | None, limit: i
         out.say(f"{found.count:,} changes in {found.changed:,} of {found.seen:,} spaces{deleted}")
         if any(one.program or one.by for one in found.authors):
             out.say("")
-            rows = [(_who(one), one.count, one.example.space, _differences(one.example)) for one in found.authors]
-            out.table(["author", "changes", "for example", "differs"], rows)
+            authors = [(_who(one), one.count, one.example.space, _differences(one.example)) for one in found.authors]
+            out.table(["author", "changes", "for example", "differs"], authors)
         if found.spaces:
             out.say("")
             rows = [(_name(one), one.count, _differences(one)) for one in found.spaces[:limit]]

@@ -222,7 +222,7 @@ async def _all(found: AsyncIterator[lastgood.DeletedSpace]) -> list[lastgood.Del
     return [one async for one in found]
 
 
-def _show(out: Output, found: lastgood.SpaceInfo, *more: tuple[str, str]) -> None:
+def _show(out: Output, found: lastgood.SpaceInfo, *more: tuple[str, str | None]) -> None:
     members = (
         "space=name uid state size page_size pages lvc epoch dirty_pages dirty_ratio baseline last_snapshot "
         "undo_from_lvc created policy"
