@@ -180,7 +180,8 @@ def bulk_leaves(raw: bytes) -> None:
     except bulk.Damaged:
         return
     for _, at, entries, wire in found:
-        invariant(len(at) <= 256 and len(entries.versions) == 256 and len(wire) <= len(raw), "a leaf is whole")
+        invariant(len(at) <= 256, "a leaf is small")
+        invariant(len(entries.versions) == 8 * len(entries.present) and len(wire) <= len(raw), "a leaf is whole")
 
 
 def bulk_manifest_sealed(raw: bytes) -> None:

@@ -438,7 +438,8 @@ class Fetcher:
                     waiting.append(found)
                     continue
                 entries, slots = cast("tuple[LeafEntries, U32]", found)
-                block = entries.versions.tobytes() + slots.tobytes() + entries.marks.tobytes()
+                _, versions, marks, _ = entries.padded()
+                block = versions + slots.tobytes() + marks
                 waiting.append((self._heaps.get(1 << shifts[leaf_id]), block, digests[leaf_id].tobytes()))
             made += self._on_loop(partial(_build_leaves, waiting))
         return made

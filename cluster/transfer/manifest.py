@@ -3,9 +3,9 @@ a transfer sends them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from struct import Struct as Layout
-from typing import Final
+from typing import Final, NamedTuple
 
 import lz4.block
 import msgspec
@@ -14,7 +14,6 @@ import numpy as np
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.node.pages.digest import (
     DIGEST_BYTES,
-    LEAF_PAGES,
     absent_digests,
     domain,
     leaf_digest,
@@ -173,63 +172,86 @@ ENTRIES_RAW: Final = 0
 ENTRIES_LZ4: Final = 1
 
 
-class LeafEntries(msgspec.Struct, frozen=True, eq=False):
-    """Entries of one leaf, as columns over all 256 positions: `present` bool, `versions` u64, `marks` u32, `digests`
-    (256, 16) u8.
+WIDTHS: Final = (1, 8, 4, DIGEST_BYTES)  # of one entry in each column
+POSITIONS: Final = bytes(range(ENTRIES))
+_FLAGS: Final = bytes([0] + [1] * 255)
+
+
+class LeafEntries(NamedTuple):
+    """Entries of one leaf, as columns: presence (0 or 1), versions (u64), marks (u32) and digests. They end with the
+    last entry that is not empty, so a small space costs little. Most leaves have no holes, and need no NumPy.
 
     An absent page has a digest of zeros here, although the leaf digest counts it as a zero page.
     """
 
-    present: np.ndarray
-    versions: np.ndarray
-    marks: np.ndarray
-    digests: np.ndarray
+    present: bytes
+    versions: bytes
+    marks: bytes
+    digests: bytes
+
+    def padded(self) -> LeafEntries:
+        """Returns the columns over all 256 positions."""
+        return LeafEntries(*[column.ljust(ENTRIES * width, b"\0") for column, width in zip(self, WIDTHS, strict=True)])
 
     def meta_digest(self) -> bytes:
         """Digest of all columns but the page digests, which the leaf digest covers."""
-        versions, marks = self.versions.astype("<u8", copy=False), self.marks.astype("<u4", copy=False)
-        return _meta((np.packbits(self.present).tobytes() + versions.tobytes() + marks.tobytes(),))
+        present, versions, marks, _ = self.padded()
+        return _meta((np.packbits(np.frombuffer(present, np.uint8)).tobytes() + versions + marks,))
+
+    def present_digests(self) -> bytes:
+        """Digests of the pages that are present."""
+        if 0 not in self.present:
+            return self.digests
+        return _rows(self.digests, DIGEST_BYTES)[np.frombuffer(self.present, bool)].tobytes()
+
+    def page_digests(self, page_size: int) -> bytes:
+        """Digests of all 256 positions as the leaf digest covers them: an absent page counts as a page of zeros."""
+        absent = absent_digests(page_size)
+        if 0 not in self.present:
+            return self.digests + absent[len(self.digests) :]
+        return _put(absent, np.flatnonzero(np.frombuffer(self.present, bool)), self.present_digests(), DIGEST_BYTES)
 
 
-def page_digests_of(entries: LeafEntries, page_size: int) -> np.ndarray:
-    """Page digests of all 256 positions as the leaf digest covers them: an absent page counts as a page of zeros."""
-    found = np.frombuffer(absent_digests(page_size), np.uint8).reshape(ENTRIES, DIGEST_BYTES).copy()
-    (at,) = entries.present.nonzero()
-    found[at] = entries.digests[at]
-    return found
+EMPTY: Final = LeafEntries(b"", b"", b"", b"")
 
 
-def empty_entries() -> LeafEntries:
-    return LeafEntries(
-        np.zeros(ENTRIES, bool),
-        np.zeros(ENTRIES, np.uint64),
-        np.zeros(ENTRIES, np.uint32),
-        np.zeros((ENTRIES, 16), np.uint8),
-    )
+def _rows(column: bytes, width: int) -> np.ndarray:
+    return np.frombuffer(column, np.uint8).reshape(-1, width)
+
+
+def _put(column: bytes, at: np.ndarray, values: bytes, width: int) -> bytes:
+    """Returns a copy of the column with `values` at these positions."""
+    rows = _rows(column, width).copy()
+    rows[at] = _rows(values, width)
+    return rows.tobytes()
+
+
+def _trimmed(present: bytes, versions: bytes, marks: bytes, digests: bytes) -> LeafEntries:
+    count = len(present)
+    if not present.endswith(b"\1"):
+        count = max(len(present.rstrip(b"\0")), -(-len(versions.rstrip(b"\0")) // 8), -(-len(marks.rstrip(b"\0")) // 4))
+    return LeafEntries(present[:count], versions[: 8 * count], marks[: 4 * count], digests[: DIGEST_BYTES * count])
 
 
 def encode_leaf(leaf_id: int, entries: LeafEntries, *, since: int = 0, compress: bool = True) -> bytes:
     """Packs the entries with a version above `since`; if `since` is 0, all that are not empty."""
-    sent = entries.versions > since if since else entries.present | (entries.versions > 0) | (entries.marks > 0)
-    (at,) = sent.nonzero()
-    columns = b"".join(
-        (
-            at.astype(np.uint8).tobytes(),
-            entries.present[at].astype(np.uint8).tobytes(),
-            entries.versions[at].astype("<u8").tobytes(),
-            entries.marks[at].astype("<u4").tobytes(),
-        )
-    )
+    at = POSITIONS[: len(entries.present)]
+    if since or 0 in entries.present:
+        sent = np.frombuffer(entries.versions, "<u8") > since
+        if not since:
+            sent |= np.frombuffer(entries.present, bool) | (np.frombuffer(entries.marks, "<u4") > 0)
+        at = _rows(at, 1)[sent].tobytes()
+        entries = LeafEntries(*[_rows(one, width)[sent].tobytes() for one, width in zip(entries, WIDTHS, strict=True)])
+    columns = at + entries.present + entries.versions + entries.marks
     codec = ENTRIES_RAW
     if compress and columns:
         packed = lz4.block.compress(columns, store_size=False)
         if len(packed) < len(columns):
             codec, columns = ENTRIES_LZ4, packed
-    digests = entries.digests[at].tobytes()  # the digests don't compress
-    return LEAF_HEAD.pack(leaf_id, len(at), codec, 0, len(columns)) + columns + digests
+    return LEAF_HEAD.pack(leaf_id, len(at), codec, 0, len(columns)) + columns + entries.digests  # these don't compress
 
 
-def decode_leaves(body: bytes | memoryview) -> list[tuple[int, np.ndarray, LeafEntries, bytes]]:
+def decode_leaves(body: bytes | memoryview) -> list[tuple[int, bytes, LeafEntries, bytes]]:
     """Unpacks a LEAVES body. Returns (leaf id, positions that were sent, entries, their packed bytes) of each leaf.
     Raises Damaged."""
     view, offset, found = memoryview(body), 0, []
@@ -242,7 +264,7 @@ def decode_leaves(body: bytes | memoryview) -> list[tuple[int, np.ndarray, LeafE
         if count > ENTRIES or zero != 0 or stop > len(view):
             raise Damaged(f"leaf {leaf_id}: {count} entries in {len(view) - offset} bytes")
         columns = _unpack(view[offset : offset + packed_bytes], codec, count * (ENTRY_BYTES - 16))
-        digests = np.frombuffer(view, np.uint8, 16 * count, offset + packed_bytes).reshape(count, 16)
+        digests = bytes(view[offset + packed_bytes : stop])
         found.append((leaf_id, *_columns(leaf_id, columns, count, digests), bytes(view[began:stop])))
         offset = stop
     return found
@@ -268,57 +290,53 @@ def _unpack(packed: memoryview, codec: int, raw_bytes: int) -> bytes:
     return columns
 
 
-def _columns(leaf_id: int, columns: bytes, count: int, digests: np.ndarray) -> tuple[np.ndarray, LeafEntries]:
-    at = np.frombuffer(columns, np.uint8, count).astype(np.intp)
-    if count > 1 and not (np.diff(at) > 0).all():
+def _columns(leaf_id: int, columns: bytes, count: int, digests: bytes) -> tuple[bytes, LeafEntries]:
+    at, present = columns[:count], columns[count : 2 * count].translate(_FLAGS)
+    sent = LeafEntries(present, columns[2 * count : 10 * count], columns[10 * count :], digests)
+    if POSITIONS.startswith(at):
+        return at, _trimmed(*sent)
+    if at != bytes(sorted(set(at))):
         raise Damaged(f"leaf {leaf_id}: positions out of order")
-    entries = empty_entries()
-    entries.present[at] = np.frombuffer(columns, np.uint8, count, count) != 0
-    entries.versions[at] = np.frombuffer(columns, "<u8", count, 2 * count)
-    entries.marks[at] = np.frombuffer(columns, "<u4", count, 10 * count)
-    entries.digests[at] = digests
-    return at, entries
+    return at, _with(EMPTY, at, sent)
 
 
-def merge(base: LeafEntries, at: np.ndarray, newer: LeafEntries) -> LeafEntries:
+def _with(base: LeafEntries, at: bytes, values: Iterable[bytes]) -> LeafEntries:
+    places = np.frombuffer(at, np.uint8)
+    columns = zip(base.padded(), values, WIDTHS, strict=True)
+    return _trimmed(*[_put(column, places, new, width) for column, new, width in columns])
+
+
+def merge(base: LeafEntries, at: bytes, newer: LeafEntries) -> LeafEntries:
     """Copy of `base` with the positions `at` taken from `newer`. The caller has to check by digest that this is the
     right leaf."""
-    columns = [column.copy() for column in msgspec.structs.astuple(base)]
-    for column, changed in zip(columns, msgspec.structs.astuple(newer), strict=True):
-        column[at] = changed[at]
-    return LeafEntries(*columns)
+    places, columns = np.frombuffer(at, np.uint8), zip(newer.padded(), WIDTHS, strict=True)
+    return _with(base, at, [_rows(column, width)[places].tobytes() for column, width in columns])
 
 
 def entries_of(leaf: Leaf) -> LeafEntries:
     """Entries of a frozen leaf whose pages are hashed."""
-    block = leaf.block  # read once: a small leaf builds its block at each access
-    slots = np.frombuffer(block, np.uint32, LEAF_PAGES, SLOTS_AT)
-    present = slots != 0
-    digests = np.zeros((LEAF_PAGES, DIGEST_BYTES), np.uint8)
-    (at,) = present.nonzero()
-    digests[at] = leaf.heap.digests.take(slots[at], 0)
-    versions, marks = np.frombuffer(block, np.uint64, LEAF_PAGES), np.frombuffer(block, np.uint32, LEAF_PAGES, MARKS_AT)
-    return LeafEntries(present, versions, marks, digests)
+    if isinstance(leaf, Small):
+        numbers, facts = leaf.numbers, leaf.facts
+    else:
+        block = bytes(leaf.block)
+        numbers, facts = block[SLOTS_AT:MARKS_AT], block[:SLOTS_AT] + block[MARKS_AT:]
+    slots = np.frombuffer(numbers, np.uint32)
+    present, digests = slots != 0, leaf.heap.digests.take(slots, 0)
+    digests[~present] = 0
+    return _trimmed(present.tobytes(), facts[: 8 * len(slots)], facts[8 * len(slots) :], digests.tobytes())
 
 
 def leaf_row(leaf: Leaf, uid: int, leaf_no: int) -> tuple[bytes, bytes]:
     """Returns the manifest row of a frozen leaf, and its digest + metadata digest."""
-    if isinstance(leaf, Small):
-        digest, meta, pages = _describe_small(leaf)
-    else:
-        digest, entries = hash_leaf(leaf.heap, leaf), entries_of(leaf)
-        meta, pages = entries.meta_digest(), int(np.count_nonzero(entries.present))
-    return _LEAF_ROW.pack(digest, meta, uid, leaf_no, leaf.heap.page_size.bit_length() - 1, pages), digest + meta
+    digest = _small_digest(leaf) if isinstance(leaf, Small) else hash_leaf(leaf.heap, leaf)
+    entries, page_shift = entries_of(leaf), leaf.heap.page_size.bit_length() - 1
+    meta = entries.meta_digest()
+    return _LEAF_ROW.pack(digest, meta, uid, leaf_no, page_shift, entries.present.count(1)), digest + meta
 
 
-def _describe_small(leaf: Small) -> tuple[bytes, bytes, int]:
-    """Digest, metadata digest and number of pages of a small leaf. Without NumPy this takes a quarter of the time, and
-    there is such a leaf for each small space."""
+def _small_digest(leaf: Small) -> bytes:
+    """Digest of a small leaf, without making its block."""
     slots, heap = memoryview(leaf.numbers).cast("I").tolist(), leaf.heap
-    few = len(slots)
-    digest = leaf.digest or leaf_digest(
-        page_digests_in(heap, slots) + absent_digests(heap.page_size)[few * DIGEST_BYTES :]
+    return leaf.digest or leaf_digest(
+        page_digests_in(heap, slots) + absent_digests(heap.page_size)[len(slots) * DIGEST_BYTES :]
     )
-    present = sum(1 << (ENTRIES - 1 - at) for at, slot in enumerate(slots) if slot)
-    versions, marks = leaf.facts[: 8 * few].ljust(8 * ENTRIES, b"\0"), leaf.facts[8 * few :].ljust(4 * ENTRIES, b"\0")
-    return digest, _meta((present.to_bytes(ENTRIES // 8, "big") + versions + marks,)), present.bit_count()

@@ -42,7 +42,6 @@ from lastgood_server.cluster.transfer.manifest import (
     encode_leaf,
     encode_manifest,
     merge,
-    page_digests_of,
 )
 from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.undo_chunks import decode_refs
@@ -281,6 +280,10 @@ LEAVES_PER_REQUEST: Final = 64
 FEW_PAGES: Final = 8  # a leaf with no more is requested whole: completing an older one would save less than it costs
 
 
+def _digest_rows(parts: Iterable[bytes]) -> U8:
+    return np.frombuffer(b"".join(parts), np.uint8).reshape(-1, DIGEST_BYTES)
+
+
 class WantedLeaf(NamedTuple):
     """Request for the entries of leaf `leaf_id` with a version above `since` (0 = all)."""
 
@@ -345,13 +348,12 @@ class Round:
 
     def wanted(self) -> dict[int, np.ndarray]:
         """Digests of the pages of all leaves that had to be received, in the order of the manifest, by page size."""
-        parts: dict[int, list[np.ndarray]] = {}
-        for leaf_id in range(len(self.manifest.leaves)):
-            if leaf_id in self.local_leaves:
-                continue
-            entries = decode_leaf(self._received[self.key(leaf_id)])
-            parts.setdefault(self.page_size(leaf_id), []).append(entries.digests[entries.present])
-        return {size: np.concatenate(rows) for size, rows in parts.items()}
+        parts: dict[int, list[bytes]] = {}
+        for leaf_id, (digest, meta, _, _, page_shift, _) in enumerate(self.manifest.leaf_rows()):
+            if leaf_id not in self.local_leaves:
+                entries = decode_leaf(self._received[digest + meta])
+                parts.setdefault(1 << page_shift, []).append(entries.present_digests())
+        return {size: _digest_rows(rows) for size, rows in parts.items()}
 
     def find_pages(self, heap: Heap, digests: U8) -> list[memoryview] | None:
         """Returns these pages, from slots or undo records. None if this node lacks one of them."""
@@ -847,8 +849,7 @@ class TransferStore:
         for (leaf_id, at, entries, sent), (_, since) in zip(decoded, asked, strict=True):
             complete = merge(current.older[leaf_id], at, entries) if since else entries
             key = current.key(leaf_id)
-            page_digests = page_digests_of(complete, current.page_size(leaf_id))
-            if leaf_digest(page_digests.tobytes()) + complete.meta_digest() != key:
+            if leaf_digest(complete.page_digests(current.page_size(leaf_id))) + complete.meta_digest() != key:
                 if not since:
                     raise Damaged(f"leaf {leaf_id} is not what its digests say")
                 whole.append(WantedLeaf(leaf_id, 0))
@@ -970,8 +971,8 @@ class TransferStore:
 
         No page table refers to an unverified byte as if it were data (invariant 7).
         """
-        present = np.stack([entries.present for entries in leaves])
-        digests = np.concatenate([entries.digests[entries.present] for entries in leaves])
+        present = np.frombuffer(b"".join(entries.present.ljust(ENTRIES, b"\0") for entries in leaves), bool)
+        digests = _digest_rows(entries.present_digests() for entries in leaves)
         found = self._received_index(page_size).find(digests)
         rest = found == NO_SLOT
         if rest.any():
@@ -980,7 +981,7 @@ class TransferStore:
         if lost:
             raise Damaged(f"{lost} pages that were here when the transfer was planned can't be read any more")
         slots = np.zeros((len(leaves), ENTRIES), np.uint32)
-        slots[present] = found
+        slots[present.reshape(-1, ENTRIES)] = found
         return slots
 
     def _received_index(self, page_size: int) -> DigestIndex:

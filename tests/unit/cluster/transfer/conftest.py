@@ -38,6 +38,7 @@ from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.state.roots import hash_leaf
 from lastgood_server.wal.disk import RealDisk
+from tests.unit.cluster.transfer.columns import Columns
 
 PAGE = 4096
 PATIENT = TransferSettings(silence_ms=60_000)  # on a busy machine half a second without a byte means nothing
@@ -176,7 +177,7 @@ class Node:
                 slots, versions, marks = got.slots, got.versions, got.marks
             else:
                 entries, slots = got
-                versions, marks = entries.versions, entries.marks
+                _, versions, marks, _ = Columns.of(entries)
             found[int(row["leaf_no"])] = pages_of(self.heaps.get(1 << int(row["page_shift"])), slots, versions, marks)
         return found
 

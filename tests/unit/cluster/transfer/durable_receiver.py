@@ -13,6 +13,7 @@ from lastgood_server.cluster.transfer.frames import (
 from lastgood_server.cluster.transfer.manifest import encode_leaf
 from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
 from lastgood_server.node.pages.heap import HeapSet
+from tests.unit.cluster.transfer.columns import Columns
 
 OPTIONS = {"address_bytes": 1 << 26, "extent_bytes": 1 << 18}
 
@@ -59,5 +60,6 @@ class Receiver:
         for leaf_id, row in enumerate(manifest.leaves):
             entries, slots = self.store.leaves([leaf_id])[0]
             pages = [bytes(heap.page(slot)) if slot else None for slot in slots.tolist()]
-            found[int(row["leaf_no"])] = pages, entries.versions.tolist(), entries.marks.tolist()
+            _, versions, marks, _ = Columns.of(entries)
+            found[int(row["leaf_no"])] = pages, versions.tolist(), marks.tolist()
         return found

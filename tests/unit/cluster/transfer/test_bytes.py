@@ -29,33 +29,32 @@ from lastgood_server.cluster.transfer.manifest import (
     build_manifest,
     decode_leaves,
     decode_manifest,
-    empty_entries,
     encode_leaf,
     encode_manifest,
     merge,
 )
 from lastgood_server.cluster.transfer.pins import PinnedTransfer
 from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, spans_of
+from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.wal.disk import RealDisk
+from tests.unit.cluster.transfer.columns import Columns
 
 
 def entries(seed, present=100):
+    """At any positions, or as in most leaves at the first ones."""
     rng = np.random.default_rng(seed)
-    made = empty_entries()
-    at = rng.choice(256, present, replace=False)
+    made = Columns.of()
+    at = rng.choice(256, present, replace=False) if seed % 3 else np.arange(present)
     made.present[at] = True
     made.versions[at] = rng.integers(1, 2**40, present)
     made.marks[at] = rng.integers(0, 9, present)
     made.digests[at] = rng.integers(0, 256, (present, 16))
-    made.versions[rng.integers(0, 256, 5)] = 77  # absent pages can have a version
+    made.versions[rng.integers(0, 256, 5 * (seed % 2))] = 77  # absent pages can have a version
     return made
 
 
 def same(left: LeafEntries, right: LeafEntries) -> bool:
-    return all(
-        np.array_equal(getattr(left, name), getattr(right, name))
-        for name in ("present", "versions", "marks", "digests")
-    )
+    return left.padded() == right.padded()
 
 
 @pytest.mark.parametrize(
@@ -108,9 +107,13 @@ def test_no_bytes_crash_a_decoder(raw):
 @settings(max_examples=40)
 @given(st.integers(0, 10**6), st.integers(0, 256), st.booleans())
 def test_leaf_entries_read_back(seed, present, compress):
-    made = entries(seed, present)
+    made = (columns := entries(seed, present)).entries()
     ((leaf_id, _, read, _),) = decode_leaves(encode_leaf(9, made, compress=compress))
     assert leaf_id == 9 and same(read, made) and read.meta_digest() == made.meta_digest()
+    assert encode_leaf(9, read, compress=compress) == encode_leaf(9, made, compress=compress)
+    assert read.present_digests() == columns.digests[columns.present].tobytes()
+    columns.digests[~columns.present] = list(page_digest(bytes(4096)))
+    assert read.page_digests(4096) == columns.digests.tobytes()
 
 
 @settings(max_examples=40)
@@ -118,14 +121,14 @@ def test_leaf_entries_read_back(seed, present, compress):
 def test_entries_above_a_version_complete_an_older_leaf(seed, since, changed):
     old = entries(seed)
     old.versions[:] = np.minimum(old.versions, since)
-    new = merge(old, np.arange(256), old)
+    new = Columns.of(old.entries())
     for position in changed:
         new.present[position] = position % 3 > 0
         new.versions[position] = since + 1 + position
         new.digests[position] = position if position % 3 else 0
-    ((_, at, read, _),) = decode_leaves(encode_leaf(1, new, since=since))
-    assert same(merge(old, at, read), new)
-    assert sorted(at.tolist()) == sorted(changed)
+    ((_, at, read, _),) = decode_leaves(encode_leaf(1, new.entries(), since=since))
+    assert same(merge(old.entries(), at, read), new.entries())
+    assert list(at) == sorted(changed)
 
 
 def test_a_manifest_reads_back_and_no_flipped_bit_passes():

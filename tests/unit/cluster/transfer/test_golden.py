@@ -25,12 +25,12 @@ from lastgood_server.cluster.transfer.manifest import (
     build_manifest,
     decode_leaves,
     decode_manifest,
-    empty_entries,
     encode_leaf,
     encode_manifest,
 )
 from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, SlotPlan, encode_plan, spans_of
 from lastgood_server.cluster.transfer.undo_chunks import encode_refs
+from tests.unit.cluster.transfer.columns import Columns
 
 # Nodes of release 0.2 tell more, which says nothing to this one.
 OLDER_TELL = {"total_bytes": 1 << 30, "done_bytes": 4096, "link": "limited", "limit_bytes_per_s": 1_000_000}
@@ -105,14 +105,14 @@ def codec_frames() -> bytes:
 
 
 def entries():
-    made = empty_entries()
+    made = Columns.of()
     for position in (0, 1, 255):
         made.present[position] = True
         made.versions[position] = 1000 + position
         made.marks[position] = position + 1
         made.digests[position] = position
     made.versions[9] = 77  # absent, changed once
-    return made
+    return made.entries()
 
 
 def manifest():

@@ -27,6 +27,7 @@ from lastgood_server.cluster.transfer.store import (
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HASHED, VERIFIED, HeapSet
 from lastgood_server.wal.disk import RealDisk
+from tests.unit.cluster.transfer.columns import Columns
 from tests.unit.cluster.transfer.durable_receiver import OPTIONS, Receiver
 
 PAGE = 4096
@@ -192,9 +193,9 @@ def test_claims_that_are_not_true_here_are_found_when_first_used(what, checkpoin
         entries, slots = receiver.store.leaves([leaf_id])[0]
         for position, slot in enumerate(slots.tolist()):
             if slot != NO_SLOT:
-                assert heap.digests[slot].tobytes() == entries.digests[position].tobytes(), row
+                assert heap.digests[slot].tobytes() == Columns.of(entries).digests[position].tobytes(), row
                 if heap.reread(slot):
-                    assert page_digest(heap.page(slot)) == entries.digests[position].tobytes()
+                    assert page_digest(heap.page(slot)) == Columns.of(entries).digests[position].tobytes()
 
 
 def test_a_chunk_that_rots_is_asked_for_again(checkpoint, world):
