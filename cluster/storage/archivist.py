@@ -304,10 +304,10 @@ class Archivist:
             return []
         if older is not None and older.lvc == space.lvc:
             return []
-        newer = self._signed(space, pasts.present(registry, space, self._machine.wall_ms))
-        self._known.put(newer if older is None else copied(newer))
+        present = self._signed(space, pasts.present(registry, space, self._machine.wall_ms))
+        self._known.put(newer := copied(present))
         if older is None:
-            return [Pair(newer, None, 0)]
+            return [Pair(present, None, 0)]
         until_ms = self._until_ms(space, older, before_ms)
         left = next(pasts.left_since(space, older.lvc + 1), None)
         if left is None:
@@ -357,15 +357,18 @@ class Archivist:
         if recorded is not None and recorded.lvc > newer.lvc:  # the node replays its journal
             self._known.pop(newer.uid)
             return []
-        is_recorded = recorded is not None and recorded.lvc == newer.lvc
-        if recorded is not None and self._known.get(newer.uid) is newer:  # a space that changes again is worth a copy
-            self._known.put(copied(newer._replace(at_ms=recorded.made_ms) if is_recorded else newer))
-        if recorded is not None and is_recorded:
-            return [Pair(newer._replace(at_ms=recorded.made_ms), None, 0)]
+        known = self._known.get(newer.uid)
+        head = known or copied(newer)  # only this task changes what is known
+        if recorded is not None and recorded.lvc == newer.lvc:
+            head = head._replace(at_ms=recorded.made_ms)
+            if known is not None:
+                self._known.put(head)
+            return [Pair(head, None, 0)]
         bridge = await self._bridge(newer, recorded, before_index, before_ms)
         if bridge is None or bridge.older is None:
-            return [Pair(newer, None, self._sure_ms)]
-        return [Pair(bridge.older, None, self._sure_ms), bridge]
+            return [Pair(head, None, self._sure_ms)]
+        older = copied(bridge.older)
+        return [Pair(older, None, self._sure_ms), Pair(head, older, bridge.until_ms)]
 
     async def _bridge(self, newer: StateRef, recorded: Place | None, before_index: int, before_ms: int) -> Pair | None:
         """Finds the state before `newer` if it is not in memory, because the node has just started or the space has not

@@ -257,9 +257,9 @@ class Store:
             self.ask(f"DELETE FROM piece WHERE {OF_DELTA}", key)
             raise
 
-    def add_anchor(self, uid: int, whole: Delta) -> None:
+    def add_anchor(self, uid: int, whole: Row) -> None:
         """Adds the head as a delta from an empty state, and makes it the anchor of its chain."""
-        self._count(uid, self._insert(uid, ANCHOR, Row.of(whole)))
+        self._count(uid, self._insert(uid, ANCHOR, whole))
         self.ask("UPDATE head SET anchor = lvc WHERE uid = ? AND lvc = ?", (uid, whole.lvc))
 
     def add_whole(self, uid: int, whole: Delta, before_ms: int) -> None:

@@ -234,10 +234,15 @@ class Archive:
             head.size > ANCHOR_BYTES_MAX or store.sizes()[0] + head.size > self._room.nbytes // 2
         ):
             return False
-        try:
-            store.add_anchor(head.uid, self._delta(store, head.emptied(), head, head.at_ms)[0])
-        except (RottenSlot, TooLarge):
-            return False
+        if head.copy is not None:
+            ((raw, checksum),) = encode_small([(head.emptied(), head, head.at_ms)])
+            row = Row(head.lvc, head.lvc, head.at_ms, raw, [checksum])
+        else:
+            try:
+                row = Row.of(self._delta(store, head.emptied(), head, head.at_ms)[0])
+            except (RottenSlot, TooLarge):
+                return False
+        store.add_anchor(head.uid, row)
         return True
 
     def _keep(self, store: Store, newer: StateRef, older: StateRef, until_ms: int, raw: bytes, checksum: int) -> None:
