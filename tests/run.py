@@ -78,9 +78,10 @@ PROMISES: Final = {
         "test_replica.py",
         "test_sdk.py::test_the_main_job",
         "test_sqlite.py::test_sql_over_http_at_any_moment",
-        "test_state.py",
+        "test_state.py::test_a_",
+        "test_state.py::test_over_http",
         "test_streams.py::test_full_then_incremental",
-        "test_updates.py",
+        "test_updates.py::test_the_leader_dies_before_the_deadline",
     ),
 }
 # Without real nodes, but long: others find most of what these do.
@@ -92,8 +93,19 @@ LATER: Final = (
     "test_cluster_plants.py::test_a_planted_bug_is_found",
     "test_cluster_world.py::test_one_seed_is_one_run_whatever_ran_before",
     "test_effects.py",
+    "test_exit_codes.py",
+    "test_http_client.py::test_all_of_a_space_is_read_whatever_its_size",
+    "test_interrupted.py::test_every_frame_damaged_in_turn_is_refused",
+    "test_local.py::test_an_installing_node_is_not_waited_for_but_a_missing_one_is",
+    "test_local.py::test_asking_does_not_drop_the_own_lock",
+    "test_local.py::test_modules_of_the_users_folder_are_not_the_nodes",
+    "test_objects.py",
     "test_played_day.py",
+    "test_repository.py::test_builders_and_deleters_at_once",
     "test_rolling.py",
+    "test_run.py",
+    "test_sqlite.py::test_connections_of_a_process_have_the_same_pages_as_a_file",
+    "test_stream.py::test_a_client_that_does_not_read_is_not_read_either",
 )
 REAL: Final = ("tests/system", "tests/install", "tests/root")  # folders of tests that `make test` runs by name only
 CHANCES: Final = 4  # files; more than that are no accident
