@@ -23,3 +23,13 @@ spec:
     - {name: http, port: 7801, targetPort: http}
     - {name: raft, port: 7811, targetPort: raft}
     - {name: bulk, port: 7821, targetPort: bulk}
+---
+# For a pod that stops: this name exists as long as some pod is ready and does not stop.
+apiVersion: v1
+kind: Service
+metadata:
+  name: lastgood-staying
+  labels: {app.kubernetes.io/name: lastgood}
+spec:
+  clusterIP: None
+  selector: {app.kubernetes.io/name: lastgood}

@@ -71,11 +71,20 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # The node stays while the others need it for their majority. Then new connections get time to go elsewhere,
-          # before the node, at SIGTERM, hands over its leadership and answers what is open.
+          # The node stays while the others need it for their majority, unless all of them stop too. Then new connections
+          # get time to go elsewhere, before the node, at SIGTERM, hands over its leadership and answers what is open.
           lifecycle:
             preStop:
-              exec: {command: [sh, -c, 'lastgood safe-to-restart "$LASTGOOD_ID" --wait 5m; sleep 3']}
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    lastgood safe-to-restart "$LASTGOOD_ID" --wait 5m &
+                    asked=$!
+                    (while sleep 10 && getent hosts lastgood-staying; do :; done; kill $asked) >/dev/null 2>&1 &
+                    wait $asked
+                    sleep 3
           resources:
             requests: {cpu: 250m, memory: 512Mi}
           securityContext:

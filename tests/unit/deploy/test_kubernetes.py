@@ -219,3 +219,27 @@ def test_the_policy_admits_only_images_that_were_checked(
     ]
     assert len(failed) == (refused is not None)
     assert refused is None or refused in failed[0]
+
+
+@pytest.mark.parametrize("others_stay", [True, False])
+def test_a_needed_pod_waits_unless_all_stop(others_stay: bool, folder: Path, tmp_path: Path) -> None:
+    """Its script, with commands that take no time: the node is needed until the name was asked for three times."""
+    objects = build("three", folder)
+    staying = objects["Service/lastgood-staying"]["spec"]
+    assert staying["clusterIP"] == "None" and not staying.get("publishNotReadyAddresses")
+    (container,) = objects["StatefulSet/lastgood"]["spec"]["template"]["spec"]["containers"]
+    commands = {
+        "lastgood": 'until [ "$(cat asked)" = xxx ]; do sleep; done; touch waited',
+        "getent": f'[ "$2" = lastgood-staying ] && {str(others_stay).lower()} && [ ! -e waited ] && {{ '
+        '[ "$(cat asked)" = xxx ] || printf x >> asked; }',
+        "sleep": f"exec {shutil.which('sleep')} 0.01",
+    }
+    for name, text in commands.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "asked").touch()
+    given = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    subprocess.run(
+        container["lifecycle"]["preStop"]["exec"]["command"], cwd=tmp_path, env=given, timeout=60, check=True
+    )
+    assert (tmp_path / "waited").exists() == others_stay
