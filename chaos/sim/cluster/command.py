@@ -64,11 +64,13 @@ def run_all(jobs: list[ClusterJob], processes: int) -> Iterator[tuple[ClusterJob
     """One after the other, or in `processes` processes; in order."""
     gc.collect()
     gc.freeze()  # the collector need not scan imported objects after each run
-    if processes <= 1:
+    if processes <= 1 and len(jobs) <= SEEDS_A_PROCESS:  # each seed leaves garbage that slows the next ones
         for job in jobs:
             yield job, run_one(job)
         return
-    with multiprocessing.get_context("spawn").Pool(processes, gc.freeze, maxtasksperchild=SEEDS_A_PROCESS) as pool:
+    with multiprocessing.get_context("spawn").Pool(
+        max(1, processes), gc.freeze, maxtasksperchild=SEEDS_A_PROCESS
+    ) as pool:
         yield from zip(jobs, pool.imap(run_one, jobs), strict=True)
 
 
@@ -94,7 +96,7 @@ def run_seeds(jobs: list[ClusterJob], *, processes: int = 1) -> bool:
     took_s, cpu_s = time.monotonic() - began_s, time.process_time() - began_cpu_s
     shown = " ".join(f"{name.replace(' ', '_')}={counts[name]}" for name in SHOWN)
     found = "".join(f" [{kind}]={count}" for kind, count in kinds.items())
-    cpu = f" cpu_seconds={cpu_s:.1f}" if processes <= 1 else ""
+    cpu = f" cpu_seconds={cpu_s:.1f}" if processes <= 1 and len(jobs) <= SEEDS_A_PROCESS else ""
     nodes = ",".join(map(str, sorted({job.nodes for job in jobs})))
     print(
         f"whole cluster nodes={nodes} seeds={done} violations={len(bad)}{found} {shown} seconds={took_s:.1f}{cpu}",
