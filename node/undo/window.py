@@ -776,6 +776,8 @@ class EvictionQueue:
         for _ in range(min(many, len(self.outdated))):
             uid = self.outdated.pop()
             self._enqueue(uid, rank(uid))
+        if not self.outdated:
+            self.outdated.clear()  # shrinks it: `pop` searches all the room that a set has ever had
 
     def first(self, rank: Rank) -> int | None:
         """Returns the uid whose records are evicted next, None if there are no records."""

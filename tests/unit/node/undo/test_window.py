@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -79,3 +81,10 @@ def test_ranks_of_before_do_not_pile_up():
         queue.outdated.add(turn % 3)
         queue.first(lambda uid, turn=turn: -turn)
         assert len(queue._heap) <= FEW + 7
+
+
+def test_a_full_undo_log_keeps_no_room_for_all_spaces_that_each_write_would_search():
+    queue = EvictionQueue()
+    queue.outdated.update(range(1, 10_000))
+    assert queue.first(lambda uid: -uid) == 9_999
+    assert sys.getsizeof(queue.outdated) == sys.getsizeof(set())
