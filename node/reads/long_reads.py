@@ -171,8 +171,9 @@ def dry_run(registry: Registry, rollback: RollbackOp) -> Iterator[DryRun | Refus
                 yield None
             else:
                 leaves = past.table.leaves
+    to_lvc = rollback.to_lvc or 0 if target is None else target.facts.lvc
     for found in _compare(space, present, leaves):
-        yield None if found is None else DryRun(found.pages_changed, found.ranges)
+        yield None if found is None else DryRun(found.pages_changed, found.ranges, to_lvc=to_lvc)
 
 
 def versions(

@@ -92,7 +92,7 @@ def count(runs: list[Run]) -> int:
 def runs_between(space: Counted, now: int, then: int, part: int = WHOLE) -> list[Run] | None:
     """Returns the changes that version `now` has and version `then` lacks, newest first; None if both have the same.
     `part`: leave out those whose effect on that part was rolled back."""
-    parents = _parents(space, part)
+    parents = _parents(space, part, now, then)
     made, runs = sorted(parents), list[Run]()
     while now in parents:
         now = parents[now]
@@ -121,22 +121,31 @@ def rollbacks_beyond(space: Counted, now: int, then: int) -> list[Run]:
 def rolled_back(space: Counted, lvc: int, part: int = WHOLE) -> list[Run]:
     """Returns the versions before `lvc` that it does not follow from, because they were rolled back, newest first."""
     found = []
-    for made, to in sorted(_parents(space, part).items(), reverse=True):
+    for made, to in sorted(_parents(space, part, lvc).items(), reverse=True):
         if made <= lvc:
             found.append((to, made - 1))
             lvc = to
     return found
 
 
-def _parents(space: Counted, part: int = WHOLE) -> dict[int, int]:
+def _parents(space: Counted, part: int = WHOLE, *versions: int) -> dict[int, int]:
     """Returns the version that each rollback brought back, by the version that it made. Leaves out versions that the
-    space did not have yet: a `RecallOp` names one if the space was made again just before it."""
+    space did not have yet: a `RecallOp` names one if the space was made again just before it. Also leaves out
+    rollbacks of the part that were undone on the way to one of the `versions`."""
     left = (one.facts for one in space.snapshots.values())
     found = {one.lvc + 1: one.led_to for one in left if not isinstance(one.led_to, UnsetType) and one.led_to <= one.lvc}
-    undone = set[int]()  # rollbacks of a part that a later one has undone
+    undone = {made for lvc in versions if part != WHOLE for made in _undone(space, part, lvc)}
+    kept = (one for one in space.rollbacks if one.part == WHOLE or (one.part == part and one.made not in undone))
+    return found | {one.made: one.to for one in kept}
+
+
+def _undone(space: Counted, part: int, lvc: int) -> set[int]:
+    """Returns the rollbacks of parts whose undos that version follows from, by the versions that they made."""
+    found = set[int]()
     for one in reversed(space.rollbacks):
-        if one.part == SOME_MEMBERS and one.made not in undone:
-            undone.add(one.to + 1)
-        elif one.part == WHOLE or (one.part == part and one.made not in undone):
-            found[one.made] = one.to
+        if one.made <= lvc and (one.part == WHOLE or one.made not in found):
+            if one.part == SOME_MEMBERS:
+                found.add(one.to + 1)
+            elif one.part in (WHOLE, part):
+                lvc = one.to
     return found

@@ -14,7 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import groupby
+from itertools import groupby, takewhile
 from operator import itemgetter
 from struct import Struct as Layout
 from typing import Any, Final, NamedTuple, Protocol
@@ -583,6 +583,19 @@ class UndoBook:
         found = record.head.uid, record.head.lvc
         invariant(found == (window.uid, lvc), "an undo record is that of its LVC", lvc=lvc)
         return record
+
+    def authors(self, window: UndoWindow, lvcs: Iterable[int], bytes_max: int) -> Iterator[int]:
+        """Yields the authors of these descending LVCs, until the window ends or more bytes would have to be read.
+        Raises wal.checks.Corrupt."""
+        last = 0
+        for lvc in takewhile(lambda lvc: 0 <= lvc - window.first_lvc < len(window), lvcs):
+            number = window.entry(lvc - window.first_lvc).blob
+            blob = self.blobs.get(number)
+            bytes_max -= 0 if blob is None or number == last else sum(nbytes for _, nbytes in blob.pieces)
+            if blob is None or bytes_max < 0:
+                return
+            last = number
+            yield self.read(window, lvc).author
 
     # ------------------------------------------------------------ freezing and recovery
 

@@ -150,6 +150,7 @@ def rollback(
     def human() -> None:
         if isinstance(done, lastgood.DryRun):
             client.out.say(f"{done.pages_changed} pages would change" + (f", back to {then}" if then else ""))
+            _tell_undone(client.out, "changes to undo", done)
             if done.ranges:
                 client.out.table(["first page", "count"], done.ranges)
             if fields is not None:
@@ -158,6 +159,7 @@ def rollback(
         members = "from_lvc to_lvc lvc epoch snapshot left_snapshot pages_reverted verified took_ms"
         back_to = [("back to", then)] if then is not None and done.snapshot is None else []
         client.out.facts([("space", space), *back_to, *named(done, members)])
+        _tell_undone(client.out, "changes undone", done)
         if done.left_snapshot is not None:
             client.out.say(f"undo it: lastgood rollback {space} {done.left_snapshot}")
 
@@ -317,7 +319,13 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
         out.say(f"undo it: lastgood rollback {done.undo}{f' --only {shell_word(only)}' if only else ''}")
 
 
-def _tell_authors(out: Output, done: lastgood.SpacesRolledBack) -> None:
+def _tell_undone(out: Output, words: str, done: lastgood.RolledBack | lastgood.DryRun) -> None:
+    if done.undone:
+        out.say(f"{words}: {done.undone:,}")
+        _tell_authors(out, done)
+
+
+def _tell_authors(out: Output, done: lastgood.SpacesRolledBack | lastgood.RolledBack | lastgood.DryRun) -> None:
     """Says whose changes a rollback overwrites."""
     authors = done.authors or []
     for one in authors[:SHOWN] if any(one.program or one.by for one in authors) else ():

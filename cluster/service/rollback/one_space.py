@@ -17,13 +17,14 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from lastgood import requests
-from lastgood.answers import DryRun
+from lastgood.answers import DryRun, RolledBack
 from lastgood.files.hidden_spaces import hidden_policy
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import unwrap
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.rollback.report import Reports
 from lastgood_server.cluster.service.rollback.submit import applied
 from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.cluster.service.writes import Writes
@@ -46,11 +47,18 @@ class OneSpace:
 
     def __init__(self, host: NodeParts, reads: Reads, writes: Writes) -> None:
         self._host, self._reads, self._writes = host, reads, writes
+        self._reports = Reports(host, reads, writes)
 
     async def post_rollback(self, args: requests.PostRollback, reply: Reply) -> None:
+        def with_costs(answer: Answer) -> None:
+            if isinstance(answer.body, RolledBack):
+                answer.body = self._reports.of_one(args.space, answer.body, is_foreign=is_foreign)
+            reply(answer)
+
         target = await self._target(args)
+        is_foreign = isinstance(target, PinnedVersion) and not self._is_now(args.space, target)
         if isinstance(target, ops.RollbackOp):
-            self._writes.roll_back(target, reply)
+            self._writes.roll_back(target, with_costs)
             return
         async with self._written_down(args.space, target) as source:
             if self._host.machine.registry.level >= WIDE and self._is_now(args.space, target):
@@ -59,7 +67,7 @@ class OneSpace:
                 present = self._host.machine.space(args.space)
                 owner = UNSET if isinstance(present, Refusal) else present.owner  # a rollback is not the owner's write
                 recall = conditions.adopt_op(args, owner, **source)
-            reply(await called_back(partial(self._writes.roll_back, recall)))
+            with_costs(await called_back(partial(self._writes.roll_back, recall)))
 
     def put_space(self, args: requests.PutSpace, reply: Reply) -> Coroutine[Any, Any, None] | None:
         fork = args.from_
@@ -84,11 +92,15 @@ class OneSpace:
         """Replies with the changes that a rollback would make. A linearizable read."""
         target = await self._target(args)
         if isinstance(target, ops.RollbackOp):
-            self._reads.dry_run(args.space, target, reply)
-            return
-        live = unwrap(pin_live(self._host.machine.registry, args.space, for_long=True))
-        found = unwrap(await self._reads.sliced(partial(diff_in_slices, live.heap, live.leaves, target.leaves)))
-        reply(Answer(200, DryRun(found.pages_changed, found.ranges), about=self._reads.about(live)))
+            answer: Answer = await called_back(partial(self._reads.dry_run, args.space, target))
+        else:
+            live = unwrap(pin_live(self._host.machine.registry, args.space, for_long=True))
+            found = unwrap(await self._reads.sliced(partial(diff_in_slices, live.heap, live.leaves, target.leaves)))
+            body = DryRun(found.pages_changed, found.ranges, to_lvc=target.lvc if target.uid == live.uid else UNSET)
+            answer = Answer(200, body, about=self._reads.about(live))
+        if isinstance(answer.body, DryRun) and answer.about is not None:
+            answer.body = await self._reports.of_one_dry_run(args.space, answer.about.lvc, answer.body)
+        reply(answer)
 
     async def _target(self, args: requests.PostRollback) -> ops.RollbackOp | PinnedVersion:
         """Returns a rollback that all nodes can apply by themselves, or the older state that must be written to the log

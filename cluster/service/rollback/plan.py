@@ -31,7 +31,7 @@ from lastgood_server.cluster.service.rollback.searches import Process, Unreadabl
 from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, Selection, authors_of, detail_of, is_by
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.reads.pinned import PinnedVersion
-from lastgood_server.node.rollback.catch_up import brief, resolved
+from lastgood_server.node.rollback.catch_up import brief
 from lastgood_server.node.rollback.count import WHOLE, Run, count, part_of, rollbacks_beyond, runs_between
 from lastgood_server.node.rollback.resolve import Spared
 
@@ -206,9 +206,7 @@ class Plan:
         pasts, machine = [Past(*one) for one in some], self._host.machine
         found = await self._reads.sliced(partial(machine.few_back_slices, [past.pinned for past in pasts]))
         for past in pasts:
-            is_first_epoch = past.pinned.epoch == past.pinned.uid  # it was never rolled back
-            if not is_first_epoch and (space := machine.registry.by_uid.get(past.pinned.uid)) is not None:
-                past.note_rollbacks(resolved(machine.registry, space), self._part)
+            past.note_rollbacks(machine.registry, self._part)
         for past, steps in zip(pasts, found, strict=True):
             past.add(steps)
             if (shortcut := self._shortcuts.get(past.pinned.uid)) is not None:

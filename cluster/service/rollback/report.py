@@ -1,4 +1,4 @@
-"""Makes the answer to a rollback of many spaces, or to its dry run: what goes back, what stays, and what it costs.
+"""Makes the answer to a rollback, or to its dry run: what goes back, what stays, and what it costs.
 
 The costs are looked up after the switch, so they delay only the answer.
 """
@@ -8,15 +8,16 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from lastgood.answers import FieldChange, Overwritten, SpaceMended, SpacesRolledBack
+from lastgood.answers import DryRun, FieldChange, Overwritten, RolledBack, SpaceMended, SpacesRolledBack
 from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Count, Counted, Counting
 from lastgood_server.cluster.service.conditions import unwrap
@@ -28,18 +29,23 @@ from lastgood_server.cluster.service.rollback.searches import each
 from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, Author, authors_of
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.node.log.commands import RollbackSpacesOp
+from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.rollback import many_spaces
-from lastgood_server.node.rollback.catch_up import brief
-from lastgood_server.node.rollback.count import Run, count, runs_between
+from lastgood_server.node.rollback.catch_up import brief, find
+from lastgood_server.node.rollback.count import Run, count, part_of, runs_between
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space_cache import Deleted
 from lastgood_server.node.tables.bulk import BulkWayBack
+from lastgood_server.wal.checks import Corrupt
 
 TOLD_MAX: Final = 10_000  # spaces in an answer
 TOLD_A_TICK: Final = 256
 # The authors of so many spaces and changes are looked up, which takes up to a third of a second.
 AUTHORED_SPACES_MAX: Final = 512
 AUTHORED_CHANGES_MAX: Final = 16_384
+# The answer to a rollback of one space waits for no other read, and for these about a millisecond.
+AT_ONCE_CHANGES_MAX: Final = 64
+AT_ONCE_BYTES_MAX: Final = 1 << 20
 COUNT_S_MAX: Final = 3.0  # to find out which changes have touched a part
 
 
@@ -55,6 +61,30 @@ class Reports:
 
     def __init__(self, host: NodeParts, reads: Reads, writes: Writes) -> None:
         self._host, self._reads, self._writes = host, reads, writes
+
+    # ------------------------------------------------------------ one space
+
+    async def of_one_dry_run(self, name: str, now: int, body: DryRun) -> DryRun:
+        """Adds the costs. `now`: the version that was compared."""
+        space = find(self._host.machine.registry, name)
+        runs = [] if space is None else runs_between(space, now, body.to_lvc or 0) or []
+        authors = await self._authors([Undone(name, runs)])
+        return replace(body, undone=count(runs), authors=_listed(authors, count(runs)))
+
+    def of_one(self, name: str, body: RolledBack, *, is_foreign: bool) -> RolledBack:
+        """Adds the costs to the answer of apply. `is_foreign`: the state is that of another space, which had the name
+        then, so all changes are overwritten."""
+        registry, authors = self._host.machine.registry, Counter[Author]()
+        space, undone = registry.by_name.get(name), body.undone
+        if space is None or undone is UNSET:
+            return body
+        runs = runs_between(space, body.from_lvc, 0 if is_foreign else body.to_lvc) or []
+        undone = count(runs) if is_foreign else undone
+        lvcs = islice((lvc for after, upto in runs for lvc in range(upto, after, -1)), min(undone, AT_ONCE_CHANGES_MAX))
+        with suppress(Corrupt, LocalCorruption, OSError):  # the rollback has happened, and must be answered as such
+            numbers = registry.book.authors(space.window, lvcs, AT_ONCE_BYTES_MAX)
+            authors.update(self._reads.author(number)[:2] for number in numbers)
+        return replace(body, undone=undone, authors=_listed(authors, undone))
 
     # ------------------------------------------------------------ everything below a prefix
 
@@ -170,6 +200,7 @@ class _PartCosts:
             pasts = [Past(row.now, await self._reads.content(row.now)) for row in rows]
             few = await self._reads.sliced(partial(self._host.machine.few_back_slices, [row.now for row in rows]))
             for past, steps in zip(pasts, few, strict=True):
+                past.note_rollbacks(self._host.machine.registry, part_of(self._only))
                 past.add(steps)
             todo = [(past, Counted([], 0, [])) for past in pasts]
             while self._has_time() and (todo := [one for one in todo if await self._has_more(one[0])]):
@@ -207,10 +238,14 @@ class _PartCosts:
 
 
 def _with_authors(body: SpacesRolledBack, authors: Counter[Author]) -> SpacesRolledBack:
-    """Adds who made the changes that `writes` counts. Those that `authors` lacks count as unknown."""
-    authors = authors + Counter({UNKNOWN_AUTHOR: body.writes - authors.total()})
+    return replace(body, authors=_listed(authors, body.writes))
+
+
+def _listed(authors: Counter[Author], total: int) -> list[Overwritten] | UnsetType:
+    """Lists who made `total` changes. Those that `authors` lacks count as unknown."""
+    authors = authors + Counter({UNKNOWN_AUTHOR: total - authors.total()})
     order = sorted(authors.items(), key=lambda one: (-one[1], str(one[0])))
-    return replace(body, authors=[Overwritten(*author, changes) for author, changes in order] or UNSET)
+    return [Overwritten(*author, changes) for author, changes in order] or UNSET
 
 
 def _to_undo(registry: Registry, targets: dict[int, int], restored: set[int]) -> Iterator[list[Undone] | None]:

@@ -258,6 +258,20 @@ class Writer(Struct, frozen=True):
     wrote: str
 
 
+class Overwritten(Struct, frozen=True):
+    """Changes by one program that a rollback overwrites, good or bad.
+
+    by: Name of its token, null if there was none.
+    program: Name of the program. Null for changes whose author is no longer known, or was not looked up because there
+        are too many.
+    count: Number of changes.
+    """
+
+    by: str | None
+    program: str | None
+    count: int
+
+
 class RolledBack(Struct, frozen=True):
     """A rollback that happened.
 
@@ -267,6 +281,7 @@ class RolledBack(Struct, frozen=True):
     took_ms: Milliseconds that it took, null in the answer to a repeated request.
     writers: Connected clients that have written to the space lately, newest first. Absent if there are none.
     undone: How many changes it rolled back, without earlier rollbacks. Absent below feature level 4.
+    authors: Who made these changes, the one with most first. Only the newest are looked up; a dry run looks further.
 
     >>> before = await room.snapshot("good")
     >>> written = await room.write(0, b"bad")
@@ -287,6 +302,7 @@ class RolledBack(Struct, frozen=True):
     notice: Notice = UNSET
     writers: list[Writer] | UnsetType = UNSET
     undone: int | UnsetType = UNSET
+    authors: list[Overwritten] | UnsetType = UNSET
 
 
 class DryRun(Struct, frozen=True):
@@ -294,16 +310,23 @@ class DryRun(Struct, frozen=True):
 
     pages_changed: Number of pages that it would change.
     dry_run: Always true: nothing has happened.
+    to_lvc: Version that it would go back to. Absent if another space had the name then.
+    undone: How many changes it would roll back, without earlier rollbacks.
+    authors: Who made these changes, the one with most first. Absent if there are none.
 
     >>> before = await room.snapshot()
     >>> written = await room.write(0, b"changed")
-    >>> await room.rollback_dry_run(before)
-    DryRun(pages_changed=1, ranges=[(0, 1)], dry_run=True)
+    >>> found = await room.rollback_dry_run(before)
+    >>> found.pages_changed, found.ranges, found.undone
+    (1, [(0, 1)], 1)
     """
 
     pages_changed: int
     ranges: list[tuple[int, int]]
     dry_run: bool = True
+    to_lvc: int | UnsetType = UNSET
+    undone: int | UnsetType = UNSET
+    authors: list[Overwritten] | UnsetType = UNSET
 
 
 class RollbackIf(Request, kw_only=True):
@@ -357,20 +380,6 @@ class SpaceMended(Struct, frozen=True):
     at: str | None
     changes: list[FieldChange]
     more: bool
-
-
-class Overwritten(Struct, frozen=True):
-    """Changes by one program that a rollback overwrites, good or bad.
-
-    by: Name of its token, null if there was none.
-    program: Name of the program. Null for changes whose author is no longer known, or was not looked up because there
-        are too many.
-    count: Number of changes.
-    """
-
-    by: str | None
-    program: str | None
-    count: int
 
 
 class SpacesRolledBack(Struct, frozen=True):
