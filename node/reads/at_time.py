@@ -160,11 +160,11 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
         yield known if isinstance(known, Refusal) else another
         return
     if registry.bulk.reverts(space):
-        # Each rollback that its undo window does not know yet takes a snapshot of the state before it.
-        space = registry.by_uid[space.uid]
-        now = resolved(registry, space)
-        taken = (one.facts for identity, one in now.snapshots.items() if identity > space.snapshot_seq)
-        later = (one.lvc for one in taken if one.reason != MOMENT and not then.had(one.index, one.created_ms))
+        # Each rollback that its undo window does not know yet takes a snapshot of the state before it. The next one may
+        # push that out of its ring.
+        space, left = registry.by_uid[space.uid], list[SnapshotInfo]()
+        now = resolved(registry, space, lambda twin: left.append(twin.snapshots[twin.snapshot_seq].facts))
+        later = (one.lvc for one in left if not then.had(one.index, one.created_ms))
         if (lvc := next(later, now.lvc)) > space.lvc:
             yield lvc
             return

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from lastgood_server.node.log.levels import RESOLVED
 from lastgood_server.node.rollback.count import WHOLE, part_of
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.node.snapshots.take import (
@@ -19,7 +20,7 @@ from lastgood_server.node.snapshots.take import (
 )
 from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.state.space import SnapshotState, SpaceState
+from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkReplace, BulkReplacePart, BulkSnapshot
 from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.undo.window import NoBook
@@ -69,6 +70,9 @@ class Follower:
             self._take(space, operation, moment)
             for target in targets:
                 space.set_covered(target, covered=False)
+            # Nor may any other push out a prepared state: the plan has relied on it unseen. Its end uncovers it.
+            if operation.reason == MOMENT and moment.level >= RESOLVED and any(operation.seq in end.to for end in ends):
+                space.set_covered(space.snapshots[space.taken[-1][1]], covered=True)
         elif isinstance(operation, BulkReplace):
             made = self._registry.bulk.replacements[space.uid][operation.seq]
             part = part_of(operation.only, operation.everywhere) if isinstance(operation, BulkReplacePart) else WHOLE

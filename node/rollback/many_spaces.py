@@ -400,7 +400,8 @@ def _together(
         if now is None or not now.name.startswith(below) or (now.gone is not None and uid not in back):
             continue
         target = moment.snapshot_of(now)
-        if target is None and uid in behind:
+        is_due = registry.level >= RESOLVED and now.gone is None and any(take.covers(now) for take in takes)
+        if target is None and uid in behind and not is_due:
             continue
         if target is None:
             yield moment.gone(registry, now.name, hint=asked.then is None)

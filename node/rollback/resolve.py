@@ -25,7 +25,6 @@ from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.tables.bulk import BulkReplacePart, BulkSnapshot, BulkWayBack, is_away
-from lastgood_server.node.tables.lineage import JUMP
 
 LOOKED_AT_A_SLICE: Final = 256
 APART_MAX: Final = 16_384  # spaces that can go back to snapshots of their own
@@ -227,7 +226,7 @@ def resolve_named(registry: Registry, to: str) -> Generator[None, None, Resolved
 
 def never_had(registry: Registry, to: str, prefix: str) -> Generator[None, None, Refusal]:
     """Refuses a label or an update of which the spaces below the prefix show nothing."""
-    is_sure = to.startswith(UPDATE) and len(registry.updates) == registry.updates.seq % JUMP
+    is_sure = to.startswith(UPDATE) and not registry.updates.may_have_forgotten(0)
     if not is_sure and (yield from _may_have_lost(registry, prefix, to)):
         return lost(registry, f"{to!r} is not known for the prefix {prefix!r}; if there was one, it is no longer kept")
     return none(registry, f"there is no {to!r} over spaces below {prefix!r}")
@@ -295,9 +294,7 @@ def _newest_joint(registry: Registry, to: str, prefix: str) -> Generator[None, N
 def _may_have_lost(registry: Registry, prefix: str, to: str) -> Generator[None, None, bool]:
     """Tells whether a space below the prefix may have had that label or update, which is forgotten."""
     bulk, many = registry.bulk, registry.count(prefix)
-    # Only with so many spaces does one get its snapshot late, and so perhaps never.
-    is_lazy = len(registry.by_uid) > registry.limits.update_spaces_max
-    if many > APART_MAX or (many and is_lazy and bulk.has_dropped(0)):
+    if many > APART_MAX or (many and _may_have_missed(registry)):
         return many <= APART_MAX or to.startswith(UPDATE) or bulk.has_dropped(0)
     for one in bulk.operations.values() if to.startswith(UPDATE) else ():
         overlaps = one.prefix.startswith(prefix) or prefix.startswith(one.prefix)
@@ -305,8 +302,7 @@ def _may_have_lost(registry: Registry, prefix: str, to: str) -> Generator[None, 
             return True
     for space in chain(_living_below(registry, prefix), islice(_deleted_below(registry, prefix), APART_MAX)):
         if to.startswith(UPDATE):
-            may_drop = space.policy.ttl_s is not None or len(space.ring("labelled")) >= (space.policy.labelled or 0)
-            if may_drop or _may_have_had(registry, space, ""):
+            if _may_have_had(registry, space, ""):
                 return True
         elif space.knows(to) or len(space.removed) >= REMOVED_MAX:
             return True
@@ -316,9 +312,24 @@ def _may_have_lost(registry: Registry, prefix: str, to: str) -> Generator[None, 
 
 def _may_have_had(registry: Registry, space: SpaceState, label: str) -> bool:
     """Tells whether an update of that label covered the space, or one whose label is forgotten."""
-    known = [registry.updates.find(identity) for identity in registry.updates.over(space.name, space.uid)]
+    known = registry.updates.over(space.name, space.uid)
+    if any(info is not None and info.label == label for info in map(registry.updates.find, known)):
+        return True
     taken = sum(one.facts.reason == "update" for one in space.snapshots.values())
-    return taken > len(known) or any(info is not None and info.label == label for info in known)
+    if registry.level < RESOLVED:
+        return taken > len(known)
+    if not registry.updates.may_have_forgotten(space.created_ms):
+        return False
+    # Only its snapshot tells of a forgotten update, unless that was dropped or never taken.
+    may_drop = space.policy.ttl_s is not None or len(space.ring("labelled")) >= (space.policy.labelled or 0)
+    kept = (not isinstance(before_update(registry, space, str(identity)), Refusal) for identity in known)
+    return may_drop or _may_have_missed(registry) or taken > sum(kept)
+
+
+def _may_have_missed(registry: Registry) -> bool:
+    """Tells whether a bulk snapshot may have been dropped before a space got its snapshot. Only with many spaces does
+    one get it late."""
+    return len(registry.by_uid) > registry.limits.update_spaces_max and registry.bulk.has_dropped(0)
 
 
 def _deleted_parts(registry: Registry, info: UpdateInfo, prefix: str, *, each: bool) -> dict[int, str]:

@@ -21,6 +21,7 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import UpdateInfo
 from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.node.tables.bulk import BulkOperation
+from lastgood_server.node.tables.lineage import JUMP
 from lastgood_server.node.tables.rows import Rows
 
 OPEN: Final = "open"
@@ -52,6 +53,12 @@ class UpdateBook:
 
     def find(self, identity: int) -> UpdateInfo | None:
         return self.open.get(identity) or self.ended.get(identity)
+
+    def may_have_forgotten(self, since_ms: int) -> bool:
+        """Tells whether an update that was open at that wall time, or later, may be forgotten."""
+        return len(self) != self.seq % JUMP and (
+            not self._by_end or since_ms <= (self.ended[self._by_end[0][1]].ended_ms or 0)
+        )
 
     def named(self, text: str, prefix: str | None) -> UpdateInfo | None:
         """Returns the update with that id, or the newest one of that label: with a `prefix`, over spaces below it."""

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from lastgood import requests
 from lastgood.answers import SpacesRolledBack
+from lastgood.api.operation import FLEET_KEYS
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.host import NodeParts
@@ -138,6 +139,8 @@ class Rollbacks:
         registry, label, prefix = self._host.machine.registry, ask.to, ask.args.prefix
         if prefix is None or not ask.is_undo or registry.bulk.labelled(label[1:], prefix):
             return False
+        if registry.bulk.prefixes(label[1:]) == [FLEET_KEYS]:  # a fleet's rollback has changed nothing in this cluster
+            return True
         takes = [take for take in registry.bulk.labelled(label[1:], None) if take.reason == "rollback"]
         if not takes or all(take.prefix.startswith(prefix) for take in takes):
             return bool(takes)
