@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from time import perf_counter
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
@@ -26,6 +26,13 @@ from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log import results
 from lastgood_server.node.log.levels import CONDITIONS, FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
 from lastgood_server.node.log.results import Outcome, Refusal, Replayed
+from lastgood_server.node.reads.at_time import change
+from lastgood_server.node.rollback.catch_up import resolved
+from lastgood_server.node.snapshots.take import before_update
+from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.state.space import SpaceState
+
+LAST_CHANGES: Final = 8  # among which a former owner's write is looked for
 
 
 class Writes:
@@ -112,16 +119,24 @@ class Writes:
         self._submit(operation_of(ops.TakeOverOp, args), answer, taken)
 
     def _guard_of_other(self, args: requests.TakeOver) -> int | None:
-        """Returns the update that another process held over the space, by name, when it got its present owner."""
+        """Returns the update that another process held over the space when it got its present owner, unless
+        it is over a prefix and of another program than the former owner: such a one guards the change of owners."""
         registry = self._host.machine.registry
         space = registry.by_name.get(args.space)
         update = None if space is None else registry.updates.open.get(space.update)
-        if space is None or update is None or update.holder is UNSET or update.prefix is not UNSET or update.keys:
+        update = update or registry.updates.covering(args.space)
+        if space is None or update is None or update.holder is UNSET or update.keys:
             return None
+        for take in map(registry.bulk.operations.__getitem__, registry.bulk.of_update(update.id)):
+            holder = registry.authors.get(take.by) if isinstance(take.by, int) else None
+            writer = registry.authors.get(_last_writer(registry, space))
+            if holder is not None and writer is not None and holder.program != writer.program:
+                return None
         # Clients of 0.4.0 have a session and name no holder, so the guard may be their own.
         may_be_own = update.holder.id == args.holder or (args.holder is UNSET and args.session is not None)
-        snapshot = next(space.snapshots[part.snapshot] for part in update.parts if part.uid == space.uid)
-        return None if may_be_own or snapshot.facts.epoch >= space.owner else update.id
+        before = before_update(registry, resolved(registry, space), str(update.id))
+        is_later = not isinstance(before, Refusal) and before.facts.epoch >= space.owner
+        return None if may_be_own or is_later else update.id
 
     def _guard_ended(self, space: str, owned: Answer, reply: Reply, outcome: Outcome) -> None:
         now, body = self._host.machine.space(space), owned.body
@@ -374,3 +389,9 @@ class Writes:
             reply(conditions.refusal(outcome))
         else:
             reply(to_answer(outcome))
+
+
+def _last_writer(registry: Registry, space: SpaceState) -> int:
+    """Returns the author of the newest write to the space; 0 if it is not known."""
+    records = (change(registry, space.window, space.lvc - back) for back in range(LAST_CHANGES))
+    return next((record.author for record in records if record is not None and record.rollback is None), 0)

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import apsw
@@ -142,6 +142,26 @@ def test_a_former_owner_touches_nothing_of_the_new_one(running) -> None:
         with old.guard("v3", deadline_s=60):  # a guard of its own stays open
             old.take_over()
         assert old.take_over(leave=True).owner is None
+
+
+@pytest.mark.parametrize("how", ["names", "prefix", "deploy"])
+def test_a_guard_of_many_spaces_ends_with_a_new_owner_unless_it_guards_a_deploy(running, how: str) -> None:
+    with ExitStack() as stack:
+        first, second, deploy = (
+            stack.enter_context(lastgood.sync.connect(running.endpoints, program=program))
+            for program in ("worker", "worker", "deploy")
+        )
+        old, new = first.space(f"{how}-1", create=True), second.space(f"{how}-1")
+        old.take_over()
+        old.save({"offset": 10})
+        spaces = {"spaces": [old.name]} if how == "names" else {"prefix": how}
+        guard = (deploy if how == "deploy" else first).guard(**spaces, label="v2", deadline_s=60, holder_s=30)
+        with suppress(lastgood.UpdateRolledBack, ZeroDivisionError), guard:
+            new.take_over()
+            new.load()
+            new.save({"offset": 40})
+            raise ZeroDivisionError
+        assert new.load() == {"offset": 10 if how == "deploy" else 40}
 
 
 def test_devices_are_what_their_twins_say(running, start, tmp_path) -> None:

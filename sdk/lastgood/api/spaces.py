@@ -333,7 +333,8 @@ class TakeOver(Accountable, kw_only=True):
     """Makes the caller the owner of a space: writes without the new owner's number are refused.
 
     The space gets a new epoch. A rollback leaves the owner as it is. If there was an owner, a guard of another process
-    over named spaces is aborted, because its end would roll back what the new owner writes.
+    is aborted, because its end would roll back what the new owner writes. A guard over a prefix stays open if it is of
+    another program than the former owner.
 
     leave: Remove the owner instead, so that any client may write. With `epoch` it removes no later owner.
     holder: Id of the caller as a holder of updates. Its own guard stays open.
