@@ -284,6 +284,24 @@ def test_metrics_of_a_node_that_works(api, contract_cluster, room):
     assert 'lastgood_requests_total{op="postRollback",status="200"}' in text
 
 
+def test_an_update_that_goes_back_is_one_rollback_in_the_metrics(api, contract_cluster, room):
+    def counted() -> float:
+        text = api.raw("GET", "/metrics", node=leader).body.decode()
+        samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
+        return next(one.value for one in samples if one.name == "lastgood_rollback_latency_seconds_count")
+
+    leader, both = until(contract_cluster.leader), {"spaces": [room, f"{room}-b"], "label": "v2"}
+    api.good("PUT", f"/v1/spaces/{room}-b", {})
+    before = counted()
+    for end in ("confirm", "abort"):
+        opened = api.good("POST", "/v1/updates", {**both, "deadline_s": 60})
+        api.good("POST", f"/v1/updates/{opened['id']}/{end}", {})
+    assert counted() == before + 1
+    opened = api.good("POST", "/v1/updates", {**both, "deadline_s": 0.01})
+    until(lambda: api.good("GET", f"/v1/updates/{opened['id']}")["state"] == "expired")
+    assert counted() == before + 2
+
+
 def test_an_update_that_is_not_confirmed_goes_back_by_itself(api, contract_cluster, room):
     before = api.good("GET", f"/v1/spaces/{room}")
     opened = api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": 0.3})

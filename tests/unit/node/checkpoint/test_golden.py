@@ -26,6 +26,7 @@ from lastgood_server.node.checkpoint.rows import (
     unseal,
 )
 from lastgood_server.node.log.commands import (
+    PLAIN,
     AbortUpdateOp,
     CreateSpaceOp,
     DeleteSpaceOp,
@@ -35,6 +36,8 @@ from lastgood_server.node.log.commands import (
     OpenSessionOp,
     OpenUpdateOp,
     RaiseLevel,
+    Replacement,
+    ReplacePartsOp,
     RestoreSpaceOp,
     RollbackOp,
     Seat,
@@ -43,7 +46,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import NAMES, PACKED, Build
+from lastgood_server.node.log.levels import NAMES, PACKED, ROLLBACKS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import FROZEN, Leaf
@@ -126,6 +129,25 @@ def test_rows_of_the_clock(tmp_path):
     node.checkpoint()
     expected = (GOLDEN.parent / "checkpoint-clock.txt").read_text()
     assert listing(node, ("clock", "space")) == expected, "times are written differently now: that needs a new version"
+
+
+def test_rows_of_rollbacks(tmp_path):
+    """A packed space and a large one remember a rollback of the whole state, of a part, and of some members."""
+    node, names = DurableNode(str(tmp_path / "n"), []), {1: "a", 2: "b"}
+    node.apply(RaiseLevel(Build(ROLLBACKS, "0.5.0")), now_ms=1_000)
+    node.apply(*map(CreateSpaceOp, names.values()), now_ms=1_001)
+    node.apply(Tx("a", [(0, b"good")]), Tx("b", [(leaf << 20, b"good") for leaf in range(65)]), now_ms=1_002)
+    for name in names.values():
+        node.apply(Tx(name, [(0, b"bad")]), RollbackOp(name, to_lvc=1), now_ms=1_003)
+    for lvc, only in ((3, "gold"), (4, "players/*/gold")):
+        spaces = [Replacement(uid, lvc, 1, node.machine.space(name).size, (), PLAIN) for uid, name in names.items()]
+        node.apply(ReplacePartsOp("@good", spaces, {}, "", only, everywhere=only == "gold"), now_ms=1_004)
+    node.apply(Tick(), now_ms=1_005)
+    node.checkpoint()
+    for space in map(node.machine.registry.by_name.get, names.values()):
+        assert space.rollbacks == ((3, 1, 0), (4, 1, 1 << 32 | crc32(b"/gold")), (5, 1, 1))
+    expected = (GOLDEN.parent / "checkpoint-rollbacks.txt").read_text()
+    assert listing(node, (SPACE, "mark")) == expected, "rollbacks are written differently now: that needs a new version"
 
 
 def test_a_leaf_by_hand(tmp_path):
