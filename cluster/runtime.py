@@ -363,6 +363,7 @@ class NodeRuntime:
             disks=self.disks,
             repairs=self.repairs,
             succession=self.succession,
+            search_sandbox=self.system.search_sandbox,
             archivist=self.archivist,
             peer_history=PeerHistory(self.replica, self._peer_forwarder),
         )

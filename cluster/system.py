@@ -15,6 +15,7 @@ from typing import Any
 from lastgood_server.cluster.api.http import ApiRunner, serve
 from lastgood_server.cluster.service.forward import DialStream
 from lastgood_server.cluster.service.reachability import Knock, knock
+from lastgood_server.cluster.service.rollback.searches import SearchSandbox, real_sandbox
 from lastgood_server.cluster.storage.folder_lock import DataLock
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
@@ -46,6 +47,7 @@ class System:
     heap_options: dict[str, Any]
     knock: Knock | None = None  # None: the addresses of other members are not tried
     build: Build = THIS
+    search_sandbox: Callable[[], SearchSandbox] = real_sandbox
     keeps_archive: bool = True  # False without a real disk: the archive is a SQLite file
 
 

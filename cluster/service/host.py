@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from lastgood_server.cluster.service.pipeline import WritePipeline
     from lastgood_server.cluster.service.reachability import Reachability
     from lastgood_server.cluster.service.recent_writers import Writers
+    from lastgood_server.cluster.service.rollback.searches import SearchSandbox
     from lastgood_server.cluster.service.write_leases import WriteLeases
     from lastgood_server.cluster.storage.archivist import Archivist
     from lastgood_server.cluster.storage.disk_space import DiskWatch
@@ -49,6 +51,7 @@ class NodeParts:
     peer_history: PeerHistory
     repairs: NodeRepairs
     succession: Succession
+    search_sandbox: Callable[[], SearchSandbox]
     archivist: Archivist | None = None  # None: this node has no archive
     caught_up: bool = False  # this node has applied everything that was committed when it started
     draining: bool = False  # the node was told to stop

@@ -78,7 +78,7 @@ class NodeService:
             host.writers.left,
         )
         self._writes = Writes(host)
-        self._staging, self._searches = StageQueue(host), Searches()
+        self._staging, self._searches = StageQueue(host), Searches(host.search_sandbox)
         one_space = OneSpace(host, self._reads, self._writes)
         many = Rollbacks(host, self._reads, self._writes, self._staging, self._searches, self._spawn)
         keys = KeyRollbacks(host, self._reads, self._writes)

@@ -49,6 +49,8 @@ class Answers:
         """Checks that a repeated request with the same identity gets the same answer from any node."""
         if second is None or (second.status >= 400 and (second.body["retryable"] or second.body["code"] == "gone")):
             return
+        if op == "postRollbacks" and first.body["undo"] is None:  # it had nothing to do, and so no entry has its key
+            return
         said = [{k: body[k] for k in ("lvc", "epoch", "id", "tx_id", "left_snapshot") if k in (body or ())}
                 for body in (first.body, second.body)]  # fmt: skip
         if second.status != first.status or said[0] != said[1]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from lastgood_server.chaos.sim.cluster.answers import code_of
 from lastgood_server.chaos.sim.cluster.keys import use_keys
 from lastgood_server.chaos.sim.cluster.many import PREFIXES, use_many
+from lastgood_server.chaos.sim.cluster.planned import use_planned
 from lastgood_server.chaos.sim.cluster.truth import BYTES, REGISTERS
 from lastgood_server.chaos.verdict.history import Op
 from lastgood_server.chaos.verdict.model import PAGE, encode, offset_of
@@ -186,6 +187,21 @@ class SimClient:
             done[0].result = {"lvc": done[1]["lvc"], "epoch": done[1]["epoch"]}
         return done is not None
 
+    def save(self, seen: Seen, writes: list[tuple[int, Any]], size: int) -> Wait:
+        """Replaces the content by bytes that end before the first register."""
+        tx_id, ranges = f"t{self.work.number()}", [{"offset": offset, "data": bytes(block)} for offset, block in writes]
+        args = {"writes": ranges, "size": size, "tx_id": tx_id, "if": {"epoch": seen.epoch}}
+        done = yield from self._change(
+            "write", seen, "postTx", args, {"values": {}, "tx_id": tx_id, "epoch": seen.epoch}
+        )
+        if done is not None:
+            done[0].result = {"lvc": done[1]["lvc"], "epoch": done[1]["epoch"]}
+
+    def now(self) -> Wait:
+        """Returns the cluster's time; None without an answer."""
+        answer = yield SimRequest(self.home, "getTime", {})
+        return answer.body["at"] if answer is not None and answer.status == 200 else None
+
     def big(self, seen: Seen) -> Wait:
         """A transaction of more than one command."""
         yield from self.write(
@@ -308,6 +324,10 @@ class SimClient:
     def many(self, seen: Seen) -> Wait:
         """About all spaces below a prefix."""
         yield from use_many(self, seen)
+
+    def planned(self, seen: Seen) -> Wait:
+        """A rollback that the leader plans."""
+        yield from use_planned(self, seen, self.rng.choice(self.work.players))
 
     def keys(self, seen: Seen) -> Wait:
         """Not about a space."""

@@ -123,13 +123,16 @@ class ManyTruth:
     def rolled_back(self, index: int, asked: RollbackSpacesOp, outcome: Any, machine: StateMachine) -> None:
         """All spaces below the prefix are those of the moment, and what they were then; or nothing has happened."""
         truth = self._truth
-        moment = self._find(asked)
         if isinstance(outcome, Refusal):
             beside = truth.updates.beside(asked.prefix or "") or truth.updates.beside(asked.fence or "")
             if outcome.code == "update_in_progress" and not beside:
                 self._bad(index, f"{asked} is refused as {outcome}, and no update is open there")
             return
         self.done[asked.reason or ""] = outcome.undo
+        moment = self._find(asked) if asked.then is None else truth.planned.moment(asked, asked.then)
+        if moment is None and asked.then is not None:
+            self._bad(index, f"{asked} goes back to states that the spaces did not have at that time")
+            return
         if asked.fence is not None and (open_there := truth.updates.beside(asked.fence)):
             self._bad(index, f"{asked} is done while updates {open_there} are open")
         if moment is None:
@@ -250,10 +253,10 @@ def use_many(client: SimClient, seen: Seen) -> Generator[Any, Any, None]:
         if updates and rng.random() < 0.3:
             to = {"update": rng.choice(updates).label, "fence": prefix}
         client.work.at_step()
-        undo = yield from _roll_back(client, {"prefix": prefix, **to})
+        undo = yield from roll_back(client, {"prefix": prefix, **to})
         if undo is not None and rng.random() < 0.5:
             yield from client.write(seen)
-            yield from _roll_back(client, {"prefix": prefix, "to": undo})
+            yield from roll_back(client, {"prefix": prefix, "to": undo})
     else:
         if draw < 0.9:
             yield from client.settle("deleteSpace", {"space": seen.name})
@@ -262,13 +265,13 @@ def use_many(client: SimClient, seen: Seen) -> Generator[Any, Any, None]:
         yield from client.read(one)
 
 
-def _roll_back(client: SimClient, args: dict[str, Any]) -> Generator[Any, Any, str | None]:
+def roll_back(client: SimClient, args: dict[str, Any]) -> Generator[Any, Any, str | None]:
     """Requests a rollback. Returns its undo if it was done."""
     work, reason = client.work, f"r{client.work.number()}"
     outcome, answer = yield from client.settle("postRollbacks", {**args, "reason": reason})
     if outcome == "fail":
         work.refused_rollbacks.append(reason)
-    if outcome != "ok":
+    if outcome != "ok" or answer.body["undo"] is None:
         return None
     work.checker.counts["many"] += 1
     undo: str = answer.body["undo"]

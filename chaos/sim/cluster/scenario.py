@@ -27,6 +27,7 @@ CUTS_LOG: Final[dict[str, Any]] = {
 }  # fmt: skip
 UPDATES: Final = (0.0, 0.0, 0.0, 3.0, 12.0)
 MANY: Final = (0.0, 0.0, 3.0, 8.0)
+PLANNED: Final = (0.0, 0.0, 8.0, 25.0)
 
 
 @dataclass(frozen=True)
@@ -80,6 +81,7 @@ class Scenario:
     patience_s: tuple[float, ...] = (0.6, 1.2, 2.5)  # a client waits one of these for an answer
     updates: float = 0.0  # share of commit-confirmed updates among what clients ask, the others are about 100
     many: float = 0.0  # share of snapshots and rollbacks of many spaces, and of deleted ones that come back, likewise
+    planned: float = 0.0  # share of rollbacks to a time, and of chosen spaces or parts, likewise
     keys: float = 0.0  # share of requests about keys, likewise
     operator: float = OPERATOR_SHARE  # share of the runs in which members change
     plans: dict[str, float] | None = None  # of the operator, in place of the usual mix
@@ -139,6 +141,7 @@ def draw(seed: int, node_count: int, plant: str | None = None) -> Scenario:
         client_count=rng.choice([2, 4, 6]),
         updates=random.Random(f"updates/{seed}").choice(UPDATES) if plant is None else 0.0,
         many=random.Random(f"many/{seed}").choice(MANY) if plant is None else 0.0,
+        planned=random.Random(f"planned/{seed}").choice(PLANNED) if plant is None else 0.0,
         update_spaces_max=random.Random(f"few/{seed}").choice((1, 1_024)),
         keys=random.Random(f"keys/{seed}").choice(UPDATES) if plant is None else 0.0,
         operator=OPERATOR_SHARE if plant is None else 0.0,
@@ -171,6 +174,7 @@ def draw_history(seed: int, node_count: int, plant: str | None = None) -> Scenar
         patience_s=(0.6, 1.2),
         updates=0.0,
         many=0.0,
+        planned=0.0,
         keys=0.0,
         trials=rng.choices([(), ("old_files",), ("slow_leader",), ("slow_election",)], [12, 6, 1, 1])[0],
     )

@@ -13,6 +13,9 @@ from lastgood_server.chaos.sim.cluster.sockets import SimSockets
 from lastgood_server.chaos.sim.cluster.store import SimCheckpointStore
 from lastgood_server.chaos.sim.cluster.streams import SimApi, SimDialler
 from lastgood_server.chaos.sim.cluster.threads import SimThreads
+from lastgood_server.cluster.sandbox import last_good
+from lastgood_server.cluster.sandbox.process import attempt
+from lastgood_server.cluster.sandbox.tasks import Task
 from lastgood_server.cluster.system import System
 
 if TYPE_CHECKING:
@@ -24,6 +27,16 @@ class NoLock:
     """A simulated folder has one process at a time."""
 
     def release(self) -> None:
+        return None
+
+
+class InProcess:
+    """Examines states at once, in place of a sandboxed process."""
+
+    async def do(self, task: Task) -> bytes:
+        return attempt(last_good.do, task).result()
+
+    def close(self) -> None:
         return None
 
 
@@ -55,6 +68,7 @@ def sim_system(
 
     return System(
         keeps_archive=False,
+        search_sandbox=InProcess,
         disk=disk,
         now=clock.monotonic,
         work_ms=work_ms,

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from lastgood_server.chaos.sim.cluster.digest import Look, Memory, encoded_crc
 from lastgood_server.chaos.sim.cluster.keys import KeysTruth
 from lastgood_server.chaos.sim.cluster.many import ManyTruth
+from lastgood_server.chaos.sim.cluster.planned import PlannedTruth
 from lastgood_server.chaos.sim.cluster.updates import UpdatesTruth
 from lastgood_server.chaos.verdict.history import Op
 from lastgood_server.chaos.verdict.model import (
@@ -46,8 +47,11 @@ from lastgood_server.node.log.commands import (
     OpenHeldUpdateOp,
     OpenUpdateOp,
     PinSnapshotOp,
+    PrepareSpacesOp,
     PurgeOp,
     RaiseLevel,
+    RecallSpacesOp,
+    ReplaceSpacesOp,
     RestoreSpaceOp,
     RollbackKvOp,
     RollbackOp,
@@ -71,7 +75,7 @@ from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.snapshots.policy import lately_max
 from lastgood_server.node.state.idempotency import NOT_STORED
-from lastgood_server.node.state.space import SnapshotState, SpaceState
+from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.undo.record import Context
 
 REGISTERS = 4
@@ -127,6 +131,7 @@ class Truth:
         self.level = 1
         self.updates = UpdatesTruth(self)
         self.many = ManyTruth(self)
+        self.planned = PlannedTruth(self)
         self.keys = KeysTruth(self)
         self.spaces: dict[int, SpaceTruth] = {}
         self.living: dict[str, SpaceTruth] = {}
@@ -180,11 +185,12 @@ class Truth:
             self._look(index, truth, shown[truth.uid], machine, touched=touched[name])
         if len(self.implied) > implied:
             self.reads[index] = {name: Read.of(truth) for name, truth in self.living.items()}
-        if len(outcomes) == 1 and type(outcomes[0]) is SnapshotsDone:
+        if len(outcomes) == 1 and type(outcomes[0]) is SnapshotsDone and type(command.operations[0]) is TakeSnapshotsOp:
             self._look_at_cut(index, command.operations[0], machine)
         late = [space.name for space in registry.by_name.values() if space.lvc != shown[space.uid].lvc]
         if late and not registry.bulk.pending:
             self._bad("6 many", f"after entry {index} {late} have yet to go back, and have no turn")
+        self.planned.note(index, command.wall_ms)
         self.updates.look(index, machine, shown)
         self.keys.look(index, machine)
         self._before_s = self._now_s()
@@ -254,7 +260,7 @@ class Truth:
     def _snapshot(self, index: int, truth: SpaceTruth, snapshot: SnapshotState) -> None:
         facts = snapshot.facts
         values = truth.values.get(facts.lvc)
-        if values is None or facts.epoch not in truth.epochs[facts.lvc]:
+        if values is None or (facts.epoch not in truth.epochs[facts.lvc] and facts.reason != MOMENT):
             text = (
                 f"{truth.name}@{facts.id} of entry {index} is of lvc {facts.lvc} epoch {facts.epoch}, which never was"
             )
@@ -262,7 +268,8 @@ class Truth:
             return
         filed = truth.model.filed(truth.state, facts.id, facts.lvc)
         truth.state = filed or truth.state
-        crc = Look(self.memory).sum_of(snapshot.leaves)
+        # That of a rollback to a time may yet get an older state. No client is told of it.
+        crc = None if facts.reason == MOMENT else Look(self.memory).sum_of(snapshot.leaves)
         truth.snapshots[facts.id] = SnapshotTruth(facts.lvc, values, crc, snapshot.after, facts.label, facts.reason)
 
     # ---------------------------------------------------------------- operations
@@ -296,6 +303,11 @@ class Truth:
         elif kind is RollbackSpacesOp:
             self.keys.operation(index, operation, outcome)
             self.many.rolled_back(index, operation, outcome, machine)
+        elif kind in (PrepareSpacesOp, RecallSpacesOp) and not isinstance(outcome, Refusal):
+            self.planned.recalled(operation)
+            self._deleted.update(self.spaces[one.uid].name for one in operation.spaces)
+        elif isinstance(operation, ReplaceSpacesOp):
+            self.planned.replaced(index, operation, outcome)
         elif kind is TakeSnapshotsOp and isinstance(outcome, SnapshotsDone):
             self._cut(index, outcome)
             self.many.taken(index, operation, outcome)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from lastgood_server.chaos.sim.cluster.answers import Answers, code_of
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.clients import Seen, SimClient, SimRequest, Wait
+from lastgood_server.chaos.sim.cluster.planned import PLAYERS
 from lastgood_server.chaos.verdict.history import OperationHistory
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class Workload:
         self.running = 0
         scenario = world.scenario
         self.spaces = [Seen(f"s{number}") for number in range(scenario.space_count)]
+        self.players = [Seen(f"{PLAYERS}{number}") for number in range(2 if scenario.planned else 0)]
         self._names = len(self.spaces)
         self._processes = 0
         self._values = 0
@@ -47,6 +49,7 @@ class Workload:
         mix["write"] = max(mix["write"], MIX["write"])
         mix["read"] = max(mix["read"], 6)
         mix["update"], mix["many"], mix["keys"] = scenario.updates, scenario.many, scenario.keys
+        mix["planned"] = scenario.planned
         self.keys_acked = 0  # index of the newest change of keys that any client knows
         self._mix = LIGHT_MIX if scenario.history else mix
         self._probe: str | None = None  # what the write after the heal waits for; None: not begun
@@ -56,7 +59,7 @@ class Workload:
         self._go(self._prepare())
 
     def _prepare(self) -> Wait:
-        for seen in self.spaces:
+        for seen in (*self.spaces, *self.players):
             yield from self.create(seen, self.policy())
         for number in range(self.world.scenario.client_count):
             self._go(self._client(number))

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal, TimeIsUp
@@ -25,11 +25,22 @@ class Unreadable(ProblemError):
     """Raised if the process can't read a state, which need not concern other spaces."""
 
 
+class SearchSandbox(Protocol):
+    """Executes the tasks of searches: see `Sandbox`."""
+
+    async def do(self, task: Task) -> bytes: ...
+    def close(self) -> None: ...
+
+
+def real_sandbox() -> SearchSandbox:
+    return Sandbox(module="lastgood_server.cluster.sandbox.last_good")
+
+
 class Process:
     """One process, which starts with its first task."""
 
-    def __init__(self) -> None:
-        self.sandbox = Sandbox(module="lastgood_server.cluster.sandbox.last_good")
+    def __init__(self, sandbox: SearchSandbox) -> None:
+        self.sandbox = sandbox
         self.memory = Share(SEARCH_SHARE_BYTES)
 
     async def do(self, task: Task) -> bytes:
@@ -46,8 +57,8 @@ class Process:
 class Searches:
     """Loop thread only."""
 
-    def __init__(self) -> None:
-        self._all = [Process() for _ in range(2 * RUNNING_MAX)]
+    def __init__(self, sandbox: Callable[[], SearchSandbox]) -> None:
+        self._all = [Process(sandbox()) for _ in range(2 * RUNNING_MAX)]
         self._free = [*self._all]  # the last one was used last, and may still run
         self._running = {is_read: asyncio.Semaphore(RUNNING_MAX) for is_read in (False, True)}
         self._open = {is_read: Places(OPEN_MAX, "searches are open, that is the limit") for is_read in (False, True)}
