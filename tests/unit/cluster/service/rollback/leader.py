@@ -6,6 +6,7 @@ import asyncio
 import time
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -27,7 +28,7 @@ from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.archive.worker import Archive
-from lastgood_server.node.log.commands import Authored, LogOperation, RaiseLevel, Tx
+from lastgood_server.node.log.commands import Authored, DeleteSpaceOp, LogOperation, OwnedTx, RaiseLevel, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Outcome
@@ -41,6 +42,10 @@ PAGE = 4096
 
 def shown(at_ms: int) -> str:
     return datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="milliseconds")
+
+
+def state_of(content: bytes) -> Any:
+    return unpack_anything(read_placed(content).memento) if content else None
 
 
 class Leader:
@@ -72,9 +77,8 @@ class Leader:
             config=SimpleNamespace(id="n1", request_timeout_ms=60_000, batch_bytes_max=1 << 20, repair_wait_ms=0),
             writers=SimpleNamespace(spaces=[], of=lambda *spaces: []),
         )  # fmt: skip
-        self.reads, writes, searches = Reads(host, Barrier(host), asyncio.ensure_future), Writes(host), Searches()
-        for process in searches._all:
-            process.sandbox = SimpleNamespace(do=self.do)
+        self.reads, writes = Reads(host, Barrier(host), asyncio.ensure_future), Writes(host)
+        searches = Searches(lambda: SimpleNamespace(do=self.do))
         self.one_space = OneSpace(host, self.reads, writes)
         self.many = Rollbacks(host, self.reads, writes, StageQueue(host), searches, asyncio.ensure_future)
 
@@ -120,28 +124,41 @@ class Leader:
 
     def spaces(self, prefix: str = "") -> dict[str, tuple[int, bytes]]:
         """Returns uid and content by name."""
-        machine = self.node.machine
-        found = [info for info in machine.list_spaces(limit=100) if info.name.startswith(prefix)]
-        return {info.name: (info.uid, self.bytes_of(info.name)) for info in found}
+        names = [*self.registry.shown_from("", prefix)]
+        return {name: (self.registry.spaces.uids[name], self.bytes_of(name)) for name in names}
+
+    def deleted(self) -> set[tuple[str, int]]:
+        return {(space.name, space.uid) for space in self.node.machine.deleted_spaces("", limit=1_000)}
 
     def bytes_of(self, name: str) -> bytes:
         return self.node.machine.read(name, 0, None).data
 
     def save(self, name: str, state: object, by: str | None = None) -> bool:
-        """Returns False if writes to the space are deferred."""
+        """Writes as the owner, if there is one. Returns False if writes to the space are deferred."""
         if name in self.deferred:
             return False
         content, ident = self.bytes_of(name), None if by is None else Authored(Author(None, by, ""))
         after, writes = place(pack_anything(state), PAGE, read_placed(content) if content else None)
-        self.one(Tx(name, [(at, memoryview(data)) for at, data in writes], ident, size=after.size))
+        kind = partial(OwnedTx, owner=owner) if (owner := self.registry.by_name[name].owner) else Tx
+        self.one(kind(name, [(at, memoryview(data)) for at, data in writes], ident, size=after.size))
         return True
 
     def load(self, name: str) -> Any:
-        content = self.bytes_of(name)
-        return unpack_anything(read_placed(content).memento) if content else None
+        return state_of(self.bytes_of(name))
+
+    async def fork(self, name: str, at: str) -> Any:
+        """Returns the state that a new space gets from that moment. Raises ProblemError."""
+        made: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        args = requests.PutSpace(space="copy", from_=requests.Fork(space=name, snapshot=at))
+        await self.one_space.put_space(args, made.set_result)
+        assert (await made).status == 201
+        state = self.load("copy")
+        self.one(DeleteSpaceOp("copy"))
+        return state
 
     async def answer(self, args: requests.PostRollback | requests.PostRollbacks) -> Answer:
-        handler: Any = self.many.post_rollbacks if hasattr(args, "prefix") else self.one_space.post_rollback
+        of_one = self.one_space.dry_run if args.dry_run else self.one_space.post_rollback
+        handler: Any = self.many.post_rollbacks if hasattr(args, "prefix") else of_one
 
         def run(reply: Any) -> None:
             task = asyncio.ensure_future(handler(args, reply))

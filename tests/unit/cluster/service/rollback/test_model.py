@@ -1,22 +1,27 @@
-"""Random histories, each asked in every form of a rollback of many spaces, beside a model that forgets nothing.
+"""Random histories, each asked in every form of a rollback, beside a model that forgets nothing.
 
 Labels and names are used again, rings are small, guards fail, updates and bulk snapshots are forgotten, spaces change
 owners, and the node restarts. The laws:
 
 1. A dry run says what the rollback says.
 2. A space gets the state of the moment, or the rollback is refused, or it is named and stays. So a filter that matches
-   everything equals no filter, or names the spaces that differ.
-3. A state that was rolled back is never good, and its author has not changed the space.
-4. The answer counts the changes that are overwritten.
-5. An undo restores what was there, and touches nothing else.
+   everything equals no filter, or names the spaces that differ. A name means the space that had it then.
+3. Only what is no longer kept, or never was, is refused.
+4. A state that was rolled back is never good, and its author has not changed the space.
+5. The answer counts the changes that are overwritten, by author.
+6. An undo restores what was there, and touches nothing else.
+7. Whoever writes during a rollback of a part loses nothing else.
 
 More of them: `SEEDS=1000 TESTS=full pytest tests/unit/cluster/service/rollback/test_model.py`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
-from itertools import pairwise
+from collections import Counter
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -25,36 +30,72 @@ import pytest
 from msgspec.structs import replace
 
 from lastgood import requests
+from lastgood_server.cluster.answer import Answer, ProblemError
+from lastgood_server.cluster.sandbox import last_good
+from lastgood_server.cluster.service.rollback import past, plan, select, submit
+from lastgood_server.cluster.storage import archivist, known_states
 from lastgood_server.node.apply import applier
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.tables import bulk
 from tests.effort import first
-from tests.unit.cluster.service.rollback.leader import Leader, shown
+from tests.unit.cluster.sandbox.twin import twin
+from tests.unit.cluster.service.rollback.leader import Leader, shown, state_of
 from tests.unit.cluster.service.rollback.two_leaders import TwoLeaders
 
 NAMES = ("a1", "a2", "a3", "b1")
 PREFIXES = ("a", "a", "", "a1")
+PROGRAMS = ("game 1", "game 2")
+MEMBERS = "players/*/gold"
+DEADLINE_MS = 60_000
+
+State = dict[str, Any]  # `n` differs in each that a program saves
 
 
-class Change(NamedTuple):
-    state: dict[str, int]  # `n` differs in each
-    by: str | None  # None: a rollback of a part
+@dataclass(eq=False)
+class Change:
+    state: State
+    by: str | None  # None: not by a program
+    before: Room = field(repr=False)
+    gold_of: Room | None = field(default=None, repr=False)  # for a rollback of the gold
+    undoes: Change | None = field(default=None, repr=False)  # such a rollback; both then count as plain changes
+
+    @property
+    def room(self) -> Room:
+        return Room(self.before.uid, (*self.before.line, self))
 
 
 class Room(NamedTuple):
     """`line`: the changes that its state follows from, oldest first."""
 
     uid: int
-    line: tuple[Change, ...]
+    line: tuple[Change, ...] = ()
 
     @property
-    def state(self) -> dict[str, int] | None:
-        return self.line[-1].state if self.line else None
+    def state(self) -> State:
+        return self.line[-1].state if self.line else {}
 
-    def since(self, then: Room) -> tuple[Change, ...]:
-        same = [one is other for one, other in zip(self.line, then.line, strict=False)]
-        return self.line[[*same, False].index(False) :]
+    def changed(self, state: State, by: str | None = None, **how: Any) -> Room:
+        return Change(state, by, self, **how).room
+
+    def with_part(self, only: str, old: Room, **how: Any) -> Room:
+        key = only.partition("/")[0]
+        return self.changed({**self.state, key: old.state[key]}, **how)
+
+    def purse(self, undone: Collection[Change | None] = ()) -> tuple[Change, ...]:
+        """Returns the changes that its gold follows from."""
+        if not self.line:
+            return ()
+        last = self.line[-1]
+        if last.gold_of is not None and last not in undone:
+            return last.gold_of.purse(undone)
+        return (*last.before.purse({*undone, last.undoes}), last)
+
+    def lost(self, old: Room, only: str | None = None) -> list[Change]:
+        """Returns the changes that a rollback to `old` takes back."""
+        undone = {one.undoes for one in (*self.purse(), *old.purse())}
+        now, then = (self.line, old.line) if only is None else (self.purse(undone), old.purse(undone))
+        return [one for one in now if one not in then]
 
 
 World = dict[str, Room]
@@ -69,82 +110,143 @@ class Moment(NamedTuple):
 
 
 class History:
-    def __init__(self, folder: Path, seed: int, kind: Any = Leader) -> None:
+    """The undo log has all changes, so each millisecond is known."""
+
+    GAPS_MS = (0, 1, 1, 300, 5_000)  # between two steps
+    BESIDE_MS = (-1, 0, 0, 1, 100)  # from a step to a time that is asked for
+
+    def __init__(self, folder: Path, seed: int, patch: pytest.MonkeyPatch, kind: Any = Leader, **limits: int) -> None:
         rng = self.rng = Random(seed)
-        limits = StateLimits(update_spaces_max=rng.choice([1, 1_024]), updates_kept_max=rng.choice([3, 1_000]))
-        self.leader, self.world = kind(folder, limits), World()
+        self.forgets = seed % 3 > 0
+        patch.setattr(applier, "FOLLOWING_AN_ENTRY", 8 * (seed % 2))
+        patch.setattr(bulk, "OPERATIONS_MAX", self.bound(12, 256))
+        patch.setattr(submit, "INLINE_BYTES_MAX", rng.choice([0, 1 << 20]))
+        patch.setattr(plan, "LOOKED_AT", 2)
+        for module in (plan, past):
+            patch.setattr(module, "STEPS", (seed % 2 + 1, 3))  # so that most pasts are long enough for a shortcut
+        patch.setattr(last_good, "PAUSE_AFTER_S", rng.choice([0, 9]))
+        patch.setattr(select, "NAMES_A_TICK", rng.choice([1, 3, 99]))
+        limits |= {"update_spaces_max": rng.choice([1, 1_024]), "updates_kept_max": self.bound(3, 1_000)}
+        self.leader, self.world = kind(folder, StateLimits(**limits)), World()
+        self.gone: dict[tuple[str, int], Room] = {}  # by name and uid
         self.moments: list[Moment] = []
-        self.times: list[Moment] = []
+        self.times: dict[int, World] = {}  # at the end of these milliseconds
         self.number = self.done = 0
         for name in NAMES:
             self.make(name)
 
-    def do(self, operation: ops.LogOperation) -> Any:
-        self.leader.now_ms += 2
-        return self.leader.one(operation)
+    def bound(self, small: int, large: int) -> int:
+        return self.rng.choice([small, large]) if self.forgets else large
 
-    def below(self, prefix: str) -> World:
-        return {name: room for name, room in self.world.items() if name.startswith(prefix)}
+    def wait(self, ms: int) -> None:
+        self.times[self.leader.wall_ms] = dict(self.world)
+        self.leader.now_ms += ms
+
+    def some_time(self) -> tuple[str, World]:
+        """Returns a past time at or beside a step, and the spaces then."""
+        at_ms = min(self.rng.choice([*self.times][-30:]) + self.rng.choice(self.BESIDE_MS), self.leader.wall_ms - 1)
+        return shown(at_ms), next((world for ms, world in reversed(self.times.items()) if ms <= at_ms), {})
+
+    def below(self, prefix: str, world: World | None = None) -> World:
+        return {
+            name: room for name, room in (self.world if world is None else world).items() if name.startswith(prefix)
+        }
+
+    def put(self, name: str, room: Room | None) -> None:
+        """Gives the name to that room. Another one that had it is deleted."""
+        if (before := self.world.pop(name, None)) is not None:
+            self.gone[name, before.uid] = before
+        if room is not None:
+            self.world[name] = room
+            self.gone.pop((name, room.uid), None)
+
+    def become(self, prefix: str, then: World, *, keep_new: bool = False) -> None:
+        for name in self.below(prefix, self.world | then):
+            if not keep_new or (name in then and self.world.get(name, then[name]).uid == then[name].uid):
+                self.put(name, then.get(name))
 
     def check(self) -> None:
-        found = {name: (uid, self.leader.load(name)) for name, (uid, _) in self.leader.spaces().items()}
+        found = {name: (uid, state_of(content) or {}) for name, (uid, content) in self.leader.spaces().items()}
         assert found == {name: (room.uid, room.state) for name, room in self.world.items()}
+        assert {one for one in self.leader.deleted() if one[0] in NAMES} == self.gone.keys()
 
     # ------------------------------------------------------------ what users do
 
     def make(self, name: str) -> None:
-        policy = {"ring": self.rng.choice([1, 16]), "labelled": self.rng.choice([3, 64, 64])}
-        self.world[name] = Room(self.do(ops.CreateSpaceOp(name, policy=policy)).info.uid, ())
-        self.save(name, gold=17)
+        policy = {"ring": self.bound(1, 64), "labelled": self.bound(3, 64)}
+        uid = self.leader.one(ops.CreateSpaceOp(name, policy=policy)).info.uid
+        kept = self.gone.get((name, uid))  # an open update keeps a deleted space, which then begins again
+        self.put(name, Room(uid) if kept is None else kept.changed({}))
+        self.save(name, gold=17, players={"ann": {"gold": 17}})
 
-    def save(self, name: str, **values: int) -> None:
-        room, by = self.world[name], self.rng.choice(["game 1", "game 2"])
+    def save(self, name: str, **values: Any) -> None:
         self.number += 1
-        self.leader.now_ms += 2
-        state = {**(room.state or {}), "n": self.number, **values}
-        self.leader.save(name, state, by)
-        self.world[name] = room._replace(line=(*room.line, Change(state, by)))
+        state, by = {**self.world[name].state, "n": self.number, **values}, self.rng.choice(PROGRAMS)
+        if self.leader.save(name, state, by):
+            self.world[name] = self.world[name].changed(state, by)
 
     def play(self, name: str) -> None:
-        self.save(name, **self.rng.choice([{}, {"gold": self.number}, {"gold": -self.number}]))
+        rng = self.rng
+        player = {rng.choice(["ann", "bob"]): {"gold": rng.choice([-1, 1]) * self.number}}
+        values = rng.choice([{}, {"gold": self.number}, {"gold": -self.number}])
+        self.save(name, players=self.world[name].state["players"] | player, **values)
+
+    def use(self, name: str, *, may_restore: bool = True) -> None:
+        """Changes, deletes, restores or makes a space."""
+        chance, deleted = self.rng.random(), [uid for other, uid in self.gone if other == name]
+        if name in self.world and chance < 0.85:
+            self.play(name)
+        elif name in self.world:
+            self.leader.one(ops.DeleteSpaceOp(name))
+            self.put(name, None)
+        elif deleted and may_restore and chance < 0.5:
+            uid = self.rng.choice(deleted)
+            self.leader.one(ops.RestoreSpaceOp(name, uid=uid))
+            self.put(name, self.gone[name, uid])
+        else:
+            self.make(name)
 
     def step(self) -> None:
         rng, name, chance = self.rng, self.rng.choice(NAMES), self.rng.random()
         prefix, label = rng.choice(PREFIXES), rng.choice("xy")
-        if name not in self.world:
-            self.make(name)
-        elif chance < 0.06:
-            self.do(ops.DeleteSpaceOp(name))
-            del self.world[name]
-        elif chance < 0.18 and self.below(prefix):
-            self.do(ops.TakeSnapshotsOp(prefix=prefix, label=label))
+        self.wait(rng.choice(self.GAPS_MS))
+        if name not in self.world or chance > 0.42:
+            self.use(name)
+        elif chance < 0.12 and self.below(prefix):
+            self.leader.one(ops.TakeSnapshotsOp(prefix=prefix, label=label))
             self.moments.append(Moment(f"@{label}", prefix, self.below(prefix)))
-        elif chance < 0.24:
-            self.do(ops.TakeSnapshotsOp([name], label=label))
+        elif chance < 0.18:
+            self.leader.one(ops.TakeSnapshotsOp([name], label=label))
             self.moments.append(Moment(f"@{label}", None, {name: self.world[name]}))
-        elif chance < 0.4 and name.startswith(prefix):
+        elif chance < 0.35 and name.startswith(prefix):
             self.guard(name, rng.choice([prefix, None]), label)
-        elif chance < 0.43:
-            self.do(ops.TakeOverOp(name))
-            self.do(ops.TakeOverOp(name, leave=True))
-        elif chance < 0.45:
+        elif chance < 0.4:
+            self.leader.one(ops.TakeOverOp(name, leave=rng.random() < 0.3))
+        else:
             if rng.random() < 0.7:
                 self.leader.node.checkpoint()
-            self.leader.restart()
-        else:
-            self.play(name)
-        self.times.append(Moment(shown(self.leader.wall_ms + 1), "", dict(self.world)))
+            self.restart()
+
+    def restart(self) -> None:
+        self.leader.restart()
 
     def guard(self, name: str, prefix: str | None, label: str) -> None:
-        before = {name: self.world[name]} if prefix is None else self.below(prefix)
-        update = self.do(ops.OpenUpdateOp(label, 60_000, [name] if prefix is None else None, prefix)).id
+        rng, before = self.rng, {name: self.world[name]} if prefix is None else self.below(prefix)
+        update = self.leader.one(ops.OpenUpdateOp(label, DEADLINE_MS, [name] if prefix is None else None, prefix)).id
         self.moments.append(Moment(f"update:{label}", prefix, before))
         self.save(name, gold=999_000 + self.number)
-        if self.rng.random() < 0.4:
-            self.do(ops.ConfirmUpdateOp(update))
+        for _ in range(rng.choice([0, 0, 3])):
+            self.wait(rng.choice(self.GAPS_MS))
+            self.use(rng.choice([name, *NAMES]), may_restore=False)
+        if (chance := rng.random()) < 0.4:
+            self.leader.one(ops.ConfirmUpdateOp(update))
+            return
+        if chance < 0.5 and isinstance(self.leader, Leader):  # a fleet ends its updates by the real clock
+            self.wait(DEADLINE_MS)
+            self.leader.one(ops.Tick())
         else:
-            self.do(ops.AbortUpdateOp(update))
-            self.world |= before
+            self.leader.one(ops.AbortUpdateOp(update))
+        self.become(name if prefix is None else prefix, before)
 
     # ------------------------------------------------------------ what a moment means
 
@@ -171,133 +273,265 @@ class History:
 
     # ------------------------------------------------------------ the laws
 
-    async def ask(self, **args: Any) -> Any:
-        """Runs the dry run and the rollback. Returns None if they are refused."""
-        self.leader.now_ms += 2
-        seen, done = [await self.leader.answer(requests.PostRollbacks(**args, dry_run=dry)) for dry in (True, False)]
+    async def both(self, kind: Any, args: dict[str, Any], must: bool) -> tuple[Any, Any]:
+        """Runs the dry run and the rollback, and returns their answers; None if they are refused."""
+        seen, done = [await self.leader.answer(kind(**args, dry_run=dry)) for dry in (True, False)]
         assert seen.status == done.status, (args, seen, done)
         if done.status != 200:
-            assert done.body["code"] in ("not_found", "outside_window"), (args, done)
-            return None
-        own = {
-            name: getattr(done.body, name) for name in ("dry_run", "undo", "epoch", "took_ms", "writers", "prefixes")
-        }
-        assert replace(seen.body, **own) == done.body, args
+            self.check_refusal(done, must)
+            return None, None
         self.done += 1
-        return done.body
+        return seen.body, done.body
+
+    def check_refusal(self, refusal: Answer, must: bool) -> None:
+        assert not must and refusal.body["code"] in ("not_found", "outside_window"), refusal
+
+    async def ask(self, args: dict[str, Any], *, must: bool = False) -> Any:
+        seen, done = await self.both(requests.PostRollbacks, args, must)
+        if done is not None:
+            own = ("dry_run", "undo", "epoch", "took_ms", "writers", "prefixes")
+            assert replace(seen, **{name: getattr(done, name) for name in own}) == done, args
+        return done
 
     async def go_back(self) -> None:
-        rng, prefix, before = self.rng, self.rng.choice(PREFIXES), dict(self.world)
-        only = rng.choice([None, None, "gold"])
-        args: dict[str, Any] = {"prefix": prefix} | ({"only": only} if only else {})
-        if rng.random() < 0.25:
-            done = await self.to_last_good(args | {"where": "gold < 0"})
-        else:
-            moment = rng.choice(self.times[-20:] if rng.random() < 0.3 or not self.moments else self.moments)
-            meant = (moment.world, True) if moment.to[0].isdigit() else self.meant(moment.to, prefix)
-            if meant is None or not self.below(prefix):
-                return
-            filters = [{"where": "n > 0"}, {"names": [*self.below(prefix)]}, {"changed_by": "game 2"}, {}, {}, {}]
-            args |= {"at": moment.to} | rng.choice(filters)
+        self.wait(self.rng.choice(self.GAPS_MS) or 1)
+        rng, prefix, before, chance = self.rng, self.rng.choice(PREFIXES), dict(self.world), self.rng.random()
+        args: dict[str, Any] = {"prefix": prefix} | rng.choice([{}, {}, {"only": "gold"}])
+        to, then = self.some_time()
+        if self.moments and rng.random() < 0.7:
+            to = rng.choice(self.moments).to
+        if chance < 0.15 and self.world:
+            done = await self.one_space(rng.choice(sorted(self.world)), to, then)
+        elif chance < 0.4:
+            args |= rng.choice([{"where": "gold < 0"}] * 2 + [{"where": f"{MEMBERS} < 0", "only": MEMBERS}])
+            done = await self.to_last_good(args)
+        elif (meant := (then, True) if to[0].isdigit() else self.meant(to, prefix)) is not None:
+            names = [*self.below(prefix)] or NAMES
+            args |= {"at": to} | rng.choice(
+                [{"where": "n > 0"}, {"names": names}, {"changed_by": "game 2"}, {}, {}, {}]
+            )
             done = await (self.to_moment if len(args) == 2 else self.chosen_to_moment)(args, *meant)
+        else:
+            return
         self.check()
         if done is not None and done.undo and rng.random() < 0.6:
             await self.undo(done, before, prefix)
 
+    async def one_space(self, name: str, to: str, then: World) -> None:
+        room, is_time = self.world[name], to[0].isdigit()
+        own = [one.world[name] for one in self.moments if one.to == to and name in one.world]
+        old = then.get(name) if is_time else next((one for one in own[::-1] if one.uid == room.uid), None)
+        must = old is not None and (is_time or not self.forgets)
+        seen, done = await self.both(requests.PostRollback, {"space": name, "at": to}, must)
+        if done is None:
+            return
+        assert old is not None
+        self.check_costs(seen.undone, seen.authors, room.lost(old))
+        self.check_costs(done.undone, done.authors, room.lost(old))
+        self.world[name] = old if old.uid == room.uid else room.changed(old.state)
+        if self.rng.random() < 0.3:
+            self.check()
+            await self.both(requests.PostRollback, {"space": name, "to": done.left_snapshot}, must=True)
+            self.world[name] = room
+
     async def to_moment(self, args: dict[str, Any], then: World, deletes: bool) -> Any:
-        if (done := await self.ask(**args)) is None:
+        prefix, keep_new = args["prefix"], self.rng.random() < 0.2
+        now, then, is_time = self.below(prefix), self.below(prefix, then), args["at"][0].isdigit()
+        must = bool(then) and deletes and (is_time or not self.forgets)
+        if (done := await self.ask(args | {"keep_new": keep_new}, must=must)) is None:
             return None
-        now, there = self.below(args["prefix"]), self.leader.spaces()
-        then = {name: room for name, room in then.items() if name.startswith(args["prefix"])}
+        assert then or not is_time, "a time before the first space is a mistake, and would delete all"
         if not deletes:  # with snapshots of their own, spaces that were deleted long ago stay so
-            then = {name: room for name, room in then.items() if there.get(name, (0,))[0] == room.uid}
+            there = self.leader.spaces()
+            then = {name: room for name, room in then.items() if name in now or name in there}
+        self.become(prefix, then, keep_new=keep_new or not deletes)
         if not done.restored:
-            lost = [now[name].since(room) for name, room in then.items()]
-            assert done.writes == sum(map(len, lost)) == sum(one.count for one in done.authors or ())
-        self.world = {name: room for name, room in self.world.items() if name not in now or not deletes} | then
+            lost = [room.lost(self.world[name]) for name, room in now.items() if self.has(name, room)]
+            self.check_costs(done.writes, done.authors, [one for line in lost for one in line])
         return done
 
+    def has(self, name: str, room: Room) -> bool:
+        return name in self.world and self.world[name].uid == room.uid
+
     async def chosen_to_moment(self, args: dict[str, Any], then: World, deletes: bool) -> Any:
-        if (done := await self.ask(**args)) is None:
+        if (done := await self.ask(args)) is None:
             return None
-        named, went, writes = {one.partition(":")[0] for one in done.without}, {one.space for one in done.spaces}, 0
+        named, went = {one.partition(":")[0] for one in done.without}, {one.space for one in done.spaces}
+        key, all_lost = args.get("only", "n"), list[Change]()
         for name, room in self.below(args["prefix"]).items():
             old = then.get(name)
             if old is None or old.uid != room.uid:
                 assert name not in went and (name in named or not deletes or "changed_by" in args), name
                 continue
-            lost, states = room.since(old), [one.state["gold"] for one in room.line[-len(room.since(old)) - 1 :]]
-            if "changed_by" in args and name not in went:
-                assert name in named or "only" in args or all(one.by != "game 2" for one in lost)
-            elif name not in went:
-                assert name in named or all(room.state[key] == old.state[key] for key in [args.get("only", "n")])
+            lost = room.lost(old, args.get("only"))
+            is_meant = "changed_by" not in args or any(one.by == "game 2" for one in lost)
+            if name in went:
+                assert is_meant, name
+                all_lost += lost
+                self.world[name] = room.with_part("gold", old, gold_of=old) if "only" in args else old
             else:
-                assert "changed_by" not in args or any(one.by == "game 2" for one in lost)
-                touched = sum(one != other for one, other in pairwise(states))
-                writes += touched if "only" in args else len(lost)
-                self.became(name, old, args.get("only"))
+                assert name in named or not is_meant or room.state[key] == old.state[key], name
         if deletes and "names" not in args:
-            assert named >= {name for name in then.keys() - self.world.keys() if name.startswith(args["prefix"])}
-        assert done.writes == writes or ("only" in args and done.writes < writes)
+            assert named >= self.below(args["prefix"], then).keys() - self.world.keys()
+        self.check_chosen_costs(done, all_lost)
         return done
 
-    def became(self, name: str, old: Room, only: str | None) -> None:
-        room = self.world[name]
-        part = room._replace(line=(*room.line, Change({**room.state, "gold": old.state["gold"]}, None)))
-        self.world[name] = old if only is None else part
+    def check_costs(self, count: int, authors: Any, lost: Iterable[Change]) -> None:
+        by = Counter(one.by for one in lost)
+        assert (count, Counter({one.program: one.count for one in authors or ()})) == (by.total(), by), (authors, by)
+
+    def check_chosen_costs(self, done: Any, lost: list[Change]) -> None:
+        if not done.only:
+            self.check_costs(done.writes, done.authors, lost)
+            return
+        by = [one for one in done.authors or () if one.program]  # a rollback of a part and its undo count too
+        touched = [one for one in lost if one.by and one.state["gold"] != one.before.state.get("gold")]
+        self.check_costs(sum(one.count for one in by), by, touched)
 
     async def to_last_good(self, args: dict[str, Any]) -> Any:
-        if (done := await self.ask(**args)) is None:
+        where, only, is_busy = args["where"], args.get("only"), self.rng.random() < 0.4 and bool(self.world)
+        before, seq = dict(self.world), getattr(self.leader.registry.bulk, "seq", None)
+
+        def write() -> None:
+            if self.rng.random() < 0.3 and self.leader.registry.bulk.seq == seq:
+                self.play(self.rng.choice(sorted(self.world)))
+
+        if is_busy and isinstance(self.leader, Leader):
+            self.leader.between = write
+            answer = await self.leader.answer(requests.PostRollbacks(**args))
+            self.leader.between = lambda: None
+            done = answer.body if answer.status == 200 else self.check_refusal(answer, bool(self.below(args["prefix"])))
+        else:
+            done = await self.ask(args, must=bool(self.below(args["prefix"])))
+        if done is None:
             return None
-        named = {one.partition(":")[0] for one in done.without}
+        named, went = {one.partition(":")[0] for one in done.without}, {one.space for one in done.spaces}
+        is_quiet, lost = before == self.world, list[Change]()
         for name, room in self.below(args["prefix"]).items():
-            good = [
-                room._replace(line=room.line[: at + 1]) for at, one in enumerate(room.line) if one.state["gold"] >= 0
-            ]
-            had_part = any(one.by is None for one in room.line)
-            assert name not in named or had_part
-            if room.state["gold"] < 0 and name not in named:
-                # An earlier rollback of the gold may have taken the newest good value back.
-                got = [one for one in good if one.state["gold"] == self.leader.load(name)["gold"]]
-                self.became(name, (got if had_part and "only" in args else good)[-1], args.get("only"))
-        return done
+            line = room.purse() if only == "gold" else room.line
+            states = [room.state, *(one.state for one in line[::-1] if one.state)]
+            right = twin(states, where, only)
+            if name in went and only == MEMBERS:
+                self.world[name] = room.changed(right)
+            elif name in went:
+                old = next(one.room for one in line[::-1] if one.state.get("gold", -1) >= 0)
+                lost += room.lost(old, only)
+                self.world[name] = room.with_part(only, old, gold_of=old) if only else old
+            elif room is before[name]:  # a good state may hold a value that a rollback of a part took back
+                assert right == room.state or (name in named and any(one.by is None for one in room.line)), name
+        if only != MEMBERS:
+            self.check_chosen_costs(done, lost)
+        return done if is_quiet else None
 
     async def undo(self, done: Any, before: World, prefix: str) -> None:
+        self.wait(self.rng.choice(self.GAPS_MS))
         after = dict(self.world)
         touched = {name for name in before | after if before.get(name) != after.get(name)}
         for name in after:  # players go on: anywhere else, and beside a part that went back
             if name not in touched or done.only:
                 self.save(name)
-        if (undone := await self.ask(prefix=self.rng.choice([prefix, None]), to=done.undo)) is not None:
+        args = {"prefix": self.rng.choice([prefix, None]), "to": done.undo}
+        if (undone := await self.ask(args, must=not self.forgets)) is not None:
             for name in touched - {one.partition(":")[0] for one in undone.without or ()}:
                 if done.only:
-                    self.became(name, before[name], done.only)
-                elif name in before:
-                    self.world[name] = before[name]
+                    self.world[name] = self.world[name].with_part(done.only, before[name], undoes=after[name].line[-1])
                 else:
-                    del self.world[name]
+                    self.put(name, before.get(name))
         self.check()
 
+    async def look(self) -> None:
+        """Forks what a name meant at a time."""
+        (at, then), name = self.some_time(), self.rng.choice(NAMES)
+        try:
+            state = await self.leader.fork(name, at)
+            assert state == then[name].state, (state, then[name].state)
+        except ProblemError as refused:
+            self.check_refusal(refused.answer, name in then)
 
-@pytest.mark.parametrize("seed", first(6, range(int(os.environ.get("SEEDS", "30")))))
+    async def go_on(self) -> None:
+        """Lets background work run."""
+
+    async def run(self) -> None:
+        for _ in range(10):
+            for _ in range(self.rng.randrange(1, 12)):
+                self.step()
+                await self.go_on()
+            await self.go_back()
+            if isinstance(self.leader, Leader):
+                await self.look()
+        self.leader.close()
+
+
+class ByArchive(History):
+    """The undo log has hardly anything, and the archive lags, stops half way through a tick, and is hit by crashes. A
+    time seconds away from any change is refused or right. Authors are no longer known."""
+
+    GAPS_MS = (0, 4_000, 4_000, 8_000)
+    BESIDE_MS = (-2_000,)
+    tick: asyncio.Future[None] | None = None
+
+    def check_refusal(self, refusal: Answer, must: bool) -> None:
+        super().check_refusal(refusal, must and refusal.body["code"] != "outside_window")
+
+    def check_costs(self, count: int, authors: Any, lost: Iterable[Change]) -> None:
+        assert count == len([*lost])
+
+    async def go_back(self) -> None:
+        self.wait(4_000)
+        to, then = self.some_time()
+        if self.rng.random() < 0.3 and self.world:
+            await self.one_space(self.rng.choice(sorted(self.world)), to, then)
+        else:
+            await self.to_moment({"prefix": self.rng.choice(PREFIXES), "at": to}, then, deletes=True)
+        self.check()
+
+    def restart(self) -> None:
+        if self.tick is not None:
+            self.tick.cancel()
+        if self.rng.random() < 0.5:
+            self.leader.archivist._archive.close()  # without the deltas that wait
+        self.tick = None
+        super().restart()
+
+    async def go_on(self) -> None:
+        if self.tick is None or self.tick.done():
+            self.tick and self.tick.result()
+            self.turns = asyncio.Semaphore(0)
+
+            async def in_turn(work: Any) -> Any:
+                await self.turns.acquire()
+                return work()
+
+            self.leader.archivist._do_gently = in_turn
+            self.tick = asyncio.ensure_future(self.leader.archivist.tick())
+        for _ in range(self.rng.choice([0, 1, 2, 9, 9])):
+            self.turns.release()
+            await asyncio.sleep(0)
+
+
+def seeds(usual: int, full: int) -> list[Any]:
+    return first(usual, range(int(os.environ.get("SEEDS", full))))
+
+
+@pytest.mark.parametrize("seed", seeds(12, 90))
 async def test_every_form_keeps_the_laws(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(applier, "FOLLOWING_AN_ENTRY", 8 * (seed % 2))
-    monkeypatch.setattr(bulk, "OPERATIONS_MAX", 12 if seed % 3 == 0 else 256)
-    history = History(tmp_path, seed)
-    for _ in range(10):
-        for _ in range(history.rng.randrange(1, 12)):
-            history.step()
-        await history.go_back()
-    history.leader.close()
+    history = History(tmp_path, seed, monkeypatch)
+    await history.run()
     assert history.done
 
 
-@pytest.mark.parametrize("seed", first(2, range(int(os.environ.get("SEEDS", "10")))))
-def test_a_fleet_keeps_the_laws(seed: int, tmp_path: Path) -> None:
-    history = History(tmp_path, seed, TwoLeaders)
-    for _ in range(10):
-        for _ in range(history.rng.randrange(1, 12)):
-            history.step()
-        assert [*history.go_back().__await__()] == []  # it never waits: the fleet has its own event loop
-    history.leader.close()
+@pytest.mark.parametrize("seed", seeds(6, 40))
+async def test_a_lagging_archive_refuses_or_is_right(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng = Random(seed)
+    monkeypatch.setattr(archivist, "PAIRS_AT_ONCE", 1)
+    monkeypatch.setattr(known_states, "KNOWN_BYTES_MAX", rng.choice([1, 1 << 20]))
+    await ByArchive(tmp_path, seed, monkeypatch, undo_bytes_total=rng.choice([300, 1_000, 5_000])).run()
+
+
+@pytest.mark.parametrize("seed", seeds(2, 10))
+def test_a_fleet_keeps_the_laws(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    history = History(tmp_path, seed, monkeypatch, TwoLeaders)
+    assert [*history.run().__await__()] == []  # it never waits: the fleet has its own event loop
     assert history.done

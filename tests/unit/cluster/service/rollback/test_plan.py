@@ -1,9 +1,8 @@
-"""Rollbacks of only what is bad, on one state machine, while others write: beside a twin that keeps every state."""
+"""Rollbacks of only what is bad, on one state machine. test_model.py has random histories."""
 
 from __future__ import annotations
 
 import asyncio
-import copy
 import random
 
 import pytest
@@ -13,20 +12,23 @@ from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox import last_good, tasks
 from lastgood_server.cluster.sandbox.process import TimeIsUp
 from lastgood_server.cluster.service.decoding import Share
-from lastgood_server.cluster.service.rollback import past, plan, report, select, submit
+from lastgood_server.cluster.service.rollback import plan, report, submit
+from lastgood_server.node.apply import applier
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
+    BulkSnapshotOp,
+    ConfirmUpdateOp,
     CreateSpaceOp,
     DeleteSpaceOp,
     OpenUpdateOp,
+    PrepareSpacesOp,
+    RollbackOp,
     RollbackSpacesOp,
     TakeSnapshotsOp,
-    Tick,
     Tx,
 )
-from tests.effort import first
-from tests.unit.cluster.sandbox.twin import twin
-from tests.unit.cluster.service.rollback.leader import Leader
+from lastgood_server.node.log.limits import StateLimits
+from tests.unit.cluster.service.rollback.leader import Leader, shown
 
 
 @pytest.fixture
@@ -41,72 +43,6 @@ async def rooms(tmp_path):
 
     yield make
     leader.close()
-
-
-def change(rng: random.Random, state: dict) -> dict:
-    state, name = copy.deepcopy(state), rng.choice(["ann", "bob", "cy"])
-    state["players"].setdefault(name, {})["gold"] = rng.randrange(-1, 5)
-    state["gold"], state["note"] = rng.randrange(-1, 5), rng.randrange(1_000)
-    return state
-
-
-@pytest.mark.parametrize("seed", first(5, range(40)))
-async def test_as_the_twin_does_it_while_others_write(rooms, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever writes during the rollback loses nothing: each result is made of the state that it replaces."""
-    rng = random.Random(seed)
-    monkeypatch.setattr(submit, "INLINE_BYTES_MAX", rng.choice([0, 1 << 20]))
-    monkeypatch.setattr(plan, "LOOKED_AT", 4)
-    for module in (plan, past):
-        monkeypatch.setattr(module, "STEPS", (seed % 2 + 1, 3))  # so that most pasts are long enough for a shortcut
-    monkeypatch.setattr(last_good, "PAUSE_AFTER_S", rng.choice([0, 9]))
-    monkeypatch.setattr(select, "NAMES_A_TICK", rng.choice([1, 4, 5, 99]))
-    names = [f"a{number}" for number in range(12)]
-    leader, rolled_back = rooms([*names, "b1"]), set()
-    states: dict[str, list[dict]] = {name: [] for name in [*names, "b1"]}  # newest first
-
-    def save(name: str, state: dict) -> None:
-        if leader.save(name, state):
-            states[name].insert(0, state)
-
-    for name in states:
-        save(name, {"players": {}, "gold": 1, "note": 0})
-    for _ in range(6):
-        for _ in range(rng.choice([5, 25])):
-            name = rng.choice([*names, "b1"])
-            save(name, change(rng, states[name][0]))
-        where = rng.choice(["gold < 0", "players/*/gold < 0"])
-        only = rng.choice([None, "gold", "note", "players/*/gold"])
-
-        def write(seq: int = leader.registry.bulk.seq) -> None:
-            if rng.random() < 0.3 and leader.registry.bulk.seq == seq:
-                name = rng.choice([*names, "b1"])
-                save(name, change(rng, states[name][0]))
-
-        leader.between = write
-        done = await leader.ask(where=where, only=requests.UNSET if only is None else only)
-        leader.between = lambda: None
-        assert done.changed == len(done.spaces)
-        switched = {one.space for one in done.spaces}
-        for name in states:
-            history = states[name]
-            now = leader.load(name)
-            if name not in switched:
-                assert now == history[0], "nobody touched it"
-                continue
-            standing = [state for state in history if id(state) not in rolled_back]
-            assert now == twin(standing, where, only)
-            if only is None:
-                rolled_back.update(map(id, standing[: standing.index(now)]))
-            history.insert(0, now)
-        if done.undo and rng.random() < 0.5:
-            undone = await leader.ask(to=done.undo, only="gold")
-            assert {one.space for one in undone.spaces} <= switched
-            for name in switched:
-                before, now = states[name][1], leader.load(name)
-                assert now == states[name][0] | {"gold": before["gold"]}
-                states[name].insert(0, now)
-        for _ in range(rng.choice([0, 3])):
-            leader.one(Tick())
 
 
 async def test_what_has_no_good_state_is_named_and_stays(rooms) -> None:
@@ -391,6 +327,97 @@ async def test_the_answer_counts_the_changes_that_it_overwrites_and_by_whom(room
         assert await costs(only="ann", **how) == (21, requests.UNSET, [("good", 20), ("bad", 1)])
     monkeypatch.setattr(report, "COUNT_S_MAX", 0)
     assert await costs(to="@good", only="ann") == (41, True, [(None, 41)])
+
+
+async def test_changes_count_although_a_rollback_and_its_undo_lie_between(rooms) -> None:
+    leader = rooms(["a1"])
+    for gold in (17, -1):
+        leader.save("a1", {"gold": gold}, "game")
+    await leader.ask(to=(await leader.ask(where="gold < 0")).undo)
+    leader.save("a1", {"gold": -2}, "game")
+    done = await leader.ask(where="gold < 0", only="gold")
+    assert [(one.program, one.count) for one in done.authors] == [("game", 2)]
+
+
+async def test_a_value_stays_taken_back_if_the_undo_of_that_was_rolled_back(rooms) -> None:
+    leader = rooms(["a1"])
+    leader.save("a1", {"gold": 17})
+    leader.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.save("a1", {"gold": 999})
+    done = await leader.ask(to="@good", only="gold")
+    await leader.ask(to=done.undo)
+    leader.one(RollbackOp("a1", to_lvc=3))
+    leader.save("a1", {"gold": 18})
+    assert (await leader.ask(to="@good", only="gold", dry_run=True)).writes == 1, "999 is taken back already"
+
+
+async def test_a_space_is_not_passed_over_if_its_guard_and_the_snapshot_of_that_are_forgotten(tmp_path) -> None:
+    leader = Leader(tmp_path, StateLimits(updates_kept_max=1))
+    for update, name in enumerate(("a1", "a2"), 1):
+        leader.one(CreateSpaceOp(name, policy={"labelled": 1}))
+        leader.one(OpenUpdateOp("v2", 1_000, [name]))
+        leader.one(ConfirmUpdateOp(update))
+    leader.one(TakeSnapshotsOp(["a1"], label="newer"))
+    leader.now_ms += 1
+    leader.one(CreateSpaceOp("a3", policy={"labelled": 1}))  # too new to have had a forgotten one
+    leader.one(TakeSnapshotsOp(["a3"], label="newer"))
+    with pytest.raises(ProblemError, match="'a1', or it ended long ago"):
+        await leader.ask(update="v2")
+    leader.one(DeleteSpaceOp("a1"))
+    assert (await leader.ask(update="v2")).undo
+    leader.close()
+
+
+async def test_a_time_before_two_rollbacks_that_a_space_has_yet_to_follow(rooms, monkeypatch) -> None:
+    monkeypatch.setattr(applier, "FOLLOWING_AN_ENTRY", 0)
+    leader = rooms([])
+    leader.one(CreateSpaceOp("a1", policy={"ring": 1, "labelled": 1}))
+    for gold in (17, 18, -1):
+        leader.now_ms += 1_000
+        leader.save("a1", {"gold": gold})
+    for where in ("gold < 0", "gold > 17"):
+        leader.now_ms += 1_000
+        await leader.ask(where=where)
+    assert await leader.fork("a1", shown(leader.wall_ms - 2_500)) == {"gold": 18}
+
+
+async def test_a_rollback_to_a_time_keeps_its_state_while_another_one_begins(rooms) -> None:
+    leader = rooms([])
+    leader.one(CreateSpaceOp("a1", policy={"ring": 1}))
+    for gold in (17, -1):
+        leader.now_ms += 1_000
+        leader.save("a1", {"gold": gold})
+
+    def begin_another() -> None:
+        if leader.submitted and isinstance(leader.submitted[-1], PrepareSpacesOp):
+            leader.one(BulkSnapshotOp("a", leader.registry.counter))
+
+    leader.between = begin_another
+    await leader.ask(at=shown(leader.wall_ms - 500))
+    assert leader.load("a1") == {"gold": 17}
+
+
+async def test_a_space_is_not_passed_over_if_it_loses_a_label_before_it_follows(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(applier, "FOLLOWING_AN_ENTRY", 0)
+    leader = Leader(tmp_path, StateLimits(update_spaces_max=0))
+    leader.one(CreateSpaceOp("a1", policy={"labelled": 1}))
+    for gold in (17, -1):
+        leader.save("a1", {"gold": gold})
+    leader.one(TakeSnapshotsOp(prefix="a", label="then"))
+    await leader.ask(where="gold < 0")
+    with pytest.raises(ProblemError, match="is gone"):
+        await leader.ask(to="@then")
+    leader.close()
+
+
+async def test_the_answer_for_one_space_looks_up_only_its_newest_changes(rooms, monkeypatch) -> None:
+    monkeypatch.setattr(report, "AT_ONCE_CHANGES_MAX", 2)
+    leader = rooms(["a1"])
+    for gold, by in enumerate(("old", "old", "old", "new")):
+        leader.save("a1", {"gold": gold}, by)
+    for dry_run, authors in ((True, {"old": 2, "new": 1}), (False, {"old": 1, "new": 1, None: 1})):
+        done = (await leader.answer(requests.PostRollback(space="a1", lvc=1, dry_run=dry_run))).body
+        assert (done.undone, {one.program: one.count for one in done.authors}) == (3, authors)
 
 
 async def test_the_undo_of_a_part_changes_keys_with_it_as_a_fleet_asks(rooms) -> None:

@@ -120,13 +120,17 @@ class TwoLeaders:
                 return self._ask(requests.ConfirmUpdate(id=update))
             case ops.AbortUpdateOp(update):
                 return self._ask(requests.AbortUpdate(id=update))
+            case ops.RestoreSpaceOp(name):
+                return self._home(name).one(replace(operation, uid=operation.uid // 2))
             case ops.CreateSpaceOp(name):
                 return SimpleNamespace(
                     info=SimpleNamespace(uid=self._uid(name, self._home(name).one(operation).info.uid))
                 )
         return self._home(msgspec.structs.astuple(operation)[0]).one(operation)
 
-    async def answer(self, args: requests.PostRollbacks) -> Answer:
+    async def answer(self, args: requests.PostRollback | requests.PostRollbacks) -> Answer:
+        if isinstance(args, requests.PostRollback):
+            return self._loop.run_until_complete(self._home(args.space).answer(args))
         try:
             return Answer(200, self._ask(args))
         except lastgood.Refused as error:
@@ -135,6 +139,9 @@ class TwoLeaders:
     def spaces(self, prefix: str = "") -> dict[str, tuple[int, bytes]]:
         found = [row for leader in self._leaders.values() for row in leader.spaces(prefix).items()]
         return {name: (self._uid(name, uid), content) for name, (uid, content) in found}
+
+    def deleted(self) -> set[tuple[str, int]]:
+        return {(name, self._uid(name, uid)) for leader in self._leaders.values() for name, uid in leader.deleted()}
 
     def save(self, name: str, state: object, by: str | None = None) -> bool:
         return self._home(name).save(name, state, by)
