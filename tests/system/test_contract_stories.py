@@ -104,7 +104,8 @@ def test_a_rollback_goes_to_any_moment_that_can_be_named(api, room):
 def test_rollback_brings_the_bytes_back_and_can_itself_be_rolled_back(api, room):
     before = api.good("GET", f"/v1/spaces/{room}")
     dry = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": "@v1", "dry_run": True})
-    assert dry == {"dry_run": True, "pages_changed": 1, "ranges": [[1, 1]]}
+    costs = {"undone": 1, "authors": [{"by": None, "program": "", "count": 1}]}
+    assert dry == {"dry_run": True, "pages_changed": 1, "ranges": [[1, 1]], "to_lvc": 3, **costs}
     done = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": "@v1"})
     assert (done["from_lvc"], done["to_lvc"], done["lvc"], done["snapshot"], done["pages_reverted"]) == (4, 3, 5, 1, 1)
     assert done["verified"] is True

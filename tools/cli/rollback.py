@@ -146,24 +146,27 @@ def rollback(
         return await past_guards(store, back)
 
     done = client.run(work)
+    client.out.document(done, lambda: _tell_one(client.out, space, done, then, fields))
 
-    def human() -> None:
-        if isinstance(done, lastgood.DryRun):
-            client.out.say(f"{done.pages_changed} pages would change" + (f", back to {then}" if then else ""))
-            _tell_undone(client.out, "changes to undo", done)
-            if done.ranges:
-                client.out.table(["first page", "count"], done.ranges)
-            if fields is not None:
-                tell(client.out, fields)
-            return
-        members = "from_lvc to_lvc lvc epoch snapshot left_snapshot pages_reverted verified took_ms"
-        back_to = [("back to", then)] if then is not None and done.snapshot is None else []
-        client.out.facts([("space", space), *back_to, *named(done, members)])
-        _tell_undone(client.out, "changes undone", done)
-        if done.left_snapshot is not None:
-            client.out.say(f"undo it: lastgood rollback {space} {done.left_snapshot}")
 
-    client.out.document(done, human)
+def _tell_one(
+    out: Output, space: str, done: lastgood.RolledBack | lastgood.DryRun, then: str | None, fields: StateDiff | None
+) -> None:
+    """Prints the answer for one space. `then`: the time that was named."""
+    if isinstance(done, lastgood.DryRun):
+        out.say(f"{done.pages_changed} pages would change" + (f", back to {then}" if then else ""))
+        _tell_undone(out, "changes to undo", done)
+        if done.ranges:
+            out.table(["first page", "count"], done.ranges)
+        if fields is not None:
+            tell(out, fields)
+        return
+    members = "from_lvc to_lvc lvc epoch snapshot left_snapshot pages_reverted verified took_ms"
+    back_to = [("back to", then)] if then is not None and done.snapshot is None else []
+    out.facts([("space", space), *back_to, *named(done, members)])
+    _tell_undone(out, "changes undone", done)
+    if done.left_snapshot is not None:
+        out.say(f"undo it: lastgood rollback {space} {done.left_snapshot}")
 
 
 async def _living(store: lastgood.Store, name: str) -> lastgood.Space:
