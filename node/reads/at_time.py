@@ -236,7 +236,7 @@ def beside(
 ) -> tuple[Place | None, Place | None]:
     """Returns the nearest readable states before and after that LVC, including those of the archive."""
     now = resolved(registry, space)
-    found = [*_places(now), Place(space.window.from_lvc, 0, 0), Place(now.lvc, 0, 0)]
+    found = [*_places(now), *(Place(one, 0, 0) for one in (space.window.from_lvc, space.lvc, now.lvc))]
     found += [place for place in recorded if place is not None]
     before = max((place for place in found if place.lvc < lvc), default=None)
     return before, min((place for place in found if place.lvc > lvc), default=None)

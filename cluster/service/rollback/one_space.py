@@ -36,6 +36,7 @@ from lastgood_server.node.log.levels import HOLDERS, WIDE
 from lastgood_server.node.log.results import Refusal, SnapshotsDone
 from lastgood_server.node.reads.long_reads import diff_in_slices
 from lastgood_server.node.reads.pinned import PinnedVersion, pin_live
+from lastgood_server.node.rollback.catch_up import find
 from lastgood_server.node.rollback.revert import outside_window
 
 KEPT_S: Final = 3_600.0  # lifetime of the hidden space, in case its node can't delete it
@@ -120,16 +121,23 @@ class OneSpace:
         # The name belonged to another space then, whose state the present one gets.
         if self._reads.key_at(args.space, moment) != args.space:
             return await self._reads.pin(args.space, at, "linearizable")
+        # A rollback that the space has yet to follow may push the state out of its undo window.
+        is_unsure = moment.at_ms is not None and space is not None and registry.bulk.reverts(space)
         with suppress(ProblemError):  # other nodes may know
             moment = await self._reads.without_time(args.space, moment)
         if moment.at_ms is None and moment.lvc is None:
             return conditions.rollback(args, moment.snapshot)
-        if moment.lvc is None or (space is not None and outside_window(space, moment.lvc) is not None):
+        if moment.lvc is None or is_unsure or (space is not None and outside_window(space, moment.lvc) is not None):
             try:
-                return await self._reads.pin(args.space, at, "linearizable")
+                past = await self._reads.pin(args.space, at, "linearizable")
             except ProblemError:
                 if moment.lvc is None:
                     raise
+            else:
+                now = find(self._host.machine.registry, args.space)
+                if now is None or (now.uid, now.lvc) != (past.uid, past.lvc):
+                    return past
+                moment = conditions.Moment(lvc=past.lvc)  # written down, the present state would count as a change
         return conditions.rollback_op(ops.RollbackOp, args, snapshot=None, to_lvc=moment.lvc)
 
     # ------------------------------------------------------------ writing an older state to the log

@@ -249,7 +249,8 @@ class Fleet:
             member, update = await self._update_named(args.update)
             covers = args.prefix is None or (update.prefix is not UNSET and args.prefix.startswith(update.prefix))
             if not covers and not str(args.update).isdigit():  # each cluster finds the updates of its spaces
-                return await self._step(args, **how)
+                # After guards of single spaces new ones stay, also in a cluster whose newest update had a prefix.
+                return await self._step(replace(args, keep_new=args.keep_new or update.prefix is UNSET), **how)
             if member is not self.first and (whole := whole_of(update.keys)) is not None:
                 args = replace(args, update=whole)
             elif update.id <= self.map.copied or (member is self.first and update.keys is not None):

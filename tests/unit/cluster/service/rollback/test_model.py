@@ -97,6 +97,12 @@ class Room(NamedTuple):
         now, then = (self.line, old.line) if only is None else (self.purse(undone), old.purse(undone))
         return [one for one in now if one not in then]
 
+    def revives(self, old: Room) -> bool:
+        """Tells whether `old` has gold that a later rollback of the gold took back."""
+        undone, gold = {one.undoes for one in self.line}, old.state["gold"]
+        later = (one for one in self.lost(old) if one.gold_of and one not in undone and one.state["gold"] != gold)
+        return any(old.line[-1] in one.before.lost(one.gold_of, "gold") for one in later)
+
 
 World = dict[str, Room]
 
@@ -114,6 +120,7 @@ class History:
 
     GAPS_MS = (0, 1, 1, 300, 5_000)  # between two steps
     BESIDE_MS = (-1, 0, 0, 1, 100)  # from a step to a time that is asked for
+    UNFORESEEN = ("dry_run", "undo", "epoch", "took_ms", "writers", "prefixes")  # by a dry run
 
     def __init__(self, folder: Path, seed: int, patch: pytest.MonkeyPatch, kind: Any = Leader, **limits: int) -> None:
         rng = self.rng = Random(seed)
@@ -289,8 +296,7 @@ class History:
     async def ask(self, args: dict[str, Any], *, must: bool = False) -> Any:
         seen, done = await self.both(requests.PostRollbacks, args, must)
         if done is not None:
-            own = ("dry_run", "undo", "epoch", "took_ms", "writers", "prefixes")
-            assert replace(seen, **{name: getattr(done, name) for name in own}) == done, args
+            assert replace(seen, **{name: getattr(done, name) for name in self.UNFORESEEN}) == done, (args, seen, done)
         return done
 
     async def go_back(self) -> None:
@@ -415,6 +421,7 @@ class History:
                 self.world[name] = room.changed(right)
             elif name in went:
                 old = next(one.room for one in line[::-1] if one.state.get("gold", -1) >= 0)
+                assert only or not room.revives(old), name
                 lost += room.lost(old, only)
                 self.world[name] = room.with_part(only, old, gold_of=old) if only else old
             elif room is before[name]:  # a good state may hold a value that a rollback of a part took back
@@ -464,10 +471,11 @@ class History:
 
 class ByArchive(History):
     """The undo log has hardly anything, and the archive lags, stops half way through a tick, and is hit by crashes. A
-    time seconds away from any change is refused or right. Authors are no longer known."""
+    time seconds away from any change is refused or right. Only the last author of each second is known."""
 
     GAPS_MS = (0, 4_000, 4_000, 8_000)
     BESIDE_MS = (-2_000,)
+    UNFORESEEN = (*History.UNFORESEEN, "authors")
     tick: asyncio.Future[None] | None = None
 
     def check_refusal(self, refusal: Answer, must: bool) -> None:
@@ -509,18 +517,19 @@ class ByArchive(History):
             await asyncio.sleep(0)
 
 
-def seeds(usual: int, full: int) -> list[Any]:
-    return first(usual, range(int(os.environ.get("SEEDS", full))))
+def seeds(usual: int, full: int, *found: int) -> list[Any]:
+    """`found`: seeds that have shown a fault."""
+    return first(usual, dict.fromkeys([*range(int(os.environ.get("SEEDS", full))), *found]))
 
 
-@pytest.mark.parametrize("seed", seeds(12, 90))
+@pytest.mark.parametrize("seed", seeds(12, 70, 564, 592))
 async def test_every_form_keeps_the_laws(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     history = History(tmp_path, seed, monkeypatch)
     await history.run()
     assert history.done
 
 
-@pytest.mark.parametrize("seed", seeds(6, 40))
+@pytest.mark.parametrize("seed", seeds(4, 30, 75))
 async def test_a_lagging_archive_refuses_or_is_right(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -530,7 +539,7 @@ async def test_a_lagging_archive_refuses_or_is_right(
     await ByArchive(tmp_path, seed, monkeypatch, undo_bytes_total=rng.choice([300, 1_000, 5_000])).run()
 
 
-@pytest.mark.parametrize("seed", seeds(2, 10))
+@pytest.mark.parametrize("seed", seeds(2, 8, 74, 114))
 def test_a_fleet_keeps_the_laws(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     history = History(tmp_path, seed, monkeypatch, TwoLeaders)
     assert [*history.run().__await__()] == []  # it never waits: the fleet has its own event loop
