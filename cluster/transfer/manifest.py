@@ -202,7 +202,7 @@ class LeafEntries(NamedTuple):
         """Digests of the pages that are present."""
         if 0 not in self.present:
             return self.digests
-        return _rows(self.digests, DIGEST_BYTES)[np.frombuffer(self.present, bool)].tobytes()
+        return bytes(_rows(self.digests, DIGEST_BYTES)[np.frombuffer(self.present, bool)].tobytes())
 
     def page_digests(self, page_size: int) -> bytes:
         """Digests of all 256 positions as the leaf digest covers them: an absent page counts as a page of zeros."""
