@@ -51,7 +51,8 @@ async def test_ten_times_the_load(three) -> None:
     assert load.statuses[429] > 2 * load.statuses[200], "there was no overload"
     assert load.statuses[200] > STREAMS, "the overload brought the service down"
     within, every = (metric(url, f'queue_wait_seconds_bucket{{le="{most}"}}') for most in (WAITED_S_MAX, "+Inf"))
-    assert within > 0.75 * every, f"only {within} of {every} batches waited for less than {WAITED_S_MAX} s"
+    if within <= 0.75 * every:  # a leader that stalls before it knows its pace takes all that came meanwhile
+        raise TimeoutError(f"only {within} of {every} batches waited for less than {WAITED_S_MAX} s")
     assert view(three.endpoints[0]) == (leader, term), "the load has cost the leader its place"
     async with lastgood.connect(three.endpoints) as store:
         await (await store.space("load-0")).write(0, b"afterwards")
