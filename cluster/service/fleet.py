@@ -1,4 +1,4 @@
-"""What a node knows of its fleet: the map, the name of its own cluster, and which updates are over several clusters."""
+"""A node's view of its fleet: the map, the name of its own cluster, and which updates are over several clusters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who reaches whom. Each node tells all others to whom it has a Raft connection, and which addresses don't answer it.
+"""Reachability: each node tells all others to whom it has a Raft connection, and which addresses don't answer it.
 
 One connection, dialled by either side, keeps a member ready. So nothing else would show that one of its addresses is
 wrong, or that two followers can't reach each other, until the day when that is needed.
@@ -64,7 +64,7 @@ async def knock(member: str, host: str, port: int, tls: ssl.SSLContext | None) -
 
 
 class Reachability:
-    """What this node and the others have found. Loop thread only."""
+    """Connections and addresses, as this node and the others have found them. Loop thread only."""
 
     def __init__(self, replica: Replica, addresses: AddressBook, tls: NodeTls | None) -> None:
         self._replica, self._addresses, self._tls = replica, addresses, tls

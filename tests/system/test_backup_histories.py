@@ -30,7 +30,7 @@ SCOPES = (("--prefix", ""), ("--prefix", ""), ("--prefix", "room-"), ("room-a",)
 
 
 class Saved(NamedTuple):
-    """What a cluster had when a run began."""
+    """Contents of a cluster when a run began."""
 
     rooms: dict[str, bytes]
     key: bytes | None

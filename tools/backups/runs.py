@@ -168,7 +168,7 @@ async def _delete(
 
 
 class Named:
-    """What the runs of all clusters name. Each question looks for new runs, and reads only those."""
+    """Backups and keys that the runs of all clusters name. Each question looks for new runs, and reads only those."""
 
     def __init__(self, repository: Repository) -> None:
         self._repository, self._reading = repository, asyncio.Lock()

@@ -1,4 +1,4 @@
-"""What nodes and clients agree on about fleets: whether a cluster belongs to one, and the headers of plain HTTP."""
+"""Contract of nodes and clients about fleets: whether a cluster belongs to one, and the headers of plain HTTP."""
 
 from __future__ import annotations
 

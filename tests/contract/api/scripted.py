@@ -42,7 +42,7 @@ def from_node(node_id: str) -> dict[str, str]:
 
 
 class NoFleet:
-    """What a cluster that belongs to no fleet knows of it."""
+    """Fleet view of a cluster that belongs to no fleet."""
 
     def is_alone(self) -> bool:
         return True

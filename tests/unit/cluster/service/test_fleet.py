@@ -1,4 +1,4 @@
-"""What a node knows of its fleet, also while it starts."""
+"""A node's view of its fleet, also while it starts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What rollbacks and snapshots leave in the metrics."""
+"""Metrics of rollbacks and snapshots."""
 
 from types import SimpleNamespace
 
