@@ -199,7 +199,9 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, default=Path("arena-server"), help="for the arena's files")
     parser.add_argument("--port", type=int, default=7900)
     logging.basicConfig()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # As Ctrl-C, which asyncio turns into a cancellation. An exception at any line could leave a task waiting for ever.
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job begins without it
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with suppress(KeyboardInterrupt):
         asyncio.run(serve(**vars(parser.parse_args())))
