@@ -9,6 +9,7 @@ FAULT_SECONDS ?= 300
 TRUST_SEEDS ?= 0:3000
 TRUST_NEMESES ?= 1 2 3
 TRUST_SECONDS ?= 1800
+TRUST_TESTS ?= long
 TRUST_FUZZ_SECONDS ?= 60
 SEED ?= 1
 STAMP := $(VENV)/.installed
@@ -91,6 +92,7 @@ trust: setup
 	  $(BIN)/lastgood chaos report results/nemesis-$$seed && [ $$status = 0 ] || exit 1; \
 	done
 	@$(BIN)/python -m lastgood_server.chaos.fuzz all --seconds $(TRUST_FUZZ_SECONDS)
+	@$(if $(TRUST_TESTS),$(BIN)/python -m tests.run rest -m "$(TRUST_TESTS)",true)
 
 bench: setup
 	@$(BIN)/python -m benchmarks

@@ -38,7 +38,7 @@ def oldest(requirement: str) -> str:
     return requirement.partition(",")[0].replace(">=", "==")
 
 
-@pytest.mark.parametrize("releases", ["oldest", "newest"])
+@pytest.mark.parametrize("releases", [pytest.param("oldest", marks=pytest.mark.long), "newest"])
 def test_the_client(releases: str, venv: Callable[..., Venv], clone: Path, lastgood_cluster: TestCluster) -> None:
     """The two ends of what is supported: all as old as it may be, and all as new as it is, Python too."""
     made = venv("service", python=sys.executable if releases == "oldest" else newest_python())

@@ -296,6 +296,7 @@ async def test_a_short_day(tmp_path):
 
 
 @pytest.mark.full
+@pytest.mark.long
 @pytest.mark.timeout(1_200)  # minutes of computing, beside other tests
 async def test_a_day_of_a_service(tmp_path):
     await play(tmp_path, Day(quiet=1_000, games=3, bursts=2, burst_s=6, archive_bytes=70 << 20, moments=1_000))
