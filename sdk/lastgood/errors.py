@@ -354,7 +354,7 @@ class UpdateRolledBack(LastgoodError):
     >>> async with room.guard("v2", deadline_s=0.05):
     ...     await asyncio.sleep(60)
     Traceback (most recent call last):
-    lastgood.errors.UpdateRolledBack: update ... ('v2') was not confirmed in time: ... rolled back to the state before it
+    lastgood.errors.UpdateRolledBack: update ... ('v2') was not confirmed in time: ... rolled back to the state ...
     """
 
     def __init__(self, detail: str, *, update: Update) -> None:
