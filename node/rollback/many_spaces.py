@@ -350,10 +350,9 @@ def _together(
     for take in then:
         within = take.prefix if asked.prefix is None else asked.prefix
         if take.uids:
-            named = (
-                registry.update_over(space) for uid in take.uids if (space := registry.by_uid.get(uid)) is not None
-            )
-            update = max(named, default=0)
+            meant = below if registry.level >= RESOLVED else ""  # older releases refuse for other spaces too
+            listed = filter(None, map(registry.by_uid.get, take.uids))
+            update = max((registry.update_over(space) for space in listed if space.name.startswith(meant)), default=0)
         else:
             other = registry.updates.beside(within, take.low, take.high, 0)
             update = 0 if other is None else other.id

@@ -15,4 +15,5 @@ def test_three_nodes_hold(seed: int) -> None:
 
 
 def test_five_nodes_hold() -> None:
-    assert not run_seed(100, 5).violations
+    """This seed rolls a prefix back to an update of named spaces, while another one of them is in an open update."""
+    assert not run_seed(1, 5).violations

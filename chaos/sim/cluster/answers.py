@@ -9,6 +9,7 @@ from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.truth import BYTES, REGISTERS, SpaceTruth
 from lastgood_server.chaos.verdict.model import FIRST, PAGE, SPAN, decode
 from lastgood_server.cluster.answer import Answer
+from lastgood_server.node.state.space import MOMENT
 
 
 def code_of(answer: Answer | None) -> str:
@@ -74,7 +75,9 @@ class Answers:
     def snapshot(self, name: str, body: dict[str, Any]) -> None:
         """A snapshot is of a state that was, and has one root for ever."""
         truth = self._find(name, body["lvc"], body["epoch"])
-        if truth is None or truth.uid != body["uid"]:
+        if body["reason"] == MOMENT:  # an older state, with the epoch in which it was prepared
+            truth = self._truth.spaces.get(body["uid"])
+        if truth is None or truth.uid != body["uid"] or body["lvc"] not in truth.values:
             self._bad(
                 "5 snapshots", f"{name}@{body['id']} is of lvc {body['lvc']} epoch {body['epoch']}, which never was"
             )

@@ -268,7 +268,7 @@ class Truth:
             return
         filed = truth.model.filed(truth.state, facts.id, facts.lvc)
         truth.state = filed or truth.state
-        # That of a rollback to a time may yet get an older state. No client is told of it.
+        # That of a rollback to a time may yet get an older state.
         crc = None if facts.reason == MOMENT else Look(self.memory).sum_of(snapshot.leaves)
         truth.snapshots[facts.id] = SnapshotTruth(facts.lvc, values, crc, snapshot.after, facts.label, facts.reason)
 
