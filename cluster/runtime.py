@@ -23,8 +23,8 @@ from lastgood_server.cluster.consensus.replica import Levels, Replica, ReplicaCo
 from lastgood_server.cluster.consensus.seams import Message
 from lastgood_server.cluster.consensus.succession import Succession
 from lastgood_server.cluster.identity import Identity
-from lastgood_server.cluster.repair.auditing import Auditing
-from lastgood_server.cluster.repair.repairs import NodeRepairs
+from lastgood_server.cluster.integrity.auditing import Auditing
+from lastgood_server.cluster.integrity.repairs import NodeRepairs
 from lastgood_server.cluster.security.reload import HandshakeWatch, NodeSecurity
 from lastgood_server.cluster.service.batcher import Batcher, BatchLimits, Stamper
 from lastgood_server.cluster.service.feed import EventFeed

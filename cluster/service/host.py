@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.address_book import AddressBook
     from lastgood_server.cluster.consensus.replica import Replica
     from lastgood_server.cluster.consensus.succession import Succession
-    from lastgood_server.cluster.repair.repairs import NodeRepairs
+    from lastgood_server.cluster.integrity.repairs import NodeRepairs
     from lastgood_server.cluster.service.feed import EventFeed
     from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
     from lastgood_server.cluster.service.holders import HolderConnections, Holders

@@ -21,7 +21,7 @@ LAYERS = {
     "node": "pages < log < tables < undo < state < snapshots < archive < writes < rollback < apply < reads < machine"
     " < checkpoint",
     "cluster": "answer threads units identity < config security telemetry < consensus < transfer < storage < sandbox"
-    " < service < repair < api < system < runtime < node_main",
+    " < service < integrity < api < system < runtime < node_main",
     "tools": "probe local localfiles certs desired < streams < backups < cli",
 }
 

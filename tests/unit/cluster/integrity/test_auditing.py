@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood_server.cluster.repair.auditing import AGREES, DIVERGES, OTHERS_DIFFER, UNDECIDED, interval_for, judge
+from lastgood_server.cluster.integrity.auditing import AGREES, DIVERGES, OTHERS_DIFFER, UNDECIDED, interval_for, judge
 
 THREE, FIVE = ("a", "b", "c"), ("a", "b", "c", "d", "e")
 X, Y, Z = b"x" * 16, b"y" * 16, b"z" * 16

@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.cluster.repair.logs import LogDamages
-from lastgood_server.cluster.repair.repairs import NodeRepairs
+from lastgood_server.cluster.integrity.logs import LogDamages
+from lastgood_server.cluster.integrity.repairs import NodeRepairs
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.wire import PeerAddress
 from lastgood_server.node.checkpoint.scrub import ScrubReport, journal_steps
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
-from tests.unit.cluster.repair.bench import PAGE, AtOnce, rotten
+from tests.unit.cluster.integrity.bench import PAGE, AtOnce, rotten
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, begin, run, slot_of
 
@@ -282,7 +282,7 @@ class BadSectors:
 
 def test_pages_that_the_disk_cannot_read_are_rotten_pages():
     from lastgood_server.node.checkpoint.scrub import heap_steps
-    from tests.unit.cluster.repair.bench import Bench, finder, story
+    from tests.unit.cluster.integrity.bench import Bench, finder, story
 
     rig = story()
     right = rig.bytes_of("a")

@@ -8,13 +8,13 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from lastgood_server.cluster.repair.pages import HOPELESS_ROUNDS_AWAY
+from lastgood_server.cluster.integrity.pages import HOPELESS_ROUNDS_AWAY
 from lastgood_server.cluster.transfer.frames import WANT, Damaged
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.rollback.undo_records import page_at_version
-from tests.unit.cluster.repair.bench import PAGE, Bench, finder, rotten, story
+from tests.unit.cluster.integrity.bench import PAGE, Bench, finder, rotten, story
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, begin, slot_of
 
