@@ -21,7 +21,7 @@ from lastgood_server.node.log.levels import LEVEL, Build
 from tests.compat.random_log import RandomLog
 from tests.compat.replay import Replay
 
-RELEASES: Final = {3: "0.3.0", 4: "0.4.0"}  # by feature level
+RELEASES: Final = {3: "0.3.0", 4: "0.4.0", 5: "0.5.0"}  # by feature level
 LOGS: Final = int(os.environ.get("LOGS", "6"))
 
 
