@@ -11,6 +11,7 @@ owners, and the node restarts. The laws:
 5. The answer counts the changes that are overwritten, by author.
 6. An undo restores what was there, and touches nothing else.
 7. Whoever writes during a rollback of a part loses nothing else.
+8. Refusing everything is no way to keep these laws: each history has a least number of answers.
 
 More of them: `SEEDS=1000 TESTS=full pytest tests/unit/cluster/service/rollback/test_model.py`.
 """
@@ -37,6 +38,8 @@ from lastgood_server.cluster.storage import archivist, known_states
 from lastgood_server.node.apply import applier
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.tables import bulk
 from tests.effort import first
 from tests.unit.cluster.sandbox.twin import twin
@@ -48,6 +51,7 @@ PREFIXES = ("a", "a", "", "a1")
 PROGRAMS = ("game 1", "game 2")
 MEMBERS = "players/*/gold"
 DEADLINE_MS = 60_000
+ROUNDS, ROUNDS_MAX = 10, 40  # of a history: it goes on beyond the usual ones until it has enough answers
 
 State = dict[str, Any]  # `n` differs in each that a program saves
 
@@ -121,6 +125,7 @@ class History:
     GAPS_MS = (0, 1, 1, 300, 5_000)  # between two steps
     BESIDE_MS = (-1, 0, 0, 1, 100)  # from a step to a time that is asked for
     UNFORESEEN = ("dry_run", "undo", "epoch", "took_ms", "writers", "prefixes")  # by a dry run
+    ANSWERS_MIN = 5
 
     def __init__(self, folder: Path, seed: int, patch: pytest.MonkeyPatch, kind: Any = Leader, **limits: int) -> None:
         rng = self.rng = Random(seed)
@@ -138,7 +143,7 @@ class History:
         self.gone: dict[tuple[str, int], Room] = {}  # by name and uid
         self.moments: list[Moment] = []
         self.times: dict[int, World] = {}  # at the end of these milliseconds
-        self.number = self.done = 0
+        self.number = self.answers = 0
         for name in NAMES:
             self.make(name)
 
@@ -287,8 +292,11 @@ class History:
         if done.status != 200:
             self.check_refusal(done, must)
             return None, None
-        self.done += 1
+        self.count_answer()
         return seen.body, done.body
+
+    def count_answer(self) -> None:
+        self.answers += 1
 
     def check_refusal(self, refusal: Answer, must: bool) -> None:
         assert not must and refusal.body["code"] in ("not_found", "outside_window"), refusal
@@ -459,7 +467,9 @@ class History:
         """Lets background work run."""
 
     async def run(self) -> None:
-        for _ in range(10):
+        for rounds in range(ROUNDS_MAX):
+            if rounds >= ROUNDS and self.answers >= self.ANSWERS_MIN:
+                break
             for _ in range(self.rng.randrange(1, 12)):
                 self.step()
                 await self.go_on()
@@ -467,16 +477,39 @@ class History:
             if isinstance(self.leader, Leader):
                 await self.look()
         self.leader.close()
+        assert self.answers >= self.ANSWERS_MIN, "too many rollbacks were refused"
 
 
 class ByArchive(History):
     """The undo log has hardly anything, and the archive lags, stops half way through a tick, and is hit by crashes. A
-    time seconds away from any change is refused or right. Only the last author of each second is known."""
+    time seconds away from any change is refused or right. Only the last author of each second is known.
+
+    Snapshots and the undo log answer some requests too. Only rollbacks that got a state from the archive count."""
 
     GAPS_MS = (0, 4_000, 4_000, 8_000)
     BESIDE_MS = (-2_000,)
     UNFORESEEN = (*History.UNFORESEEN, "authors")
+    ANSWERS_MIN = 3
     tick: asyncio.Future[None] | None = None
+    has_pinned = False  # the archive, for the present rollback
+
+    def __init__(self, folder: Path, seed: int, patch: pytest.MonkeyPatch, **limits: int) -> None:
+        pin = archivist.Archivist.pin
+
+        async def noted(*args: Any) -> Any:
+            found = await pin(*args)
+            self.has_pinned |= isinstance(found, PinnedVersion)
+            return found
+
+        patch.setattr(archivist.Archivist, "pin", noted)
+        super().__init__(folder, seed, patch, **limits)
+
+    async def both(self, kind: Any, args: dict[str, Any], must: bool) -> tuple[Any, Any]:
+        self.has_pinned = False
+        return await super().both(kind, args, must)
+
+    def count_answer(self) -> None:
+        self.answers += self.has_pinned
 
     def check_refusal(self, refusal: Answer, must: bool) -> None:
         super().check_refusal(refusal, must and refusal.body["code"] != "outside_window")
@@ -524,9 +557,7 @@ def seeds(usual: int, full: int, *found: int) -> list[Any]:
 
 @pytest.mark.parametrize("seed", seeds(12, 70, 564, 592))
 async def test_every_form_keeps_the_laws(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    history = History(tmp_path, seed, monkeypatch)
-    await history.run()
-    assert history.done
+    await History(tmp_path, seed, monkeypatch).run()
 
 
 @pytest.mark.parametrize("seed", seeds(4, 30, 75))
@@ -543,4 +574,12 @@ async def test_a_lagging_archive_refuses_or_is_right(
 def test_a_fleet_keeps_the_laws(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     history = History(tmp_path, seed, monkeypatch, TwoLeaders)
     assert [*history.run().__await__()] == []  # it never waits: the fleet has its own event loop
-    assert history.done
+
+
+async def test_an_archive_that_refuses_everything_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(*args: Any) -> Refusal:
+        return Refusal("outside_window", "planted")
+
+    monkeypatch.setattr(archivist.Archivist, "lvc_at", refuse)
+    with pytest.raises(AssertionError, match="too many rollbacks were refused"):
+        await ByArchive(tmp_path, 0, monkeypatch, undo_bytes_total=1_000).run()
