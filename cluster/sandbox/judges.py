@@ -9,8 +9,8 @@ from typing import Any, Final
 import apsw
 
 from lastgood.memento.frame import MementoError
+from lastgood.states.fields import ABSENT, aligned
 from lastgood_server.cluster.sandbox import sqlite_tables as tables
-from lastgood_server.cluster.sandbox.fields import ABSENT, aligned
 from lastgood_server.cluster.sandbox.process import StateRefusal
 from lastgood_server.cluster.sandbox.sql import DATABASE
 from lastgood_server.cluster.sandbox.states import shown_state

@@ -16,10 +16,10 @@ import msgspec
 from msgspec.structs import replace
 
 from lastgood.answers import FieldChange, StateDiff
+from lastgood.states.fields import ABSENT, changes, is_same, mask_of, member, picked, text_of
+from lastgood.states.items import Rows, items_of, match
 from lastgood_server.cluster.sandbox import process as sandbox
 from lastgood_server.cluster.sandbox import sqlite_tables as tables
-from lastgood_server.cluster.sandbox.fields import ABSENT, changes, is_same, mask_of, member, picked, text_of
-from lastgood_server.cluster.sandbox.items import Rows, items_of, match
 from lastgood_server.cluster.sandbox.judges import UNREADABLE, OlderStates, Question, decoded
 from lastgood_server.cluster.sandbox.parts import merged
 from lastgood_server.cluster.sandbox.process import StateRefusal

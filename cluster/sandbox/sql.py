@@ -17,7 +17,7 @@ from lastgood.answers import Rows
 from lastgood.sqlite.pages import FORMATS, NO_LOG, PagesFile
 from lastgood.sqlite.texts import answer as read_rows
 from lastgood.sqlite.texts import rows_of
-from lastgood_server.cluster.sandbox.fields import ABSENT, in_texts
+from lastgood.states.fields import ABSENT, in_texts
 from lastgood_server.cluster.sandbox.process import StateRefusal, ask_parent, main
 
 ANSWER_BYTES_MAX: Final = 8 << 20

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import apsw
 
-from lastgood_server.cluster.sandbox.items import Row, Rows
+from lastgood.states.items import Row, Rows
 from lastgood_server.cluster.sandbox.process import StateRefusal
 from lastgood_server.cluster.sandbox.sql import DATABASE, ChangingFile, Pages, quoted, restrict
 

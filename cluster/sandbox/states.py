@@ -23,7 +23,7 @@ from lastgood.memento.offenders import DEPTH_MAX
 from lastgood.memento.placing import Placed, looks_placed, place, read_placed
 from lastgood.memento.plain import NO_SCHEMA, pack_plain
 from lastgood.memento.structs import encoded
-from lastgood_server.cluster.sandbox.fields import (
+from lastgood.states.fields import (
     ABSENT,
     NoSuchField,
     aligned,

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from lastgood.names import pointer
-from lastgood_server.cluster.sandbox.fields import ABSENT, Names, json_of, key_in, member, names_of
-from lastgood_server.cluster.sandbox.items import keys_of
+from lastgood.states.fields import ABSENT, Names, json_of, key_in, member, names_of
+from lastgood.states.items import keys_of
 
 CHARS_MAX: Final = 4_096
 DEPTH_MAX: Final = 64  # of parentheses

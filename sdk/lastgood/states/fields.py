@@ -12,7 +12,7 @@ from unicodedata import normalize
 import msgspec
 
 from lastgood.answers import FieldChange
-from lastgood_server.cluster.sandbox.items import Row, Rows, are_lists, items_of, keys_of, match
+from lastgood.states.items import Row, Rows, are_lists, items_of, keys_of, match
 
 ABSENT: Final[Any] = msgspec.UNSET
 
