@@ -169,7 +169,7 @@ def _texts(job: Job, question: Question, groups: list[Binding]) -> list[str]:
                 matched = match(items_of(holder), (), only.last) if isinstance(holder, list | Rows) else None
                 fields[id(holder)] = matched and matched.field
             inner, field = member(holder, key), fields[id(holder)]
-            found.append(text_of(key if field is None else inner[field]))
+            found.append(text_of(key if field is None or member(inner, field) in (ABSENT, None) else inner[field]))
         return "/".join(found)
 
     return [*map(text, groups)]

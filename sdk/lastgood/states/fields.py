@@ -266,11 +266,13 @@ def _items(old: Any, new: Any) -> Iterator[Pair]:
     if has_all and [*pairs.values()] != old_keys and all(is_same(old[pairs[key]], new[key]) for key in pairs):
         yield from _by_position(old, new)
         return
-    if not found.is_by_id:  # a name or a text may have been changed
-        pairs |= {
-            key: key for key in new_keys if key not in pairs and key not in paired and member(old, key) is not ABSENT
-        }
-        paired = set(pairs.values())
+    for at, key in enumerate(new_keys):
+        if key in pairs or key in paired or (older := member(old, key)) is ABSENT:
+            continue
+        # A name or a text may have been changed, or a hole filled.
+        if not found.is_by_id or at in found.unclear or not isinstance(older, dict):
+            pairs[key] = key
+            paired.add(key)
     yield from ((key, old[key], ABSENT) for key in old_keys if key not in paired)
     yield from ((key, old[pairs[key]] if key in pairs else ABSENT, new[key]) for key in new_keys)
 

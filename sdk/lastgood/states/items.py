@@ -1,18 +1,21 @@
 """Tells which item of a list, or which row without a primary key, is which in another version of a state.
 
-`match` is the only place that decides this: for conditions, parts, differences and the log of a field.
+`match` is the only place that decides this: for conditions, parts, differences, the log of a field, and repairs.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
 IDS: Final[tuple[str, ...]] = ("id", "_id", "uid", "uuid", "key")  # the first of these decides alone
 _LIKE_AN_ID: Final = re.compile(r"(?:[_-](?i:u?u?id)|[a-z0-9](?:Id|ID|Uid|Uuid|UUID))$|^(?i:id|uid|uuid)$")
 
 Places: TypeAlias = list[int | None]
+_Way: TypeAlias = dict[int, int | None]  # newer index -> older one, or None for a new item. Omits unclear items
 
 
 class Rows(dict[Any, Any]):
@@ -24,55 +27,147 @@ class Row(dict[str, Any]):
 
 
 class Matched(NamedTuple):
-    """`places`: for each item of the newer list, its index in the older one; None if it was not there, or fields
-    disagree about it. `field`: the one that tells the items apart."""
+    """`places`: for each item of the newer list, its index in the older one; None if it was not there, or if that is
+    unclear. `field`: the best one that tells items apart. `unclear`: newer items without a place that may have been
+    there, because they have no id, share it, or their fields disagree."""
 
     places: Places
     field: str
+    unclear: frozenset[int]
 
     @property
     def is_by_id(self) -> bool:
-        return self.field in IDS or _LIKE_AN_ID.search(self.field) is not None
+        return _is_id(self.field)
 
 
 def match(new: Sequence[Any], old: Sequence[Any], but: str = "") -> Matched | None:
-    """Finds the items of a list in an older version of it. Returns None if no field tells them apart. Ignores the field
-    `but`, which is the one in question."""
-    if not new or not all(isinstance(item, dict) for item in new):
+    """Finds the items of a list in an older version of it. Returns None if no field tells any of them apart.
+
+    A hole, or an item whose id is missing or repeated, does not affect the others. It is found by another field, or if
+    it has not changed, but never by its position. Ignores the field `but`, which is the one in question.
+    """
+    if not any(isinstance(item, dict) for item in new):
         return None
-    for names, numbers in _candidates(new[0], but.lower()):
-        ways = [(name, way) for name in names if (way := _places(new, old, name)) is not None]
-        if not ways:
-            continue
-        (field, places), others = ways[0], [way for _, way in ways[1:]]
+    present = set[Any]().union(*(item for item in chain(new, old) if isinstance(item, dict)))
+    columns = [_Column(new, old, name) for name in IDS if name in present and name != but.lower()]
+    ids = sorted((one for one in columns if any(one.sides)), key=lambda one: (not all(one.sides), one.repeats))
+    found = _by_ids(new, old, ids, but.lower())
+    if found is None:
+        return None
+    field, way = found
+    if len(way) < len(new):
+        way |= _unchanged(new, old, way)
+    return Matched([*map(way.get, range(len(new)))], field, frozenset(range(len(new)) - way.keys()))
+
+
+class _Column:
+    """Values of one field in both lists.
+
+    `sides`: whether each list has the field. `way`: the items whose value is repeated in neither list. `repeats`: a
+    newer value is repeated. `is_whole`: each newer item has a value of its own. `is_clear`: `way` has all newer values.
+    """
+
+    def __init__(self, new: Sequence[Any], old: Sequence[Any], name: str) -> None:
+        self.name, self.new, self.old = name, values_of(new, name), values_of(old, name)
+        here, there = _places(self.new), _places(self.old)
+        self.sides = bool(here), bool(there or (here and not any(isinstance(item, dict) for item in old)))
+        self.repeats = None in here.values()
+        alone = ((value, at) for value, at in here.items() if at is not None and there.get(value, 0) is not None)
+        self.way: _Way = {at: there.get(value) for value, at in alone}
+        self.is_whole = len(here) == sum(isinstance(item, dict) for item in new)
+        self.is_clear = len(self.way) == len(here)
+
+
+def values_of(items: Sequence[Any], name: str) -> list[str | int | None]:
+    """Returns that field of each item; None where it is missing, or can't be an id."""
+    found = (item.get(name) if isinstance(item, dict) else None for item in items)
+    return [value if type(value) in (str, int) else None for value in found]
+
+
+def _places(values: list[str | int | None]) -> dict[str | int, int | None]:
+    """Maps each value to its index, or to None if it is repeated."""
+    places: dict[str | int, int | None] = {}
+    for at, value in enumerate(values):
+        if value is not None:
+            places[value] = None if value in places else at
+    return places
+
+
+def _by_ids(new: Sequence[Any], old: Sequence[Any], ids: list[_Column], but: str) -> tuple[str, _Way] | None:
+    """Matches items by the first of these ids, and those that it leaves by the next fields."""
+    if not ids:
+        return _by_other_fields(new, old, but)
+    first = ids[0]
+    if not all(first.sides):  # all have got or lost their ids, or these are other items
+        return _by_other_fields(new, old, but) or (first.name, {})
+    if first.is_whole and first.is_clear:
+        return first.name, first.way
+    field, rest = _by_ids(new, old, ids[1:], but) or ("", {})
+    way = {at: place for at, place in rest.items() if place is None or first.new[at] == first.old[place]}
+    if first.repeats and _is_id(field) and rest.keys() > first.way.keys():  # the first may name only a kind of item
+        return field, way
+    return first.name, way | first.way
+
+
+def _by_other_fields(new: Sequence[Any], old: Sequence[Any], but: str) -> tuple[str, _Way] | None:
+    """Matches items by `name` and fields like `playerId`, else by texts. All that have a say must agree."""
+    kinds: dict[str, type] = {}
+    for item in (item for item in new if isinstance(item, dict)):
+        kinds |= {name: type(item[name]) for name in item if name not in kinds and type(item[name]) in (str, int)}
+    names = [name for name in kinds if isinstance(name, str) and name.lower() != but and name not in IDS]
+
+    def columns(some: Iterable[str]) -> list[_Column]:
+        return [column for name in some if all((column := _Column(new, old, name)).sides)]
+
+    naming = columns(sorted((name for name in names if name == "name" or _is_id(name)), key=_is_id))
+    voters, numbers = [one for one in naming if one.is_whole], list[_Column]()
+    if not voters:
+        texts = columns(name for name in names if kinds[name] is str)
+        voters = [one for one in naming if one.name == "name" or not one.repeats]
+        voters += [one for one in texts if one.is_whole]
+        # A text that only some have to themselves says less than the position, unless it shows that they have moved.
+        voters = voters or [one for one in texts if len(one.way) > 1 and _has_moved(one.way)]
         # A number that all items have passed on among themselves may be what tells them apart.
-        others += [way for name in numbers if (way := _places(new, old, name)) is not None and None not in way]
-        for other in others:
-            taken = set(other)
-            agreed = zip(places, other, strict=True)
-            places = [one if one == its or (its is None and one not in taken) else None for one, its in agreed]
-        return Matched(places, field)
-    return None
-
-
-def _candidates(item: dict[Any, Any], but: str) -> Iterator[tuple[list[str], list[str]]]:
-    """Yields groups of fields that may tell items apart, the best group first, with numbers that may contradict it."""
-    names = [name for name in item if isinstance(name, str) and name.lower() != but]
-    yield from (([name], []) for name in IDS if name in names)
-    yield [name for name in names if name == "name"] + [name for name in names if _LIKE_AN_ID.search(name)], []
-    yield [name for name in names if type(item[name]) is str], [name for name in names if type(item[name]) is int]
-
-
-def _places(new: Sequence[dict[Any, Any]], old: Sequence[Any], name: str) -> Places | None:
-    """Matches items by one field. Returns None unless all newer ones have different values, and an older one has it."""
-    values = [value for item in new if type(value := item.get(name)) in (str, int)]
-    if len(set(values)) < len(new):
+        numbers = columns(name for name in names if voters and kinds[name] is int)
+        numbers = [one for one in numbers if one.is_whole and one.is_clear and None not in one.way.values()]
+    if not voters:
         return None
-    there: dict[Any, int | None] = {}
-    for place, item in enumerate(old):
-        if isinstance(item, dict) and type(value := item.get(name)) in (str, int):
-            there[value] = None if value in there else place
-    return [there.get(value) for value in values] if there or not old else None
+    way = {at: place for voter in voters[::-1] for at, place in voter.way.items()}
+    for other in voters + numbers:
+        way = _agreed(way, other.way)
+    return voters[0].name, way
+
+
+def _agreed(way: _Way, other: _Way) -> _Way:
+    """Leaves out the items that another field finds elsewhere, or whose place it gives to another item."""
+    taken = set(other.values()) - {None}
+    return {
+        at: place
+        for at, place in way.items()
+        if other.get(at) == place or (other.get(at) is None and place not in taken)
+    }
+
+
+def _has_moved(way: _Way) -> bool:
+    return any(place not in (at, None) for at, place in way.items())
+
+
+def _is_id(name: str) -> bool:
+    return name in IDS or _LIKE_AN_ID.search(name) is not None
+
+
+def _unchanged(new: Sequence[Any], old: Sequence[Any], way: _Way) -> _Way:
+    """Pairs the remaining items with equal older ones, first with those at the same index."""
+    taken, found, left = set(way.values()), dict[int, int | None](), dict[str, list[int]]()
+    with suppress(RecursionError):
+        texts = {at: repr(item) for at, item in enumerate(new) if at not in way}
+        for place in reversed(range(len(old))):
+            if place not in taken and texts.get(place) == (text := repr(old[place])):
+                found[place] = place
+            elif place not in taken:
+                left.setdefault(text, []).append(place)
+        found |= {at: left[text].pop() for at, text in texts.items() if at not in found and left.get(text)}
+    return found
 
 
 def are_lists(one: Any, other: Any) -> bool:
