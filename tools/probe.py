@@ -75,6 +75,11 @@ def why_not_ready(url: str, *, trust: Secrets = NO_TRUST) -> str:
     return "; ".join(check["detail"] for check in checks if not check["ok"]) or "it does not answer"
 
 
+def link_error(url: str, *, trust: Secrets = NO_TRUST) -> str | None:
+    """Returns the unexpected error that keeps a node from its links to the others, None if there is none."""
+    return next((check["detail"] for check in _checks(url, trust) if check["name"] == "links"), None)
+
+
 def ready(checks: dict[str, bool]) -> bool:
     return bool(checks) and all(checks.values())
 

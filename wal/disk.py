@@ -20,6 +20,7 @@ from lastgood.files.durable import overwrite_in_place
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 IOV_MAX: Final = 1024  # Linux: buffers that one pwritev takes
+_HAS_PWRITEV: Final = hasattr(os, "pwritev")  # depends on the build of Python
 _WAIT_BEFORE, _WRITE, _WAIT_AFTER = 1, 2, 4  # SYNC_FILE_RANGE_* of linux/fs.h
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -164,7 +165,7 @@ class RealFile:
         for start in range(0, len(buffers), IOV_MAX):
             part = buffers[start : start + IOV_MAX]
             want = sum(map(len, part))
-            wrote = os.pwritev(self._fd, part, offset)
+            wrote = os.pwritev(self._fd, part, offset) if _HAS_PWRITEV else 0
             if wrote != want:
                 self.pwrite(memoryview(b"".join(part))[wrote:], offset + wrote)
             offset += want

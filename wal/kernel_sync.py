@@ -12,6 +12,8 @@ import platform
 import sys
 from typing import Final, NamedTuple
 
+from lastgood import linux
+
 
 class _Calls(NamedTuple):
     """Numbers of the system calls, for which the C library has no functions."""
@@ -72,7 +74,7 @@ class KernelSync:
         self._long = ctypes.CDLL(None, use_errno=True).syscall
         self._context = ctypes.c_ulong(0)
         self._call(self._short, ctypes.c_long(calls.setup), 1, ctypes.byref(self._context))
-        self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self.fd = linux.eventfd()
         self._request = _Request(opcode=_FDATASYNC, flags=_SIGNAL_EVENTFD, eventfd=self.fd)
         self._requests = (ctypes.c_void_p * 1)(ctypes.addressof(self._request))
         self._event = _Event()
@@ -88,7 +90,7 @@ class KernelSync:
     def end(self) -> None:
         """Waits until the fdatasync has ended. Raises the OSError that fdatasync would have raised."""
         self._call(self._long, *self._get_event)
-        os.eventfd_read(self.fd)
+        os.read(self.fd, 8)  # resets the counter
         if self._event.result < 0:
             raise OSError(-self._event.result, os.strerror(-self._event.result))
 

@@ -26,6 +26,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from random import Random
 
+from lastgood import linux
+
 SECTOR_BYTES = 512
 MAP_PAGE_BYTES = 4096
 MAP_BYTES_MAX = 64 << 20  # address space behind a mapped file, touched only as far as it is used
@@ -80,7 +82,7 @@ class _Inode:
 
     def map(self) -> memoryview:
         if self.area is None:
-            flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | getattr(mmap, "MAP_NORESERVE", 0)
+            flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | linux.MAP_NORESERVE
             self.area = memoryview(mmap.mmap(-1, MAP_BYTES_MAX, flags=flags))
             self.length = len(self.now)
             self.area[: self.length] = self.now

@@ -32,6 +32,7 @@ from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler
 
+from lastgood import linux
 from lastgood.api.operation import HEADER_BYTES_MAX
 from lastgood.connection.websocket import Frames, head_of
 from lastgood_server.cluster.answer import MEDIA_TYPE, problem
@@ -53,10 +54,10 @@ FRAMES_S: Final = 0.005  # for the frames of one read; after a longer one, readi
 REST: Final = 9
 READ_BYTES_MAX: Final = 64 * 1024  # for each connection, read ahead of its handler; reading pauses at twice that
 KEEPALIVE: Final = (
-    (socket.TCP_KEEPIDLE, 60),
-    (socket.TCP_KEEPINTVL, 15),
-    (socket.TCP_KEEPCNT, 4),
-    (socket.TCP_USER_TIMEOUT, 60_000),  # ms; for bytes that are not acknowledged
+    (linux.TCP_KEEPIDLE, 60),
+    (linux.TCP_KEEPINTVL, 15),
+    (linux.TCP_KEEPCNT, 4),
+    (linux.TCP_USER_TIMEOUT, 60_000),  # ms; for bytes that are not acknowledged
 )
 FDS_KEPT: Final = 512  # descriptors reserved for files, Raft and transfers
 AIOHTTP_KNOWN: Final = ("3.14.5",)  # versions whose private parts behave as this file expects

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from itertools import cycle
 from typing import TYPE_CHECKING, Final
 
+from lastgood import linux
 from lastgood_server.cluster.consensus.frames import (
     BRIEF,
     MESSAGE_BYTES_MAX,
@@ -116,6 +117,7 @@ class RaftNetwork:
         self._server: Listener | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._complained: dict[str, list[str]] = {}  # the last reasons, one for each address
+        self.error: str | None = None  # the last unexpected one while a link was set up, until a link comes up
         self._closing = False
         # A closed connection starts an election at once, so it must outlast the times that the settings allow.
         self._dead_s = max(DEAD_S, config.election_max_s, config.fallback_s)
@@ -237,6 +239,8 @@ class RaftNetwork:
                 link = self._links.get(peer) or await self._connect(peer, address)
             except (OSError, TimeoutError) as error:
                 self._complain(peer, getattr(error, "strerror", None) or str(error) or type(error).__name__)
+            except Exception as error:
+                self._complain(peer, self.on_error(error))
             else:
                 await link.lost.wait()
                 if first and self._now() - started > STEADY_S:
@@ -339,6 +343,15 @@ class RaftNetwork:
         if hello.serves and self._config.succession is not None:
             self._config.succession.vouched()
         self._events.on_connect(peer, link.cid, hello.incarnation, hello.members)
+        self.error = None
+
+    def on_error(self, error: Exception) -> str:
+        """Logs an unexpected error while a link is set up, once however often it repeats. Returns it as a reason."""
+        reason = f"{type(error).__name__}: {error}"
+        if reason != self.error:
+            self.error = reason
+            log.error("raft.link_failed", error=error)
+        return reason
 
     def _has_replaced(self, link: PeerSession, hello: Hello) -> bool:
         """True if the caller belongs to the cluster that this one has replaced. Then it refuses the caller, with that
@@ -469,13 +482,22 @@ class PeerSession(asyncio.Protocol):
             self.dial_ends.reschedule(None)
         self.opened_at = self._now()
         self._transport = transport  # type: ignore[assignment]
-        transport.set_write_buffer_limits(high=SOCKET_BYTES_MAX, low=SOCKET_BYTES_MAX // 2)  # type: ignore[attr-defined]
-        raw = transport.get_extra_info("socket")
-        if raw is not None:
-            with suppress(OSError):
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
-        self._events.on_open(self)
+        with self._setting_up():
+            transport.set_write_buffer_limits(high=SOCKET_BYTES_MAX, low=SOCKET_BYTES_MAX // 2)  # type: ignore[attr-defined]
+            raw = transport.get_extra_info("socket")
+            if raw is not None:
+                with suppress(OSError):
+                    raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    raw.setsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+            self._events.on_open(self)
+
+    @contextmanager
+    def _setting_up(self) -> Iterator[None]:
+        """Reports an unexpected error and closes the connection. The event loop may drop both in silence."""
+        try:
+            yield
+        except Exception as error:
+            self.close(self._events.on_error(error))
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.lost.is_set():
@@ -518,7 +540,9 @@ class PeerSession(asyncio.Protocol):
         elif self.peer is not None and kind is RaftFrameKind.URGENT:
             self._events.on_message(self, decode_message(whole(parts)))
         elif kind is RaftFrameKind.HELLO and self.peer is None:
-            self._events.on_hello(self, decode_hello(b"".join(parts)))
+            hello = decode_hello(b"".join(parts))
+            with self._setting_up():
+                self._events.on_hello(self, hello)
         elif kind is RaftFrameKind.REFUSED and self.peer is None:
             self.close(f"refused: {b''.join(parts).decode(errors='replace')[:300]}")
         elif kind is RaftFrameKind.SUCCEEDED and self.peer is None:
@@ -555,7 +579,7 @@ class PeerSession(asyncio.Protocol):
         raw = self._transport.get_extra_info("socket") if self._transport is not None else None
         if raw is not None:
             with suppress(OSError):
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(seconds * 1000))
+                raw.setsockopt(socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, round(seconds * 1000))
 
     @property
     def is_open(self) -> bool:

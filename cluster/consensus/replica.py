@@ -374,6 +374,11 @@ class Replica:
         """fdatasyncs of the journal since start."""
         return self._syncer.syncs if self._syncer is not None else 0
 
+    @property
+    def link_error(self) -> str | None:
+        """Last unexpected error while a link to a member was set up; None once a link has come up since."""
+        return self._network.error
+
     def peers(self) -> list[PeerStatus]:
         """The other members, by id."""
         core, leads = self.core, self.role == "leader"

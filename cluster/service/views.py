@@ -84,6 +84,8 @@ class Views:
             ("caught_up", host.caught_up, applied),
             ("installing", not replica.installing, installing),
         ]
+        if replica.leader is None and replica.link_error is not None:
+            checks.insert(0, ("links", False, f"a link to another node can't be set up: {replica.link_error}"))
         if replica.lost_disk is not None:
             checks.insert(0, ("disk", False, replica.lost_disk))  # the cause of the other failures
         elif (disk := host.disks.own).full:

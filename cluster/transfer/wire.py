@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
+from lastgood import linux
 from lastgood_server.cluster.consensus.network import Address
 from lastgood_server.cluster.security.tls import listening, node_names
 from lastgood_server.cluster.threads import REAL_THREADS, Threads, done_elsewhere
@@ -47,7 +48,7 @@ def is_loopback(sock: Any) -> bool:
 def _tcp_info(sock: Any, place: Layout) -> int | None:
     """Reads one field of `tcp_info`. Returns None if the system does not have it, or the connection is closed."""
     try:
-        found: int = place.unpack_from(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES))[0]
+        found: int = place.unpack_from(sock.getsockopt(socket.IPPROTO_TCP, linux.TCP_INFO, TCP_INFO_BYTES))[0]
     except (OSError, struct.error):
         return None
     return found
@@ -75,7 +76,7 @@ def spare_the_link(sock: Any) -> None:
     """
     if not is_loopback(sock):
         with suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+            sock.setsockopt(socket.IPPROTO_TCP, linux.TCP_CONGESTION, b"bbr")
 
 
 # ------------------------------------------------------------------

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from lastgood import linux
 from lastgood_server.node.pages.damage import Repairable
 from lastgood_server.node.pages.digest import (
     DIGEST_BYTES,
@@ -98,7 +99,7 @@ def free_nothing(nbytes: int) -> bool:
 
 
 def _reserved(nbytes: int) -> mmap.mmap:
-    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | getattr(mmap, "MAP_NORESERVE", 0)
+    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | linux.MAP_NORESERVE
     return mmap.mmap(-1, nbytes, flags=flags)
 
 

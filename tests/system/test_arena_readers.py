@@ -24,6 +24,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from lastgood import linux
 from lastgood.arena import Arena, ArenaDamaged, ArenaError, LeaseRefused, NoSuchSnapshot, attach, linked, wire
 from lastgood.arena import reader as reader_module
 from tests.waiting import until
@@ -357,7 +358,7 @@ def test_any_frames_in_a_row(numbers: list[int], ascending: bool, frames_a_page:
     """Also frames that are smaller than the kernel's pages."""
     table = np.array(sorted(numbers) if ascending else numbers, dtype=np.uint32)
     size = mmap.PAGESIZE // frames_a_page
-    fd = os.memfd_create("test")
+    fd = linux.memfd_create("test", linux.MFD_CLOEXEC)
     os.write(fd, b"".join(bytes([number]) * size for number in range(16)))
     keeps = np.zeros(1)
     row = reader_module.stitched(keeps, fd, table, size)

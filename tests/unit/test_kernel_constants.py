@@ -4,20 +4,28 @@ architecture."""
 from __future__ import annotations
 
 import ctypes
+import os
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from lastgood import linux
 from lastgood.arena import kernel
+from lastgood.files import database_copy
 from lastgood.files import durable as inplace
 from lastgood_server.cluster.transfer import wire
 from lastgood_server.wal import kernel_sync
 
 HEADERS = """
+#define _GNU_SOURCE
+#include <fcntl.h>
 #include <stddef.h>
+#include <sys/eventfd.h>
 #include <sys/ioctl.h>
+#include <sys/mman.h>
+#include <sys/socket.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
 #include <linux/aio_abi.h>
@@ -55,6 +63,9 @@ def known(machine: str) -> dict[str, int]:
     }
     event = {"data": "data", "request": "obj", "result": "res", "result2": "res2"}
     return {
+        # Headers before Linux 6.3 lack the one that is left out.
+        **{name: value for name, value in vars(linux).items() if name.isupper() and name != "MFD_NOEXEC_SEAL"},
+        "EFD_NONBLOCK | EFD_CLOEXEC": os.O_NONBLOCK | os.O_CLOEXEC,
         "__NR_io_setup": calls.setup,
         "__NR_io_destroy": calls.destroy,
         "__NR_io_getevents": calls.getevents,
@@ -74,6 +85,7 @@ def known(machine: str) -> dict[str, int]:
         "PERF_COUNT_SW_PAGE_FAULTS_MIN": kernel._MINOR_FAULTS,
         "PERF_SAMPLE_ADDR": kernel._SAMPLE_ADDRESS,
         "offsetof(struct perf_event_mmap_page, data_head)": kernel._HEAD * 8,
+        "F_SETLEASE": database_copy.F_SETLEASE,
         "FS_IOC_GETFLAGS": inplace._GET_FLAGS,
         "FS_IOC_SETFLAGS": inplace._SET_FLAGS,
         "FS_NOCOW_FL": inplace._NO_COPY_ON_WRITE,
@@ -86,7 +98,7 @@ def test_numbers_are_those_of_the_headers(machine: str, tmp_path: Path) -> None:
     if compiler is None:
         pytest.skip(f"{COMPILERS[machine]} is not installed (Debian: gcc-{machine.replace('_', '-')}-linux-gnu)")
     source = tmp_path / "numbers.c"
-    rows = [f'_Static_assert({name} == {value}, "{name}");' for name, value in known(machine).items()]
+    rows = [f'_Static_assert(({name}) == {value}, "{name}");' for name, value in known(machine).items()]
     source.write_text("\n".join([HEADERS, *rows]))
     done = subprocess.run([compiler, "-fsyntax-only", source], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

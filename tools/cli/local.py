@@ -36,7 +36,7 @@ from lastgood_server.tools.localfiles import (
     read_cluster,
     state_folder,
 )
-from lastgood_server.tools.probe import cluster_view
+from lastgood_server.tools.probe import cluster_view, link_error
 
 READY_TIMEOUT_S = 60.0
 HTTP_PORT, RAFT_PORT, BULK_PORT, NODES = 7801, 7811, 7821, 3
@@ -302,8 +302,11 @@ def _upgrade(cluster: LocalCluster, stop: threading.Event, ours: list[str]) -> N
 
 
 def _wait(cluster: LocalCluster, stop: threading.Event, ours: list[str], *, installed: bool = False) -> None:
-    """Waits for readiness in short steps, so that Ctrl-C during the start stops our nodes at once."""
-    deadline = time.monotonic() + READY_TIMEOUT_S
+    """Waits for readiness in short steps, so that Ctrl-C during the start stops our nodes at once.
+
+    Shows errors of links as they occur: the nodes keep trying, but such an error rarely goes away.
+    """
+    deadline, shown = time.monotonic() + READY_TIMEOUT_S, set[str]()
     while True:
         try:
             cluster.wait_ready(timeout_s=0.5, installed=installed)
@@ -314,6 +317,10 @@ def _wait(cluster: LocalCluster, stop: threading.Event, ours: list[str], *, inst
                 raise click.Abort from None
             if time.monotonic() > deadline:
                 raise NotReady(f"after {READY_TIMEOUT_S:g} s {late}") from None
+            for node in cluster.nodes:
+                if node.id not in shown and (error := link_error(node.http, trust=cluster.trust())):
+                    shown.add(node.id)
+                    click.echo(f"node {node.id}: {error}; see {cluster.folder}/{node.id}/node.log", err=True)
 
 
 def _stay(clusters: list[LocalCluster], stop: threading.Event) -> None:

@@ -6,24 +6,22 @@ import errno
 import fcntl
 import os
 import sys
-from typing import Final
 
+from lastgood import linux
 from lastgood.arena.errors import ArenaBusy, ArenaError
 from lastgood.arena.index import NAMES
 from lastgood.files.durable import overwrite_in_place, sync_folder, write_at
 
-MFD_NOEXEC_SEAL: Final = 8  # since Linux 6.3; Python has no name for it
-
 
 def memory_file(name: str) -> int:
     """Creates a file in memory that can be sealed but not executed: `vm.memfd_noexec` = 2 allows no others."""
-    flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
+    flags = linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING
     try:
-        return os.memfd_create(name, flags | MFD_NOEXEC_SEAL)
+        return linux.memfd_create(name, flags | linux.MFD_NOEXEC_SEAL)
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
-        return os.memfd_create(name, flags)  # an older kernel
+        return linux.memfd_create(name, flags)  # an older kernel
 
 
 class Folder:
@@ -35,7 +33,7 @@ class Folder:
         self.index: tuple[int, int] | None = None
         self._fds: list[int] = []
         if path is None:
-            if not hasattr(os, "memfd_create"):
+            if sys.platform != "linux":
                 raise ArenaError(f"arenas need Linux, this is {sys.platform}")
             self.pages = self._keep(memory_file("lastgood-arena"))
             return

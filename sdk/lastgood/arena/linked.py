@@ -17,6 +17,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from lastgood import linux
 from lastgood.arena import wire
 from lastgood.arena.errors import ArenaError, ArenaFull, LeaseRefused, NoSuchSnapshot
 from lastgood.arena.history import LocalSnapshot, Table
@@ -245,8 +246,11 @@ class Leases:
         self._granted: dict[int, _Granted] = {}
         self._holding: dict[socket.socket, int] = {}
         self._selector = selectors.DefaultSelector()
-        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-        self._wake_read, self._wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._listener.setblocking(False)
+        self._wake_read, self._wake_write = os.pipe()
+        os.set_blocking(self._wake_read, False)
+        os.set_blocking(self._wake_write, False)
         try:
             if os.path.exists(path):
                 os.unlink(path)
@@ -316,7 +320,7 @@ class Leases:
             self._refuse(reader, LeaseRefused(f"{CONNECTIONS_MAX} readers are connected, no more at a time"))
             reader.close()
             return
-        credentials = reader.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        credentials = reader.getsockopt(socket.SOL_SOCKET, linux.SO_PEERCRED, _CREDENTIALS.size)
         _pid, uid, _gid = _CREDENTIALS.unpack(credentials)
         if uid not in (0, os.getuid()):
             self._refuse(reader, LeaseRefused(f"the arena is user {os.getuid()}'s, not user {uid}'s"))

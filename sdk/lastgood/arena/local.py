@@ -24,6 +24,7 @@ from typing import Any, Final, Self, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from lastgood import linux
 from lastgood.arena.errors import ArenaBusy, ArenaError, ArenaFull
 from lastgood.arena.folder import Folder
 from lastgood.arena.history import History, Holds, LocalSnapshot
@@ -138,7 +139,7 @@ class LocalArena:
         # Live memory is private: writes since the last snapshot are not meant to survive the process.
         self._mapping = mmap.mmap(-1, self.size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         with suppress(OSError):  # a kernel without huge pages refuses it
-            self._mapping.madvise(mmap.MADV_NOHUGEPAGE)  # a huge page would be tracked and copied as a whole
+            self._mapping.madvise(linux.MADV_NOHUGEPAGE)  # a huge page would be tracked and copied as a whole
         self.memory = memoryview(self._mapping)
         """The live bytes, writable. `array` makes NumPy arrays over them."""
         self._live: npt.NDArray[np.uint8] = np.frombuffer(self._mapping, dtype=np.uint8).reshape(pages, self.page_size)

@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 import numpy as np
 import numpy.typing as npt
 
+from lastgood import linux
 from lastgood.arena import wire
 from lastgood.arena.errors import ArenaDamaged, ArenaError, LeaseRefused, NoSuchSnapshot
 from lastgood.arena.history import Table
@@ -163,7 +164,7 @@ def _receive(channel: socket.socket) -> tuple[bytes, list[int]]:
     for attempt in range(2):
         try:
             message, descriptors, _flags, _address = socket.recv_fds(
-                channel, wire.MESSAGE_BYTES_MAX, 2, socket.MSG_CMSG_CLOEXEC
+                channel, wire.MESSAGE_BYTES_MAX, 2, linux.MSG_CMSG_CLOEXEC
             )
             return message, descriptors
         except ConnectionResetError:
@@ -183,7 +184,6 @@ RUNS_MAX: Final = 30_000
 """Half of the 65,530 mappings that a process may have."""
 
 _MAP_FIXED: Final = 0x10
-_MAP_NORESERVE: Final = 0x4000
 _FAILED: Final = ctypes.c_void_p(-1).value
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_void_p
@@ -215,7 +215,7 @@ def stitched(keeps: object, fd: int, table: Table, page_size: int) -> npt.NDArra
     starts = np.concatenate(([0], np.flatnonzero(~goes_on) + 1)).tolist()
     if len(starts) > RUNS_MAX:
         raise ArenaError(f"{len(table)} pages lie in {len(starts)} places, at most {RUNS_MAX}: read them page by page")
-    private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE
+    private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | linux.MAP_NORESERVE
     address = _map(None, nbytes, private, -1, 0)
     row = Row(address, nbytes, keeps)
     for start, stop in zip(starts, [*starts[1:], len(table)], strict=True):

@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from lastgood import linux
 from lastgood.arena.errors import ArenaDamaged, ArenaError
 from lastgood.arena.folder import memory_file
 from lastgood.arena.history import Table
@@ -115,8 +116,8 @@ def make_table(table: Table, sums: Sums) -> int:
 
 def seal(fd: int) -> None:
     """Seals a descriptor, so that nobody can change its content any more."""
-    seals = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE | fcntl.F_SEAL_SEAL
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals)
+    seals = linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_WRITE | linux.F_SEAL_SEAL
+    fcntl.fcntl(fd, linux.F_ADD_SEALS, seals)
 
 
 def read_table(content: Any, pages: int, frames: int) -> tuple[Table, Sums]:

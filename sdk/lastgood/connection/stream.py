@@ -11,6 +11,7 @@ import asyncio
 import contextvars
 import random
 import socket
+import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from lastgood import linux
 from lastgood.answers import ClusterStatus
 from lastgood.api.operation import HOLDER
 from lastgood.codes import CODES
@@ -663,6 +665,6 @@ def _bound_silence(ws: Socket, limit_s: float) -> None:
     """Tells the kernel to drop a connection whose other side acknowledges nothing for `limit_s`. Closing would wait
     for it."""
     sock = ws.get_extra_info("socket")
-    if sock is not None and hasattr(socket, "TCP_USER_TIMEOUT"):
+    if sock is not None and sys.platform == "linux":
         with suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(limit_s * 1000))
+            sock.setsockopt(socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, round(limit_s * 1000))

@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 MAGIC: Final = b"SQLite format 3\0"
 LOGGED: Final = b"\x02\x02"  # behind the magic and the page size: there is a write-ahead log
+F_SETLEASE: Final = 1024  # of Linux. A build of Python may lack it, and this script imports nothing of lastgood
 ENDS: Final = ("-wal", "-journal", "-shm")
 LOCKED_S: Final = 5.0  # of waiting for a program that writes
 PIECE_BYTES: Final = 1 << 20
@@ -36,11 +37,11 @@ def read(path: str) -> None:
 
 def is_written(fd: int) -> bool:
     """Tells whether any process has the file open for writing. Returns False on file systems that can't tell."""
-    if hasattr(fcntl, "F_SETLEASE"):
+    if sys.platform == "linux":
         signal.signal(signal.SIGIO, signal.SIG_IGN)  # sent if a process opens the file right now
         try:
-            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+            fcntl.fcntl(fd, F_SETLEASE, fcntl.F_RDLCK)
+            fcntl.fcntl(fd, F_SETLEASE, fcntl.F_UNLCK)
         except OSError as error:
             return error.errno == errno.EAGAIN
     return False

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from lastgood.arena import ArenaBusy, ArenaError, LocalArena, LocalSnapshot, NoSuchSnapshot, Settings, local
-from lastgood.arena.folder import MFD_NOEXEC_SEAL
+from lastgood.linux import MFD_NOEXEC_SEAL, memfd_create
 from tests.unit.sdk.arena.tracking import BOTH, WHY_NOT
 
 PAGE = 4096
@@ -493,14 +493,12 @@ def test_a_kernel_without_huge_pages_is_good_enough(monkeypatch: pytest.MonkeyPa
 def test_kernels_that_want_files_in_memory_never_to_run_and_those_that_cannot(
     monkeypatch: pytest.MonkeyPatch, refused: int, error: int
 ) -> None:
-    make = os.memfd_create
-
     def kernel(name: str, flags: int) -> int:
         if flags & MFD_NOEXEC_SEAL == refused:
             raise OSError(error, os.strerror(error))
-        return make(name, flags & ~MFD_NOEXEC_SEAL)
+        return memfd_create(name, flags & ~MFD_NOEXEC_SEAL)
 
-    monkeypatch.setattr("lastgood.arena.folder.os.memfd_create", kernel)
+    monkeypatch.setattr("lastgood.linux.memfd_create", kernel)
     with LocalArena(PAGES * PAGE, Settings(tracking="compare")) as arena:
         arena.memory[0] = 7
         assert arena.snapshot().number

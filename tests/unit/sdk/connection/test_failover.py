@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 import lastgood
-from lastgood import requests
+from lastgood import linux, requests
 from lastgood.process.forks import FORKED
 from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
@@ -65,7 +65,7 @@ async def test_a_node_that_hangs_with_more_on_its_way_than_the_kernel_takes_is_l
     """The client waits until the connection has taken a message, and this one never will. Not every kernel can be told
     to drop it."""
     if not bounded:
-        monkeypatch.delattr(socket, "TCP_USER_TIMEOUT", raising=False)
+        monkeypatch.setattr(linux, "TCP_USER_TIMEOUT", -1)  # the kernel refuses it
 
     class Hung(FakeNode):
         async def _message(self, ws: web.WebSocketResponse, request: web.Request, raw: bytes) -> bool:

@@ -1,0 +1,67 @@
+"""Constants and functions of Linux that a build of Python may lack.
+
+Python has only the names that were in the headers where it was built. Builds that run on every Linux, such as those of
+conda-forge, are made with old headers. All other code takes only names of POSIX and BSD from `socket`, `os`, `mmap` and
+`fcntl` (tests/tidy/test_portable.py). The numbers are those of x86-64 and aarch64.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import mmap
+import os
+import socket
+from functools import cache
+from typing import Final
+
+TCP_KEEPIDLE: Final = 4
+TCP_KEEPINTVL: Final = 5
+TCP_KEEPCNT: Final = 6
+TCP_INFO: Final = 11
+TCP_CONGESTION: Final = 13
+TCP_USER_TIMEOUT: Final = 18
+TCP_NOTSENT_LOWAT: Final = 25
+MSG_CMSG_CLOEXEC: Final = 0x4000_0000
+
+MFD_CLOEXEC: Final = 1
+MFD_ALLOW_SEALING: Final = 2
+MFD_NOEXEC_SEAL: Final = 8  # since Linux 6.3
+
+F_ADD_SEALS: Final = 1033
+F_SEAL_SEAL: Final = 1
+F_SEAL_SHRINK: Final = 2
+F_SEAL_GROW: Final = 4
+F_SEAL_WRITE: Final = 8
+
+MADV_NOHUGEPAGE: Final = 15
+
+# These two differ on some other architectures, so Python's value comes first.
+SO_PEERCRED: Final[int] = getattr(socket, "SO_PEERCRED", 17)
+MAP_NORESERVE: Final[int] = getattr(mmap, "MAP_NORESERVE", 0x4000)
+
+
+def memfd_create(name: str, flags: int) -> int:
+    """Creates a file in memory, and returns its descriptor. Raises OSError."""
+    return _call("memfd_create", os.fsencode(name), flags)
+
+
+def eventfd() -> int:
+    """Creates a counter that does not block, and returns its descriptor. Raises OSError."""
+    return _call("eventfd", 0, os.O_NONBLOCK | os.O_CLOEXEC)
+
+
+def _call(name: str, *arguments: bytes | int) -> int:
+    function = getattr(_libc(), name, None)
+    if function is None:
+        raise OSError(errno.ENOSYS, f"the C library has no {name}")
+    result: int = function(*arguments)
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return result
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)
