@@ -7,6 +7,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Final, TypeVar
 
+from msgspec.structs import asdict
+
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, FLEET_STEP, Author
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import Build
@@ -72,6 +74,7 @@ class RandomLog:
             self.take_over, self.write_as_owner, self.write_as_owner, self.delete_copy, self.prepare_packed,
             self.replace_spaces, self.undo_keys,
         ]  # fmt: skip
+        self.kinds_of_level_5 = [self.demand_conditions, self.write_if_match, self.replace_parts, self.resume]
 
     def fill(self, entries: int) -> Replay:
         """Adds about so many entries, and audits between them."""
@@ -88,6 +91,11 @@ class RandomLog:
             replay.apply(ops.RaiseLevel(Build(4, "0.4.0")))
             self.kinds += self.kinds_of_level_4
             self.weights += [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds_of_level_4]
+        if self.level >= 5:
+            self.add(rng.choice((0, 0, 40)))  # a past at level 4
+            replay.apply(ops.RaiseLevel(Build(5, "0.5.0")))
+            self.kinds += self.kinds_of_level_5
+            self.weights += [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds_of_level_5]
         self.add(entries)
         replay.apply(ops.Audit())
         return replay
@@ -334,7 +342,7 @@ class RandomLog:
         made = [self.replacement(space) for space in self.spaces_then()]
         return ops.PrepareSpacesOp(self.prepared[1].snapshot_index, made, self.room(made))
 
-    def replace_spaces(self) -> ops.LogOperation:
+    def replace_spaces(self) -> ops.ReplaceSpacesOp:
         prefix = self.rng.choice(PREFIXES)
         spaces = [self.space(name) for name in self.names if name.startswith(prefix) and self.maybe(True, 0.6)]
         made = [self.replacement(space) for space in spaces if space is not None and space.lvc]
@@ -348,3 +356,26 @@ class RandomLog:
     def undo_keys(self) -> ops.LogOperation:
         index = max(1, self.registry.kv.meta.newest - self.rng.choice((0, 0, self.rng.randrange(60))))
         return ops.UndoKvOp(self.rng.choice(("", "k/", "route/")), index, self.caller())
+
+    # ------------------------------------------------------------ operations of level 5
+
+    def demand_conditions(self) -> ops.LogOperation:
+        return ops.SetPolicyOp(self.name(), {"conditional": self.rng.randrange(2)}, self.caller())
+
+    def write_if_match(self) -> ops.LogOperation:
+        name = self.name()
+        uid, epoch, lvc = (getattr(self.space(name), field, 1) for field in ("uid", "epoch", "lvc"))
+        etag = (uid, self.maybe(1, 0.2) or epoch, self.maybe(1, 0.2) or lvc)
+        return ops.Tx(name, self.writes(), self.ident(), etag=etag)
+
+    def replace_parts(self) -> ops.LogOperation:
+        whole = asdict(self.replace_spaces()) | {"only": self.rng.choice(("gold", "chat"))}
+        return ops.ReplacePartsOp(**whole, everywhere=self.rng.random() < 0.5, steps=self.maybe(self.steps()) or [])
+
+    def resume(self) -> ops.LogOperation:
+        """Applies the first entry after all nodes were off for a while."""
+        replay = self.replay
+        replay.ahead_ms += self.rng.choice((100, 4_000, 100_000))
+        wall_ms = replay.now_ms + replay.ahead_ms
+        replay.apply_raw(ops.encode_command([ops.Tick()], stamp_ms=ops.RESUMED, wall_ms=wall_ms))
+        return ops.Tick()

@@ -37,7 +37,7 @@ def opened(files: Path, folder: Path, **options: Any) -> Iterator[tuple[Path, Lo
 
 
 async def compare(endpoint: str, facts: dict[str, Any]) -> None:
-    """Every byte, every snapshot, states, keys, authors, owners and deleted spaces, as one node has them."""
+    """Every byte, every snapshot, states, keys, authors, owners, policies and deleted spaces, as one node has them."""
     async with lastgood.connect(endpoint) as store:
         for name, states in facts.get("states", {}).items():
             space = await store.space(name)
@@ -52,6 +52,8 @@ async def compare(endpoint: str, facts: dict[str, Any]) -> None:
             assert (await space.info()).owner == owner, name
             with pytest.raises(lastgood.StaleEpoch, match="owner"):
                 await space.write(0, b"by another")
+        for name in facts.get("conditional", ()):
+            assert (await (await store.space(name)).info()).policy.conditional, name
         assert {each.name async for each in store.deleted_spaces()} >= set(facts.get("deleted", ()))
         assert {each.name async for each in store.spaces()} >= set(facts["spaces"])
 

@@ -53,7 +53,9 @@ def change(cluster: LocalCluster, node_id: str) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.full
-@pytest.mark.parametrize(("release", "client"), [("0.2.0", "0.1.0"), ("0.3.0", "0.3.0"), ("0.4.0", "0.4.0")])
+@pytest.mark.parametrize(
+    ("release", "client"), [("0.2.0", "0.1.0"), ("0.3.0", "0.3.0"), ("0.4.0", "0.4.0"), ("0.5.0", "0.5.0")]
+)
 def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
     """Nodes of 0.1.0 can't run beside others (CHANGELOG.md)."""
     with zipfile.ZipFile(WHEELS[release]) as wheel:

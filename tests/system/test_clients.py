@@ -1,4 +1,4 @@
-"""The clients of examples/clients, each through the same story on three nodes."""
+"""The clients of examples/clients, today's and the released ones, each through the same story on three nodes."""
 
 from __future__ import annotations
 
@@ -22,18 +22,23 @@ from tests.waiting import until
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 NODES = 3
 DRIVERS = Path(__file__).parent / "clients"
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "clients"
+ROOT = Path(__file__).resolve().parents[2]
+# People have copied the released ones, so these must keep working unchanged. Equal files run once.
+FILES = [*ROOT.glob("examples/clients/lastgood.*"), *ROOT.glob("tests/compat/*/clients/lastgood.*")]
+CLIENTS = sorted({path.read_bytes(): path for path in FILES}.values())
 
 
-@pytest.fixture(scope="module", params=["node", "go"])
+@pytest.fixture(scope="module", params=CLIENTS, ids=lambda path: f"{path.parts[-3]}{path.suffix}")
 def command(request, tmp_path_factory):
-    tmp_path = tmp_path_factory.mktemp(request.param)
-    if shutil.which(request.param) is None:
-        pytest.skip(f"{request.param} is not on the PATH")
-    if request.param == "node":
-        return ["node", DRIVERS / "driver.mjs"]
+    program = {".mjs": "node", ".go": "go"}[request.param.suffix]
+    tmp_path = tmp_path_factory.mktemp(program)
+    if shutil.which(program) is None:
+        pytest.skip(f"{program} is not on the PATH")
+    if program == "node":
+        shutil.copy(request.param, tmp_path)
+        return ["node", Path(shutil.copy(DRIVERS / "driver.mjs", tmp_path))]
     (tmp_path / "lastgood").mkdir()
-    shutil.copy(EXAMPLES / "lastgood.go", tmp_path / "lastgood")
+    shutil.copy(request.param, tmp_path / "lastgood")
     shutil.copy(DRIVERS / "driver.go", tmp_path)
     (tmp_path / "go.mod").write_text("module driver\n\ngo 1.19\n")
     settings = {"GOCACHE": str(tmp_path / "cache"), "GOPATH": str(tmp_path / "path"), "GOFLAGS": "-buildvcs=false"}
@@ -89,7 +94,7 @@ def driven(command, name, urls):
 
 
 def test_a_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, command):
-    name = f"room-{Path(command[-1]).name}"
+    name = f"room-{command[-1].parent.name}"
     leader, base = until(whole.leader, "no leader"), f"/v1/spaces/{name}"
     others = {node.id: node.http for node in whole.nodes if node.id != leader}
     api = Client(others)

@@ -1,6 +1,6 @@
 // Runs the commands of tests/system/test_clients.py with the example client: one a line, and a line of answer for each.
 import { createInterface } from 'node:readline';
-import { connect, Outdated } from '../../../examples/clients/lastgood.mjs';
+import { connect, Outdated } from './lastgood.mjs';
 
 const [name, ...nodes] = process.argv.slice(2);
 const room = await connect(nodes, { program: 'game', token: process.env.TOKEN }).room(name);
