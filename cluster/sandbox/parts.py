@@ -6,12 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeAlias
 
+from lastgood.memento.anything import with_state
 from lastgood.memento.placing import place
 from lastgood.states.fields import ABSENT, aligned, is_same
 from lastgood_server.cluster.sandbox import sqlite_tables as tables
 from lastgood_server.cluster.sandbox.process import StateRefusal
 from lastgood_server.cluster.sandbox.sql import DATABASE
-from lastgood_server.cluster.sandbox.states import parse_state, plain_state, with_state
+from lastgood_server.cluster.sandbox.states import parse_state, plain_state
 from lastgood_server.cluster.sandbox.tasks import Job
 from lastgood_server.cluster.sandbox.where import Binding, Path, bindings
 

@@ -17,12 +17,11 @@ import msgspec
 
 from lastgood.answers import StateDiff
 from lastgood.memento import small
-from lastgood.memento.anything import ARRAY, READABLE, VALUE
-from lastgood.memento.frame import Kind, Memento, MementoError, Unsavable, looks_like_memento
+from lastgood.memento.anything import READABLE, VALUE, with_state
+from lastgood.memento.frame import Memento, MementoError, Unsavable, looks_like_memento
 from lastgood.memento.offenders import DEPTH_MAX
 from lastgood.memento.placing import Placed, looks_placed, place, read_placed
-from lastgood.memento.plain import NO_SCHEMA, pack_plain
-from lastgood.memento.structs import encoded
+from lastgood.memento.plain import pack_plain
 from lastgood.states.fields import (
     ABSENT,
     NoSuchField,
@@ -146,7 +145,7 @@ def _traced_back(task: Trace, records: Records) -> Traced:
     pages, size = bytearray(task.content), len(task.content)
     anchor = _anchor(task)
     value, refused = _value(pages, size, task.path, anchor, records)
-    readable = refused is None and size > 0
+    json, readable = _json_or_none(value), refused is None and size > 0
     found = Traced([], 0, None, anchor is not ABSENT)
     nbytes = 0
     for step in task.steps:
@@ -160,15 +159,16 @@ def _traced_back(task: Trace, records: Records) -> Traced:
         pages.extend(bytes(max(0, size - len(pages))))
         older, unreadable = _value(pages, size, task.path, anchor, records)
         readable |= unreadable is None and size > 0
-        if _differ(value, older):
-            json = _json_or_none(value)
-            nbytes += 0 if json is None else len(json)
+        older_json = _json_or_none(older)
+        # Values are compared as people see them: by their JSON, in which the order of a map does not count.
+        if json != older_json and not (len(json or b"") == len(older_json or b"") and _is_reordered(value, older)):
+            nbytes += len(json or b"")
             found.values.append((found.done, json))
-        value = older
+        value, json = older, older_json
         found.done += 1
     if task.strict and refused is not None and not readable:
         raise refused
-    found.last = _json_or_none(value)
+    found.last = json
     return found
 
 
@@ -202,11 +202,8 @@ def _value(pages: bytearray, size: int, path: str, anchor: Any, records: Records
         return ABSENT, StateRefusal("unsupported_media_type", str(error))
 
 
-def _differ(value: Any, older: Any) -> bool:
-    """Compares two values as people see them: those with the same JSON are equal."""
-    if value is ABSENT or older is ABSENT:
-        return value is not older
-    return json_of(value) != json_of(older) and not is_same(value, older)  # the order of a map does not count
+def _is_reordered(value: Any, older: Any) -> bool:
+    return bool(value == older) and is_same(value, older)  # the first is much faster, and seldom true
 
 
 def _json_or_none(value: Any) -> bytes | None:
@@ -238,6 +235,8 @@ def plain_state(memento: Memento | None) -> Any:
 
 def shown_state(content: bytes) -> Any:
     """Decodes a state for display."""
+    if (payload := small.payload_of(content)) is not None and not NOT_FINITE.search(payload):
+        return _of_msgpack(payload)
     memento = parse_state(content)[0]
     state = plain_state(memento)
     return in_texts(state) if memento is not None and NOT_FINITE.search(memento.payload) else state
@@ -297,14 +296,6 @@ def _replaced(task: Replace) -> bytes:
         new = with_state(memento, value)
     after, writes = place(new, task.page_size, None if task.whole else placed)
     return msgspec.msgpack.encode((after.size, writes))
-
-
-def with_state(memento: Memento, state: Any) -> Memento:
-    """Packs a new state with the old schema and version, so that the program that saved it can still read it."""
-    if memento.fingerprint == NO_SCHEMA and memento.schema != ARRAY:
-        return pack_plain(state, memento.schema, exact=True)
-    form = msgspec.msgpack if memento.kind is Kind.STRUCT else msgspec.json
-    return msgspec.structs.replace(memento, payload=encoded(form, state, memento.schema))
 
 
 if __name__ == "__main__":

@@ -32,6 +32,7 @@ from lastgood_server.cluster.service.pace import Places
 from lastgood_server.cluster.service.ranges import ANY, if_none_match_holds, live_etag, snapshot_etag
 from lastgood_server.cluster.service.reads import Reads, result_of
 from lastgood_server.node.archive.step import Back
+from lastgood_server.node.reads.long_reads import STEPS_MAX
 from lastgood_server.node.reads.pinned import PinnedVersion, pin_live
 from lastgood_server.node.reads.small_spaces import SmallSpace, read_small, read_small_snapshot
 
@@ -261,9 +262,11 @@ class States:
         anchor: PinnedVersion | None = pinned
         if args.anchor is not UNSET:
             anchor = await reads.pin(args.space, f"lvc:{args.anchor}", args.consistency)
-        while True:
+        after = -1 if args.after is None else args.after
+        args = msgspec.structs.replace(args, after=None)  # other nodes may be of a release without it
+        while pinned.lvc > after:
             left, strict = args.limit - len(values), following is None
-            backs, traced = await self._trace(pinned, anchor, args.path, left, strict=strict)
+            backs, traced = await self._trace(pinned, anchor, args.path, left, after, strict=strict)
             if anchor is not None and traced.has_index:
                 args = msgspec.structs.replace(args, anchor=anchor.lvc)
             else:
@@ -284,22 +287,27 @@ class States:
                 following = None if older is None else older.next
                 break
             following = backs[traced.done - 1].lvc
-            if len(values) >= args.limit or (following and asyncio.get_running_loop().time() > until_s):
+            is_late = following and asyncio.get_running_loop().time() > until_s
+            if len(values) >= args.limit or following <= after or is_late:
                 break
             pinned = await reads.pin_or_before(pinned.space, f"lvc:{following}", "stale")
+        values = [one for one in values if one.lvc > after]
+        following = None if following is None or following <= after else following
         reply(Answer(200, msgspec.json.encode(FieldLog(values, following, args.anchor)), JSON_HEADERS, about=about))
 
     async def _trace(
-        self, pinned: PinnedVersion, anchor: PinnedVersion | None, path: str, limit: int, *, strict: bool
+        self, pinned: PinnedVersion, anchor: PinnedVersion | None, path: str, limit: int, after: int, *, strict: bool
     ) -> tuple[list[Back], sandbox.Traced]:
         """Finds some versions before a pinned one, and the values of a field in all of them. `strict`: refuse a path
-        that the pinned version does not have. `anchor`: see `Trace`."""
+        that the pinned version does not have. `anchor`: see `Trace`. `after`: older versions are not needed."""
         anchor = None if anchor is pinned else anchor
         _check_size(pinned)
         _check_size(anchor or pinned)
         nbytes = pinned.size + STEPS_BYTES + (0 if anchor is None else anchor.size)
         async with self._reads.memory.hold(nbytes):
-            backs, content = await self._reads.back_from(pinned), await self._reads.content(pinned)
+            backs = await self._reads.back_from(pinned, steps_max=min(STEPS_MAX, pinned.lvc - after))
+            backs = [back for back in backs if back.newer_lvc > after]
+            content = await self._reads.content(pinned)
             items = None if anchor is None else await self._reads.content(anchor)
             task = sandbox.Trace(content, pinned.heap.page_size, path, backs, limit, strict, items)
             return backs, msgspec.msgpack.decode(await _answered(self._decoders.do(task, nbytes)), type=sandbox.Traced)

@@ -39,6 +39,7 @@ from lastgood_server.node.snapshots.take import unknown_snapshot
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import UndoRecord
+from lastgood_server.node.undo.window import UndoWindow
 from lastgood_server.node.writes.catalogue import unknown_space
 from lastgood_server.wal.checks import InvariantViolation
 
@@ -288,19 +289,29 @@ def back_by_undo(
     if past is None or isinstance(past, Refusal):
         yield past
         return
-    table = past.table
+    table, scratch = past.table, _Scratch(space.heap, past.table.leaves)
     for at in range(lvc, stop, -1):
         for _ in book.read_ahead(window, at):
             yield None
         if registry.by_uid.get(space.uid) is not space or at <= window.from_lvc:
             break
-        record, newer = book.read(window, at), table.freeze()
-        for _ in undo_record(table, record, window):
-            yield None
-        head = record.head
-        tx_id = record.tx_id if record.rollback is None else None
-        pages = changed_pages(space.heap, newer, table.leaves)
-        found.append(Back(at, head.at_ms, tx_id, at - 1, head.size_before, pages, record.author))
+        record = book.read(window, at)
+        if _is_small(window, at):
+            found.append(scratch.undo(record))
+        else:
+            for small in scratch.undone:
+                yield from undo_record(table, small, window)
+                yield None
+            if registry.by_uid.get(space.uid) is not space or at <= window.from_lvc:
+                break
+            newer = table.freeze()
+            for _ in undo_record(table, record, window):
+                yield None
+            head = record.head
+            tx_id = record.tx_id if record.rollback is None else None
+            pages = changed_pages(space.heap, newer, table.leaves)
+            found.append(Back(at, head.at_ms, tx_id, at - 1, head.size_before, pages, record.author))
+            scratch = _Scratch(space.heap, table.leaves)
         bytes_max -= found[-1].nbytes
         if bytes_max < 0:
             break
@@ -316,28 +327,42 @@ def few_back(registry: Registry, now: PinnedVersion | StateRef, to_lvc: int = 0)
     """
     if now.uid not in registry.by_uid:
         return []
-    window, heap = registry.window_of(now.uid), now.heap
-    pages: dict[int, bytearray] = {}
-    changed: set[int] = set()
-
-    def page_of(page: int) -> memoryview:
-        changed.add(page)
-        if page not in pages:
-            pages[page] = bytearray(heap.page(slot_of(now.leaves, page)))
-        return memoryview(pages[page])
-
+    window, scratch = registry.window_of(now.uid), _Scratch(now.heap, now.leaves)
     found: list[Back] = []
     for lvc in range(now.lvc, max(window.from_lvc, now.lvc - FEW_RECORDS, to_lvc), -1):
-        if lvc > window.newest_lvc or lvc in window.retained or window.entry(lvc - window.first_lvc).length > FEW_BYTES:
+        if lvc > window.newest_lvc or not _is_small(window, lvc):
             break
-        record = registry.book.read(window, lvc)
-        head = record.head
-        changed.clear()
-        for image in reversed(record.ranges):
-            undo_range(page_of, heap.page_size, image, head)
-        older = [(page, bytes(pages[page])) for page in sorted(changed)]
-        found.append(Back(lvc, head.at_ms, record.tx_id, lvc - 1, head.size_before, older, record.author))
+        found.append(scratch.undo(registry.book.read(window, lvc)))
     return found
+
+
+def _is_small(window: UndoWindow, lvc: int) -> bool:
+    return lvc not in window.retained and window.entry(lvc - window.first_lvc).length <= FEW_BYTES
+
+
+class _Scratch:
+    """Copies of the pages of a state, in which small transactions are undone one after the other."""
+
+    def __init__(self, heap: Heap, leaves: Leaves) -> None:
+        self._heap, self._leaves = heap, leaves
+        self._pages: dict[int, bytearray] = {}
+        self._changed: set[int] = set()
+        self.undone: list[UndoRecord] = []
+
+    def _page_of(self, page: int) -> memoryview:
+        self._changed.add(page)
+        if page not in self._pages:
+            self._pages[page] = bytearray(self._heap.page(slot_of(self._leaves, page)))
+        return memoryview(self._pages[page])
+
+    def undo(self, record: UndoRecord) -> Back:
+        head = record.head
+        self._changed.clear()
+        for image in reversed(record.ranges):
+            undo_range(self._page_of, self._heap.page_size, image, head)
+        self.undone.append(record)
+        older = [(page, bytes(self._pages[page])) for page in sorted(self._changed)]
+        return Back(head.lvc, head.at_ms, record.tx_id, head.lvc - 1, head.size_before, older, record.author)
 
 
 def few_back_of(registry: Registry, pinned: Iterable[PinnedVersion]) -> Iterator[list[list[Back]] | None]:

@@ -296,3 +296,21 @@ def test_an_edit_is_refused_when_somebody_was_quicker(
         assert "not at LVC 1 any more" in said
         assert Path(said.partition("your text is in ")[2].splitlines()[0]).read_text() == "[2]"
         assert room.load() == {"ann": 7}
+
+
+def test_the_log_ends_after_a_version(api: Client, space: str) -> None:
+    place = f"/v1/spaces/{space}/state"
+    for gold in (1, 2, 2, 2, 3, 4):
+        api.good("PUT", place, {"gold": gold})
+
+    def listed(query: str) -> tuple[list[int], int | None]:
+        found = api.good("GET", f"{place}/log?{query}")
+        return [one["lvc"] for one in found["values"]], found["next"]
+
+    assert [listed(f"after={lvc}") for lvc in (0, 1, 3, 6)] == [
+        ([6, 5, 2, 1], None),
+        ([6, 5, 2], None),
+        ([6, 5], None),
+        ([], None),
+    ]
+    assert listed("after=1&from=lvc:5&limit=1") == ([5], 4)

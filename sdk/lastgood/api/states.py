@@ -207,12 +207,14 @@ class LogState(SpaceQuestion, kw_only=True):
     from: The moment to look back from: a time (RFC 3339), a snapshot's id, `@label`, `lvc:N` or `update:LABEL`.
     anchor: Version in which the indexes of the path name items of lists; by default that of `from`. The log follows
         these items wherever they were.
+    after: End at this version: list only the values that later ones brought.
     """
 
     path: str = ""
     from_: Moment = msgspec.field(name="from", default="live")
     limit: Limit = 100
     anchor: Natural | UnsetType = UNSET
+    after: Natural | None = None
 
 
 # ------------------------------------------------------------------

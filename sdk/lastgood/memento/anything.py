@@ -87,6 +87,14 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
         raise DamagedMemento(f"{memento.schema}: the payload can't be read: {error}") from error
 
 
+def with_state(memento: Memento, state: Any) -> Memento:
+    """Packs a new state with the old schema and version, so that the program that saved it can still read it."""
+    if memento.fingerprint == NO_SCHEMA and memento.schema != ARRAY:
+        return pack_plain(state, memento.schema, exact=True)
+    form = msgspec.msgpack if memento.kind is Kind.STRUCT else msgspec.json
+    return msgspec.structs.replace(memento, payload=encoded(form, state, memento.schema))
+
+
 @lru_cache(maxsize=256)
 def _codec_of(kind: Any) -> Codec[Any]:
     return ProtobufCodec(kind, version=1) if hasattr(kind, "DESCRIPTOR") else StructCodec(kind, version=1)
