@@ -8,13 +8,18 @@ is dropped once a checkpoint without it is durable. From a thin segment, which h
 The appending thread never waits for the disk: names of new and dropped segments become durable in `sync` too. So after
 a crash, segments behind the position that the checkpoint names may have any content. The caller truncates the log to
 that position and says which records are live. A damaged segment is reported when something in it is read.
+
+A follower reads all records in their order, live or not, on a thread of its own. No segment from its position on is
+dropped.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final
+from enum import IntEnum
+from math import inf
+from typing import Final, NamedTuple
 from weakref import WeakSet
 
 from isal.isal_zlib import crc32
@@ -30,7 +35,9 @@ from lastgood_server.wal.frame import (
     SegmentHead,
     pack_head,
     read_payload,
+    unpack_head,
     unpack_segment_head,
+    whole_frames,
 )
 from lastgood_server.wal.segments import SegmentFolder, SegmentScan, require_owner
 
@@ -46,6 +53,15 @@ class UndoConfig:
 
     segment_bytes: int = 64 << 20
     buffer_bytes: int = 256 << 10
+
+
+class Content(IntEnum):
+    """Tells followers what a record holds. Stored as the frame's `synced`, which older releases ignore here."""
+
+    COPY = 0  # of an earlier record or of another node's; also all that older releases wrote
+    CHANGES = 1  # undo records that apply has just made, or their last piece
+    PIECE = 2  # of such undo records; the next record goes on with them
+    IMAGES = 3  # bytes that such undo records retain by reference
 
 
 class _Segment:
@@ -76,12 +92,47 @@ class UndoHold:
     segment_ids: frozenset[int]
 
 
+@dataclass(eq=False)
+class UndoFollower:
+    """Keeps all segments from `position` on, as long as this object lives."""
+
+    position: int
+
+
+class Extent(NamedTuple):
+    """Records of one segment, from `position` to at most the offset `stop`, for a follower."""
+
+    file: File
+    salt: int
+    position: int
+    stop: int
+
+    def read(self, bytes_max: int) -> tuple[list[tuple[int, memoryview]], Extent | None]:
+        """Reads about so many bytes. Returns content and bytes of each record, and the rest of the extent, if there is
+        one. Any thread.
+
+        The records end before the first bad frame. The rest then begins there, and reading it raises Corrupt. That is
+        no damage in a segment of an earlier run, whose end is not known.
+        """
+        offset, salt = self.position & OFFSET_MASK, self.salt
+        raw = read_or_nothing(self.file, min(bytes_max, self.stop - offset), offset)
+        first = unpack_head(raw, 0, salt)
+        if first is not None and HEAD_BYTES + first.payload_bytes > len(raw):
+            raw = read_or_nothing(self.file, min(HEAD_BYTES + first.payload_bytes, self.stop - offset), offset)
+        found, at = whole_frames(memoryview(raw), salt)
+        if not found:
+            raise Corrupt(self.file.path, offset, "an undo record", bytes(raw[:HEAD_BYTES]).hex())
+        return found, self._replace(position=self.position + at) if offset + at < self.stop else None
+
+
 class UndoLog:
     """Undo log of one node. All calls on the loop thread, except `sync`."""
 
     def __init__(self, folder: SegmentFolder, config: UndoConfig) -> None:
         """Makes an empty log. Use `open` instead."""
         self._holds: WeakSet[UndoHold] = WeakSet()
+        self._followers: WeakSet[UndoFollower] = WeakSet()
+        self.durable_tail = 0  # of the newest durable checkpoint: after a crash, positions from here on are used again
         self.config = config
         self.failed: str | None = None
         self._folder = folder
@@ -115,7 +166,7 @@ class UndoLog:
             return self._active.segment_id << OFFSET_BITS | self._active.end
         return (max(self._segments, default=0) + 1) << OFFSET_BITS
 
-    def append(self, record: Buffer) -> int:
+    def append(self, record: Buffer, content: Content = Content.COPY) -> int:
         """Appends a live record and returns its position. Not durable before `sync`. FailStop if it can't be
         written."""
         nbytes = HEAD_BYTES + len(record)
@@ -123,7 +174,7 @@ class UndoLog:
         if active is None or active.end + nbytes > active.capacity:
             active = self._next_segment(nbytes)
         self._seq += 1
-        self._parts.append(pack_head(RecordKind.UNDO, len(record), self._seq, 0, crc32(record), self._salt))
+        self._parts.append(pack_head(RecordKind.UNDO, len(record), self._seq, content, crc32(record), self._salt))
         self._parts.append(record)
         position = active.segment_id << OFFSET_BITS | active.end
         active.end += nbytes
@@ -274,6 +325,33 @@ class UndoLog:
             for frame in SegmentScan(segment.file, head) if head is not None else ():
                 yield segment_id << OFFSET_BITS | frame.offset, bytes(frame.payload)
 
+    # ------------------------------------------------------------------ following
+
+    def follow(self, position: int) -> UndoFollower:
+        """Keeps all records from that position on readable."""
+        follower = UndoFollower(position)
+        self._followers.add(follower)
+        return follower
+
+    @property
+    def is_followed(self) -> bool:
+        return bool(self._followers)
+
+    def extents(self, position: int) -> list[Extent]:
+        """Returns the records from that position to the tail, without segments whose header is damaged."""
+        self.flush()
+        found = []
+        for key, segment in self._segments.items():
+            start = max(position, key << OFFSET_BITS | SEGMENT_HEADER_BYTES)
+            if segment.salt is not None and start < (key << OFFSET_BITS | segment.end):
+                found.append(Extent(segment.file, segment.salt, start, segment.end))
+        return found
+
+    def bytes_since(self, position: int) -> int:
+        """Returns the bytes from that position to the tail."""
+        ends = ((key << OFFSET_BITS, segment.end) for key, segment in self._segments.items())
+        return sum(min(end, max(0, first + end - position)) for first, end in ends)
+
     # ------------------------------------------------------------------ recovery and accounting
 
     def truncate_to(self, tail: int) -> None:
@@ -282,6 +360,7 @@ class UndoLog:
         The next append begins a new segment, so that no stale frame can be taken for a new one.
         """
         invariant(self._active is None, "truncation is for recovery only", tail=tail)
+        self.durable_tail = tail
         last_id, offset = tail >> OFFSET_BITS, tail & OFFSET_MASK
         for segment_id in sorted(self._segments, reverse=True):
             segment = self._segments[segment_id]
@@ -329,6 +408,11 @@ class UndoLog:
     @property
     def held_segments(self) -> set[int]:
         return {key for hold in self._holds for key in hold.segment_ids}
+
+    def unneeded(self, segment_ids: Iterable[int]) -> set[int]:
+        """Returns those of these segments that no hold and no follower needs."""
+        followed = min((follower.position >> OFFSET_BITS for follower in self._followers), default=inf)
+        return {key for key in segment_ids if key < followed} - self.held_segments
 
     def dead_segments(self) -> list[int]:
         """Returns segments without live records. The durable checkpoint may still refer to them, so they are dropped

@@ -208,7 +208,7 @@ class Checkpointer:
     def _finish(self, run: CheckpointRun) -> None:
         """Releases the previous checkpoint after the commit, not earlier. Loop thread."""
         storage = self.storage
-        storage.base = run.base
+        storage.base, storage.undo.durable_tail = run.base, run.mark.tail
         needed, self._needed = self._needed, []
         self._let_go(needed, len(needed))
         del needed
@@ -226,8 +226,8 @@ class Checkpointer:
         self._compactor.compact_if_large(self.machine.registry.book)
 
     def drop_undo(self) -> None:
-        """Drops undo segments that no checkpoint needs, unless a reader's state refers to them."""
-        if self._dead and (unused := self._dead - self.storage.undo.held_segments):
+        """Drops undo segments that no checkpoint needs, unless a reader or the archive needs them."""
+        if self._dead and (unused := self.storage.undo.unneeded(self._dead)):
             self.storage.undo.drop(sorted(unused))
             self._compactor.forget(unused)
             self._dead -= unused

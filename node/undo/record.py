@@ -30,6 +30,8 @@ PAGE: Final = Layout(">QQIB")  # page, version before, mark before, present befo
 RANGE: Final = Layout(">QIIII")  # offset, length, bytes of before-image, crc of it, crc of what was written
 SMALL: Final = Layout(">QQIBQIIII")  # one PAGE and one RANGE, as most records have them
 ROLLED_BACK: Final = Layout(">QQQQQ")  # from_lvc, to_lvc, target snapshot (0 = none), left snapshot, pages_reverted
+RETAINED: Final = Layout(">QQQI?")  # uid, lvc, offset, bytes of the image that follows, whether these are all
+SMALL_BYTES: Final = 4096  # a state of at most one of the smallest pages is small
 RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
 
 invariant(HEAD.size == 136, "docs/format.md, undo record", size=HEAD.size)

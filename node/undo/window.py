@@ -25,12 +25,13 @@ import numpy.typing as npt
 
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.damage import LocalCorruption
-from lastgood_server.node.pages.page_table import Leaves
+from lastgood_server.node.pages.heap import Heap, RottenSlot
+from lastgood_server.node.pages.page_table import Leaves, read_leaves
 from lastgood_server.node.tables.rows import Rows
-from lastgood_server.node.undo.record import HEAD, Pieces, UndoRecord, decode_record
+from lastgood_server.node.undo.record import HEAD, RETAINED, SMALL_BYTES, Pieces, UndoRecord, decode_record
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.frame import HEAD_BYTES, SEGMENT_HEADER_BYTES
-from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog
+from lastgood_server.wal.undo_log import OFFSET_BITS, Content, UndoLog
 
 FEW_RECORDS: Final = 8  # dropped one by one
 
@@ -196,7 +197,10 @@ SKIPPED_MAX: Final = 64  # spaces without older records than those of this opera
 class RecordLog(Protocol):
     """The methods of wal.undo.UndoLog that are used here."""
 
-    def append(self, record: bytes) -> int: ...
+    @property
+    def is_followed(self) -> bool: ...
+    def append(self, record: bytes, content: Content = ...) -> int: ...
+    def make_room(self, nbytes: int) -> bool: ...
     def read(self, position: int) -> bytes: ...
     def release(self, position: int, nbytes: int) -> None: ...
 
@@ -237,6 +241,7 @@ class UndoBook:
         self._parts: list[bytes] = []
         self._part_bytes = 0
         self._part_live = 0
+        self._images = bytearray()  # see `show_retained`
         # uid -> beginnings of the first and the last record since the list was emptied. Only for uids that a reader has
         # put here, which then need not read the undo log.
         self.followed: dict[int, list[bytes]] = {}
@@ -302,6 +307,24 @@ class UndoBook:
         self.added += 1
         window.bytes += counted
         self.bytes += counted
+
+    def show_retained(self, uid: int, lvc: int, heap: Heap, leaves: Leaves, span: range, bytes_max: int) -> None:
+        """Gives followers of the log the bytes that the record of `lvc` retains by reference: this span of the state
+        with these leaves. Of more than `bytes_max` they get only those that a small state has."""
+        if not self.log.is_followed:
+            return
+        start, is_whole = span.start, len(span) <= bytes_max
+        stop = span.stop if is_whole else SMALL_BYTES
+        with suppress(RottenSlot):  # followers then can't undo the record
+            image = read_leaves(heap, leaves, start, stop) if start < stop else b""
+            self._images += RETAINED.pack(uid, lvc, start, len(image), is_whole) + image
+        if len(self._images) >= BLOB_BYTES:
+            self._flush_images()
+
+    def _flush_images(self) -> None:
+        images, self._images = bytes(self._images), bytearray()
+        if self.log.make_room(HEAD_BYTES + len(images)):  # a full disk must not stop a rollback
+            self.log.release(self.log.append(images, Content.IMAGES), len(images))
 
     def keep_bounds(self, window: UndoWindow, key: int, bytes_max: int) -> None:
         """Evicts records that the bounds no longer allow, after a record of `key` was added."""
@@ -494,12 +517,19 @@ class UndoBook:
         """Like `flush`, but yields after each of several appends. Nothing may use this object in between."""
         if not self._parts:
             return
-        if self._part_live:
-            pieces: list[tuple[int, int]] = []
-            for chunk in _chunks(self._parts, self._part_bytes):
-                if pieces:
-                    yield
-                pieces.append((self.log.append(chunk), len(chunk)))
+        if self._images:
+            self._flush_images()
+        pieces: list[tuple[int, int]] = []
+        left = self._part_bytes
+        for chunk in _chunks(self._parts, left) if self._part_live or self.log.is_followed else ():
+            if pieces:
+                yield
+            left -= len(chunk)
+            pieces.append((self.log.append(chunk, Content.PIECE if left else Content.CHANGES), len(chunk)))
+        if not self._part_live:  # all were evicted at once
+            for position, nbytes in pieces:
+                self.log.release(position, nbytes)
+        else:
             self.blobs[self._blob_no] = Blob.of(tuple(pieces), self._part_live)
             self.table.changed.add(self._blob_no)
         self._parts = []
@@ -649,6 +679,9 @@ class NoBook(UndoBook):
 
     def append(self, window: UndoWindow, **rest: Any) -> None:
         """Discards the record."""
+
+    def show_retained(self, *rest: Any) -> None:
+        """Tells nobody."""
 
 
 def _first_retained(window: UndoWindow) -> tuple[int, int]:

@@ -39,6 +39,7 @@ _pack_range = RANGE.pack
 TX_ID_CHARS_MAX = 128
 SMALL_RANGE_BYTES = 4096  # a smaller range takes about as long, and counts as this size
 CHECKED_A_SLICE = 256  # pages compared with their digests between two looks at the clock
+CUT_BYTES_MAX = 64 << 10  # cut off by a lower size, that the archive keeps with the change
 CUT_A_SLICE = 64  # leaves that a lower size empties between two looks: a millisecond or two
 
 Writes = list[tuple[int, memoryview]]
@@ -198,6 +199,9 @@ def _apply(space: SpaceState, tx: Tx, writes: Writes, book: UndoBook, moment: Mo
             flags |= KEEPS_TAIL
             _write_range(space, lvc, tx.size, tail_of(space, tx.size), touched, ranges, images)
         elif tx.size < space.size:
+            book.show_retained(
+                space.uid, lvc, space.heap, space.table.leaves, range(tx.size, space.size), CUT_BYTES_MAX
+            )
             retained, cut_pages = yield from cut(space, tx.size, lvc)
             space.window.retain(lvc, retained)
             counted = cut_pages * space.page_size

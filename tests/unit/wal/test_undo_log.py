@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
 from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation
 from lastgood_server.wal.disk import RealDisk
-from lastgood_server.wal.undo_log import SHORT_BYTES, UndoConfig, UndoLog
+from lastgood_server.wal.undo_log import SHORT_BYTES, Content, UndoConfig, UndoLog
 
 SMALL = UndoConfig(segment_bytes=8192, buffer_bytes=1000)
 
@@ -251,3 +251,38 @@ def test_a_full_disk_gives_a_short_segment_before_it_hurts(full_errno):
     disk.capacity_bytes = None
     assert log.make_room(1_000_000) and log.room_bytes() > 1_000_000
     assert not log.make_room(5 << 20)
+
+
+def followed(log: UndoLog, position: int) -> list[tuple[int, bytes]]:
+    found = []
+    for extent in log.extents(position):
+        while extent is not None:
+            records, extent = extent.read(1_500)
+            found += [(content, bytes(record)) for content, record in records]
+    return found
+
+
+def test_a_follower_reads_dead_records_too_and_keeps_their_segments():
+    log = UndoLog.open(SimDisk(), "/u", SMALL)
+    made = [(Content(number % 4), bytes([number]) * (number * 97 % 3_000 + 1)) for number in range(40)]
+    positions = [log.append(record, content) for content, record in made]
+    follower = log.follow(positions[20])
+    for position, (_, record) in zip(positions, made, strict=True):
+        log.release(position, len(record))
+    log.drop(log.unneeded(log.dead_segments()))
+    assert followed(log, follower.position) == made[20:] and len(followed(log, 0)) < 40
+    assert log.bytes_since(positions[20]) >= sum(len(record) for _, record in made[20:])
+    assert log.dead_segments() and not log.unneeded(log.dead_segments())
+    del follower
+    assert log.unneeded(log.dead_segments()) == set(log.dead_segments()) and not log.is_followed
+
+
+def test_a_follower_gets_the_records_before_a_damaged_one_and_then_an_error():
+    log = UndoLog.open(SimDisk(), "/u", SMALL)
+    positions = [log.append(bytes([number]) * 100) for number in range(5)]
+    (extent,) = log.extents(0)
+    extent.file.pwrite(b"!", (positions[3] & 0xFFFFFFFF) + 50)
+    records, rest = extent.read(1 << 20)
+    assert [record[0] for _, record in records] == [0, 1, 2]
+    with pytest.raises(Corrupt):
+        rest.read(1 << 20)

@@ -82,7 +82,7 @@ class FullLog:
     def __init__(self, room: int) -> None:
         self.room, self.records, self.released = room, [], []
 
-    def append(self, record: bytes) -> int:
+    def append(self, record: bytes, content: int = 0) -> int:
         if len(self.records) == self.room:
             raise FailStop("the undo log cannot grow")
         self.records.append(record)

@@ -35,10 +35,12 @@ def test_excess_agrees_with_dropping_one_by_one(counted, dead, bytes_max, record
 class NoLog:
     """Takes records and keeps none."""
 
+    is_followed = False
+
     def __init__(self) -> None:
         self.position = 0
 
-    def append(self, record: bytes) -> int:
+    def append(self, record: bytes, content: int = 0) -> int:
         self.position += 1
         return self.position
 
