@@ -104,6 +104,9 @@ from lastgood.memento import Originator as Originator
 from lastgood.memento import ProtobufCodec as ProtobufCodec
 from lastgood.memento import StructCodec as StructCodec
 from lastgood.memento import Unsavable as Unsavable
+from lastgood.repair.outcome import Leave as Leave
+from lastgood.repair.outcome import Repaired as Repaired
+from lastgood.repair.outcome import RepairFailed as RepairFailed
 from lastgood.requests import Policy as Policy
 from lastgood.routes.checks import CheckFailed as CheckFailed
 from lastgood.routes.checks import metric_check as metric_check

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Generator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial, wraps
@@ -49,6 +49,9 @@ from lastgood.names import ago_of, check_seconds, is_snapshot_text, moment_text,
 from lastgood.process.background import BackgroundTasks
 from lastgood.process.blocking import Blocking, Worker, blocking, iterating
 from lastgood.process.forks import open_socket, own
+from lastgood.repair import run as repairs
+from lastgood.repair.menders import of_function
+from lastgood.repair.outcome import Progress, Repaired
 from lastgood.routes.checks import Check, EarlyCheck
 from lastgood.routes.client import Route, Routes, SyncRoute, SyncRoutes
 from lastgood.routes.releases import release
@@ -130,6 +133,12 @@ class Store:
     ...     break
     lobby active
     >>> await lobby.delete()
+    >>> hall = await store.space("hall", create=True)
+    >>> saved = await hall.save({"gold": 170})
+    >>> (await store.repair("gold", lambda case: {"gold": 17}, names=[hall], since="1h ago")).changed
+    ['hall']
+    >>> (await store.undo_repair("gold")).changed, await hall.load()
+    (['hall'], {'gold': 170})
     >>> before = await store.routes.start("game", "v1")
     >>> done = await store.release("game", "v2", prefix=room.name, weights=[50, 100], every_s=0.1)
     >>> done.state, (await store.route("game")).choose(room.name).target
@@ -515,6 +524,46 @@ class Store:
         found: Changes = await self.ask(args, timeout_s=max(_TOGETHER_S, self.timing.timeout_s))
         return found
 
+    async def repair(
+        self,
+        name: str,
+        function: Callable[[dict[str, Any]], Any],
+        *,
+        prefix: str | None = None,
+        names: Iterable[Space | str] | None = None,
+        since: str | datetime | timedelta,
+        until: str | datetime | timedelta | None = None,
+        steps: bool = False,
+        or_before: bool = False,
+        rolled_back_too: bool = False,
+        dry_run: bool = False,
+        progress: Progress | None = None,
+    ) -> Repaired:
+        """Repairs the spaces that have changed between two moments (see `Space.moment`; `until`: by default now).
+
+        `function` gets a dict of JSON values: the name of the `space`, its states `before`, `after` and `now`, and with
+        `steps` all that lie between. It returns the repaired state, or raises `Leave`. It is called for all spaces
+        before one is changed, and again for a space that was saved meanwhile, so it must have no side effects. It may
+        be a coroutine function; others run in a thread. Its other exceptions end the repair.
+
+        A `name` repairs each space at most once: repeat the call after any error. Look at `left` of the answer.
+        `or_before`: where a moment is not kept, take the last one before it. `rolled_back_too`: don't leave spaces that
+        were rolled back since. `progress`: gets "checked" or "saved", the spaces that are done, and all spaces. Raises
+        RepairFailed, and NotFound if no space has the prefix.
+        """
+        asked = repairs.Asked(prefix, names, since, until, steps, or_before, rolled_back_too)
+        return await repairs.repair(self, name, of_function(function), asked, dry_run=dry_run, progress=progress)
+
+    async def undo_repair(
+        self, name: str, *, add: Iterable[str] = (), dry_run: bool = False, progress: Progress | None = None
+    ) -> Repaired:
+        """Restores the fields that a repair has changed, and keeps all else.
+
+        A space in which such a field has changed since is left, unless the field is a number that `add` names
+        (`players/*/gold`): that gets the difference back. Raises NotFound if there is no such repair.
+        """
+        return await repairs.undo(self, name, add=add, dry_run=dry_run, progress=progress)
+
     def browse(
         self, contains: str = "", *, sort: Literal["name", "size", "changed"] = "name", start: int = 0, limit: int = 100
     ) -> Awaitable[SpacesFound]:
@@ -763,6 +812,8 @@ class SyncStore(Blocking):
     rollback = blocking(Store.rollback)
     rollback_dry_run = blocking(Store.rollback_dry_run)
     changed = blocking(Store.changed)
+    repair = blocking(Store.repair)
+    undo_repair = blocking(Store.undo_repair)
     watch = iterating(Store.watch)
     watched = blocking(Store.watched)
     deleted_spaces = iterating(Store.deleted_spaces)

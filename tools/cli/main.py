@@ -40,6 +40,7 @@ _SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "snapshot": ("snapshot:snapshot", "Create, list, show, compare, pin and delete snapshots."),
         "changed": ("changed:changed", "Show which spaces were changed within some time."),
         "rollback": ("rollback:rollback", "Bring a space back to a snapshot, or to any recent write."),
+        "repair": ("repair:repair", "Mend states with your script, and keep all else."),
         "update": ("update:update", "Updates that roll back unless they are confirmed."),
         "wal": ("rollback:wal", "Show what each recent write replaced."),
     },

@@ -96,7 +96,7 @@ def rollback(
         "where": where,
         "only": only,
         "by": by,
-        "names": None if names is None else _names_in(names),
+        "names": None if names is None else names_in(names),
     }
     if any(one is not None for one in chosen.values()):
         if prefix is None and names is None and space is not None and is_space_name(space):
@@ -181,7 +181,7 @@ async def _living(store: lastgood.Store, name: str) -> lastgood.Space:
         raise
 
 
-def _names_in(file: IO[bytes]) -> list[str]:
+def names_in(file: IO[bytes]) -> list[str]:
     """Reads names of spaces, also as programs on Windows write them: with a byte-order mark, or in UTF-16."""
     raw = file.read()
     is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))

@@ -1,0 +1,234 @@
+"""Makes a state from the JSON that the user's code answers. Values that it has not touched stay exactly as they were.
+
+JSON has no times, bytes, sets or tuples, and only texts as keys. Many languages also turn 5.0 into 5, round integers
+above 2**53, and sort keys. So each value of the answer is compared with the one that it came from. No I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from decimal import Decimal
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from lastgood.repair.outcome import Leave
+from lastgood.repair.saved import Saved
+from lastgood.states.fields import fitted
+from lastgood.states.items import match
+
+EXACT_MAX: Final = 1 << 53  # a double holds all integers below this
+_LONG_INTEGER: Final = re.compile(rb"(?<=[:,\[])-?[0-9]{16,300}(?=[,\]}])")
+_SEQUENCES: Final = (list, tuple, set, frozenset)
+_sorted_json: Final = msgspec.json.Encoder(order="sorted").encode
+
+
+class Answer(NamedTuple):
+    """`now`: JSON of the repaired state. `echoed`: JSON of other states that a script has returned, which show how its
+    language treats numbers; None for a function, whose numbers are exact."""
+
+    now: bytes
+    echoed: Sequence[bytes] | None = None
+
+
+class _Old(NamedTuple):
+    """A value that the user's code got: with its type, and as JSON had it. `is_origin`: the new value came from this
+    one; otherwise it is only of the same kind."""
+
+    value: Any
+    shown: Any
+    is_origin: bool = True
+
+    def members(self) -> dict[str, tuple[Any, _Old]]:
+        """Returns key and value of each member of a map, by the text of the key."""
+        if len(self.value) != len(self.shown):
+            raise Leave("two keys of a map in its state have the same text in JSON")
+        both = zip(self.value.items(), self.shown.items(), strict=True)
+        return {name: (key, _Old(value, shown, self.is_origin)) for (key, value), (name, shown) in both}
+
+    def items(self) -> list[_Old]:
+        return [_Old(value, shown, self.is_origin) for value, shown in zip(self.value, self.shown, strict=True)]
+
+
+def state_of(answer: Answer, states: Sequence[Saved], sent: Callable[[], Iterable[bytes]]) -> Any:
+    """Returns the answer with the types of `states`, of which the first is the present one. `sent`: yields the JSON
+    that the user's code got. Raises Leave, and ValueError for invalid JSON."""
+    olds = [_Old(state.value, msgspec.json.decode(state.json)) for state in states]
+    return _Fitting(answer, olds, sent).fit(msgspec.json.decode(answer.now), olds)
+
+
+class _Fitting:
+    def __init__(self, answer: Answer, states: list[_Old], sent: Callable[[], Iterable[bytes]]) -> None:
+        self._answer, self._states, self._sent = answer, states, sent
+        self._by_print: dict[frozenset[str], dict[Hashable, _Old]] = {}
+
+    def fit(self, new: Any, olds: list[_Old]) -> Any:
+        """`olds`: values that `new` may have come from, the most likely first."""
+        if not isinstance(new, dict | list):
+            return self._scalar(new, olds)
+        olds = [old for old in olds if type(old.shown) is type(new) and isinstance(old.value, (dict, *_SEQUENCES))]
+        if olds and olds[0].is_origin and new == olds[0].shown and _sorted_json(new) == _sorted_json(olds[0].shown):
+            return olds[0].value
+        return self._map(new, olds or self._like(new)) if isinstance(new, dict) else self._list(new, olds)
+
+    def _map(self, new: dict[str, Any], olds: list[_Old]) -> dict[Any, Any]:
+        members = [old.members() for old in olds]
+        keys = dict(zip(new, new, strict=True))
+        if typed := next((old.value for old in olds if old.value), None):  # new keys get the type of the others
+            unknown = [name for name in new if not any(name in one for one in members)]
+            keys |= zip(unknown, fitted(dict.fromkeys(unknown), typed), strict=False)
+        found = {}
+        for name in dict.fromkeys([*(members[0] if members else ()), *new]):
+            if name in new:
+                known = [one[name] for one in members if name in one]
+                found[known[0][0] if known else keys[name]] = self.fit(new[name], [old for _, old in known])
+        return found
+
+    def _list(self, new: list[Any], olds: list[_Old]) -> Any:
+        prints = [*map(_print_of, new)]
+        origins, likely = [list[_Old]() for _ in new], [list[_Old]() for _ in new]
+        for old in olds:
+            items = old.items()
+            places = _places(new, prints, old.shown)
+            rest = iter(sorted({*range(len(items))} - {*places.values()}))
+            for at in range(len(new)):
+                if at in places:
+                    origins[at].append(items[places[at]])
+                elif (place := next(rest, None)) is not None:  # changed in its place, or replaced
+                    likely[at].append(items[place]._replace(is_origin=False))
+                elif items:
+                    likely[at].append(items[-1]._replace(is_origin=False))
+        found = [
+            self.fit(item, known or self._equal(item) or others)
+            for item, known, others in zip(new, origins, likely, strict=True)
+        ]
+        with suppress(TypeError):  # such an item can't be in a set
+            return type(olds[0].value)(found) if olds else found
+        return found
+
+    def _scalar(self, new: Any, olds: list[_Old]) -> Any:
+        if type(new) in (int, float):
+            return self._number(new, [old for old in olds if type(old.value) in (int, float)], olds)
+        for old in olds:
+            if type(old.shown) is type(new) and old.shown == new:
+                return old.value
+        return fitted(new, olds[0].value) if olds and new is not None else new
+
+    def _number(self, new: float, numbers: list[_Old], olds: list[_Old]) -> Any:
+        old = numbers[0] if numbers else None
+        if abs(new) >= EXACT_MAX and not self._keeps_digits:
+            if old is not None and old.is_origin and _print_of(old.value) == _print_of(new):
+                return old.value
+            exact = self._long_integers.get(_print_of(new), {new})
+            if len(exact) > 1:
+                raise Leave(f"the script rounds numbers, so its {new} may be {' or '.join(map(str, sorted(exact)))}")
+            (new,) = exact
+        if old is None:
+            return fitted(new, olds[0].value) if olds and isinstance(olds[0].value, Decimal) else new
+        if type(new) is type(old.value) or self._keeps_points:
+            return new
+        if new == old.value:
+            return old.value
+        return type(old.value)(new) if abs(new) < EXACT_MAX and new == int(new) else new
+
+    # ------------------------------------------------------------ what the language of a script does to numbers
+
+    @cached_property
+    def _numbers(self) -> list[float]:
+        states = map(msgspec.json.decode, (self._answer.now, *(self._answer.echoed or ())))
+        return [one for one in _within([*states]) if type(one) in (int, float)]
+
+    @cached_property
+    def _keeps_points(self) -> bool:
+        """Whether the script tells 5 from 5.0: its answer has both kinds."""
+        if self._answer.echoed is None:
+            return True
+        return len({type(one) for one in self._numbers if abs(one) < 1e15 and one == int(one)}) == 2
+
+    @cached_property
+    def _keeps_digits(self) -> bool:
+        """Whether the script has exact long integers: its answer has one that is not the text of a double."""
+        long = (one for one in self._numbers if type(one) is int and EXACT_MAX <= abs(one) < 1e300)
+        return self._answer.echoed is None or any(
+            one != float(one) and one not in (Decimal(repr(float(one))), Decimal(f"{one:.17g}")) for one in long
+        )
+
+    @cached_property
+    def _long_integers(self) -> dict[Hashable, set[float]]:
+        """Long integers that the script got, by the double that they are rounded to."""
+        found: dict[Hashable, set[float]] = {}
+        for piece in self._sent():
+            for number in map(int, {*_LONG_INTEGER.findall(piece)}):
+                found.setdefault(_print_of(number), set()).add(number)
+        return found
+
+    # ------------------------------------------------------------ maps that come from another place
+
+    @cached_property
+    def _maps(self) -> dict[frozenset[str], list[_Old]]:
+        """All maps of the states, by their keys."""
+        found: dict[frozenset[str], list[_Old]] = {}
+        todo = deque(state._replace(is_origin=False) for state in self._states)
+        while todo:
+            old = todo.popleft()
+            if isinstance(old.value, dict):
+                found.setdefault(frozenset(old.shown), []).append(old)
+                todo += (member for _, member in old.members().values())
+            elif isinstance(old.value, _SEQUENCES):
+                todo += old.items()
+        return found
+
+    def _equal(self, new: Any) -> list[_Old]:
+        """Finds an equal map anywhere in the states, such as an item that another player had."""
+        if not isinstance(new, dict):
+            return []
+        if (keys := frozenset(new)) not in self._by_print:
+            self._by_print[keys] = {_print_of(old.shown): old for old in self._maps.get(keys, [])[::-1]}
+        found = self._by_print[keys].get(_print_of(new))
+        return [] if found is None else [found]
+
+    def _like(self, new: dict[str, Any]) -> list[_Old]:
+        """Finds an equal map, or else one with the same keys."""
+        return self._equal(new) or self._maps.get(frozenset(new), [])[:1]
+
+
+def _within(value: Any) -> Iterator[Any]:
+    """Yields all values in a JSON value that are neither maps nor lists."""
+    todo = [value]
+    while todo:
+        if isinstance(value := todo.pop(), dict | list):
+            todo += value.values() if isinstance(value, dict) else value
+        else:
+            yield value
+
+
+def _print_of(value: Any) -> Hashable:
+    """Returns a fingerprint of a JSON value, which stays the same when a script has passed the value on."""
+    if isinstance(value, dict):
+        return frozenset((name, _print_of(inner)) for name, inner in value.items())
+    if isinstance(value, list):
+        return tuple(map(_print_of, value))
+    if isinstance(value, bool):
+        return bool, value
+    return float(value) if isinstance(value, int) and abs(value) < 1e300 else value
+
+
+def _places(new: list[Any], prints: list[Hashable], old: list[Any]) -> dict[int, int]:
+    """Finds items in the list that they came from: equal ones, first at the same index, then others by their ids."""
+    old_prints = [*map(_print_of, old)]
+    places = {at: at for at, (one, other) in enumerate(zip(prints, old_prints, strict=False)) if one == other}
+    free: dict[Hashable, list[int]] = {}
+    for place in reversed(range(len(old))):
+        if place not in places:
+            free.setdefault(old_prints[place], []).append(place)
+    places |= {at: free[one].pop() for at, one in enumerate(prints) if at not in places and free.get(one)}
+    if len(places) < len(new) and (found := match(new, old)) is not None:
+        taken = {*places.values(), None}
+        places = {
+            at: place for at, place in enumerate(found.places) if place is not None and place not in taken
+        } | places
+    return places

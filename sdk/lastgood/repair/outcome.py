@@ -1,0 +1,70 @@
+"""Results and exceptions of a repair."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+from msgspec import Struct
+
+from lastgood.answers import FieldChange
+from lastgood.errors import LastgoodError
+
+Progress: TypeAlias = Callable[[str, int, int], object]
+"""Gets the phase (`checked` or `saved`), the number of spaces that are through it, and the number of all."""
+
+
+class Leave(Exception):
+    """Raised by the function of a repair for a space that is to stay as it is. The text says why.
+
+    >>> def mend(case):
+    ...     raise lastgood.Leave("under review")
+    >>> saved = await room.save({"gold": 170})
+    >>> [*(await store.repair("review", mend, names=[room], since="1h ago")).left.values()]
+    ['under review']
+    """
+
+
+class RepairFailed(LastgoodError):
+    """A repair has stopped, because its script failed or another run of it is under way. Spaces that it has repaired
+    stay so. Repeat it to go on.
+
+    >>> saved = await room.save({"gold": 170})
+    >>> await store.repair("forgetful", lambda case: None, names=[room], since="1h ago")
+    Traceback (most recent call last):
+    lastgood.repair.outcome.RepairFailed: ...: the function returned None, not the repaired state
+    """
+
+
+class RepairedSpace(Struct, frozen=True):
+    """A space that a repair or its undo has changed.
+
+    changes: The first fields that differ.
+    more: Whether more fields differ.
+    """
+
+    space: str
+    changes: list[FieldChange]
+    more: bool
+
+
+class Repaired(Struct, frozen=True):
+    """Result of a repair or its undo. Of a dry run, what it would be.
+
+    seen: Number of spaces that were looked at.
+    changed: Names of the spaces that this run has changed.
+    earlier: Number of spaces that an earlier run had repaired, or undone.
+    left: For each space that stays as it is though it may need the repair, the reason.
+    examples: The first 20 changed spaces, with fields that differ.
+
+    >>> saved = await room.save({"gold": 170})
+    >>> done = await store.repair("tenfold", lambda case: {"gold": 17}, names=[room], since="1h ago")
+    >>> done.changed == [room.name], done.left, done.examples[0].changes
+    (True, {}, [FieldChange(path='/gold', before=170, after=17)])
+    """
+
+    seen: int
+    changed: list[str]
+    earlier: int
+    left: dict[str, str]
+    examples: list[RepairedSpace]

@@ -1,0 +1,185 @@
+"""Reads the past of a space for a repair, and keeps it in a temporary file until the space is saved."""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from itertools import pairwise
+from tempfile import TemporaryFile
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import msgspec
+from msgspec import Raw, Struct
+
+from lastgood.answers import Then
+from lastgood.connection.calls import PAGE
+from lastgood.errors import BadRequest, NotFound, OutsideWindow
+from lastgood.repair.outcome import Leave
+from lastgood.repair.saved import Saved, check_size
+from lastgood.requests import GetMoment, LogState
+
+if TYPE_CHECKING:
+    from lastgood.space import Space
+    from lastgood.store import Store
+
+NULL: Final = b"null"
+JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
+Place: TypeAlias = tuple[int, int]  # offset and length in a `Spool`
+
+
+class Spool:
+    """Temporary file of compressed pieces. Consecutive states are nearly equal, so they take little room."""
+
+    def __init__(self) -> None:
+        self._file = TemporaryFile(prefix="lastgood-repair-")  # noqa: SIM115
+
+    def put(self, piece: bytes) -> Place:
+        return self._file.seek(0, os.SEEK_END), self._file.write(zlib.compress(piece, 1))
+
+    def get(self, place: Place) -> bytes:
+        self._file.seek(place[0])
+        return zlib.decompress(self._file.read(place[1]))
+
+    def close(self) -> None:
+        self._file.close()
+
+
+@dataclass(frozen=True)
+class Moment:
+    """A moment as nodes are told it. `time`: None for a snapshot, an update or a version."""
+
+    text: str
+    time: datetime | None
+
+    @classmethod
+    async def of(cls, store: Store, given: str | int | datetime | timedelta) -> Moment:
+        """Fixes a time such as "10m ago", so that it is the same for all spaces."""
+        text = await store.moment_text(given)
+        try:
+            return cls(text, None if text.isdigit() else datetime.fromisoformat(text.rpartition("=")[2]))
+        except ValueError:
+            return cls(text, None)
+
+    async def version(self, space: Space, *, or_before: bool) -> Then | None:
+        """Finds the version that the space had; None if it was made later. Raises Leave, Refused."""
+        text = self.text if self.time else await space.store.moment_text(self.text)  # a fleet's ids of updates
+        try:
+            found: Then = await space.store.ask(GetMoment(space=space.name, at=text))
+        except NotFound:
+            if self.time is None:
+                raise
+            return None
+        except OutsideWindow as error:
+            if error.before_lvc is None:
+                raise
+            if not or_before:
+                raise Leave(f"{error.detail} (--or-before takes the one before)") from None
+            return await space.moment(f"lvc:{error.before_lvc}")
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class Past:
+    """All that the user's code gets of one space, except `now`. `before`, `after`: contents. `steps`: JSON of some
+    steps each, oldest first; None if they were not asked for."""
+
+    space: str
+    spool: Spool
+    before: Place
+    after: Place
+    steps: list[Place] | None
+
+    def states(self) -> list[Saved | None]:
+        """Returns the states before and after."""
+        return [Saved(content) if content else None for content in map(self.spool.get, (self.before, self.after))]
+
+    def line(self, now: Saved) -> Iterator[bytes]:
+        """Yields the JSON of the case in pieces."""
+        before, after = (NULL if state is None else state.json for state in self.states())
+        yield b'{"space":"%b","before":%b,"after":%b,"now":%b' % (self.space.encode(), before, after, now.json)
+        if self.steps is not None:
+            yield b',"steps":['
+            for number, place in enumerate(self.steps):
+                yield b"," * bool(number) + self.spool.get(place)
+            yield b"]"
+        yield b"}"
+
+
+async def read_past(space: Space, spool: Spool, first: Then | None, last: Then, *, steps: bool) -> Past:
+    """Reads the states from version `first` to `last`. Raises Leave, Refused."""
+    before, after = [spool.put(await _content(space, then)) for then in (first, last)]
+    past = Past(space.name, spool, before, after, [] if steps else None)
+    past.states()  # refuses a database before its steps are read
+    if past.steps is not None:
+        async for some in _steps(space, 0 if first is None else first.lvc, last.lvc):
+            past.steps.insert(0, spool.put(msgspec.json.encode(some[::-1])[1:-1]))
+    return past
+
+
+async def _content(space: Space, then: Then | None) -> bytes:
+    if then is None or not then.size:
+        return b""
+    check_size(then.size)
+    return await (space.read(at_lvc=then.lvc) if then.snapshot is None else space.read(snapshot=then.snapshot))
+
+
+class Value(Struct, gc=False):
+    """A `FieldValue` whose state is not decoded."""
+
+    lvc: int
+    at: str | None
+    value: Raw = Raw(NULL)
+    tx_id: str | None = None
+    program: str | None = None
+
+
+class _Log(Struct):
+    values: list[Value]
+    next: int | None
+
+
+class _Step(Struct, gc=False):
+    at: str | None
+    saves: int
+    program: str | None
+    state: Raw
+
+
+_log_of: Final = msgspec.json.Decoder(_Log).decode
+
+
+async def values_between(space: Space, after: int, upto: int) -> AsyncIterator[list[Value]]:
+    """Yields the different states that are kept between two versions, newest first, some at a time."""
+    at: int | None = upto
+    bound: int | None = after
+    while at is not None and at > after:
+        asked = LogState(space=space.name, from_=f"lvc:{at}", limit=min(PAGE, at - after), after=bound)
+        try:
+            log = _log_of((await space.store.door.ask(asked)).body)
+        except BadRequest:
+            if bound is None:
+                raise
+            bound = None  # nodes of 0.5.0 don't know it, and may look further back than is needed
+            continue
+        values = [one for one in log.values if one.lvc > after]
+        if values:
+            yield values
+        at = log.next if len(values) == len(log.values) else None
+
+
+async def _steps(space: Space, after: int, upto: int) -> AsyncIterator[list[_Step]]:
+    """Yields steps, newest first, some at a time. The saves of a step are known only with the step before it."""
+
+    def step(newer: Value, older_lvc: int) -> _Step:
+        return _Step(newer.at, (newer.lvc - older_lvc) % JUMP or 1, newer.program, newer.value)
+
+    waiting: list[Value] = []
+    async for values in values_between(space, after, upto):
+        if len(waiting := waiting + values) > 1:
+            yield [step(newer, older.lvc) for newer, older in pairwise(waiting)]
+            del waiting[:-1]
+    if waiting:
+        yield [step(waiting[0], after)]

@@ -1,0 +1,50 @@
+"""A saved state as a repair handles it: with the types that the program gave it, and as JSON."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from lastgood.memento.anything import READABLE, with_state
+from lastgood.memento.frame import Memento, MementoError, looks_like_memento
+from lastgood.memento.placing import Placed, looks_placed, read_placed
+from lastgood.repair.outcome import Leave
+from lastgood.states.fields import in_texts, json_of
+
+DATABASE: Final = b"SQLite format 3\0"
+CONTENT_BYTES_MAX: Final = 20 << 20  # a line of the record has two states in base64, and must fit into a transaction
+
+
+def check_size(nbytes: int) -> None:
+    """Raises Leave for a content that is too large."""
+    if nbytes > CONTENT_BYTES_MAX:
+        raise Leave(f"a repair takes states of at most {CONTENT_BYTES_MAX:,} bytes, this has {nbytes:,}")
+
+
+class Saved:
+    """Content of a space. Raises Leave if that is no state, or one that only its own program can read."""
+
+    def __init__(self, content: bytes) -> None:
+        if not looks_placed(content) and not looks_like_memento(content):
+            what = "a SQLite database" if content.startswith(DATABASE) else "plain bytes" if content else "nothing"
+            raise Leave(f"it holds {what}, not a saved state")
+        try:
+            self.placed: Placed | None = read_placed(content) if looks_placed(content) else None
+            self.memento = Memento.from_bytes(content) if self.placed is None else self.placed.memento
+            if self.memento.kind not in READABLE:
+                raise Leave(f"its state is of codec {self.memento.kind.name.lower()}, which only its program can read")
+            self.value = self._decode()
+            self.json = json_of(self.value)
+            if b"null" in self.json:  # that may be a NaN, which nodes show as a text
+                self.json = json_of(in_texts(self._decode()))
+        except (MementoError, TypeError, ValueError) as error:
+            raise Leave(f"its state can't be read: {error}") from None
+
+    def _decode(self) -> Any:
+        return READABLE[self.memento.kind](self.memento.payload)
+
+    def holding(self, value: Any) -> Memento:
+        """Packs another value with the schema of this state. Raises Leave."""
+        try:
+            return with_state(self.memento, value)
+        except MementoError as error:
+            raise Leave(f"the new state can't be saved: {error}") from None

@@ -1,0 +1,83 @@
+"""Takes the change of a repair out of a state that may have changed since. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Any, TypeAlias
+
+from lastgood.repair.outcome import Leave
+from lastgood.states.fields import ABSENT, is_same, text_of
+from lastgood.states.items import Places, match
+
+Path: TypeAlias = tuple[str, ...]
+
+
+def undone(old: Any, new: Any, now: Any, sums: Sequence[Path], path: Path = ()) -> Any:
+    """Returns `now` without the change from `old` to `new`. Numbers at the paths `sums` get the difference back; `*`
+    stands for any member. Raises Leave if another field that was changed has changed again."""
+    if is_same(old, new):
+        return now
+    if is_same(now, new):
+        return old
+    kind = type(now) if type(old) is type(new) is type(now) else None
+    if kind is dict:
+        keys = old | now | new if now.keys() <= old.keys() else now | old | new  # restores the order too, if it can
+        members = {
+            key: undone(old.get(key, ABSENT), new.get(key, ABSENT), now.get(key, ABSENT), sums, (*path, text_of(key)))
+            for key in keys
+        }
+        return {key: value for key, value in members.items() if value is not ABSENT}
+    if kind in (list, tuple):
+        return type(now)(_items(old, new, now, sums, path))
+    if kind in (set, frozenset) and new - old <= now and not (old - new) & now:
+        return now - (new - old) | (old - new)
+    if kind is Decimal or {type(old), type(new), type(now)} <= {int, float}:
+        if any(len(one) == len(path) and all(a in ("*", b) for a, b in zip(one, path, strict=True)) for one in sums):
+            return now + (old - new)
+        raise _changed(path, " (if it is a sum, name it with --add)")
+    raise _changed(path)
+
+
+def _changed(path: Path, hint: str = "") -> Leave:
+    return Leave(f"{'/'.join(path) or 'the state'} has changed since the repair{hint}")
+
+
+def _items(old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], sums: Sequence[Path], path: Path) -> list[Any]:
+    """Removes the items that the repair added, brings back those that it removed, and undoes its changes of others."""
+    if len(old) == len(new) == len(now) and match(new, old) is None:
+        return [undone(old[at], new[at], item, sums, (*path, str(at))) for at, item in enumerate(now)]
+    kept: dict[int, tuple[int | None, Any]] = {at: (None, item) for at, item in enumerate(now)}  # with index in `old`
+    pairs = list(zip(new, _places(new, old), _places(new, now), strict=True))
+    for item, was, at in pairs:
+        before = ABSENT if was is None else old[was]
+        if at is None and not is_same(before, item):
+            raise _changed(path, ": an item that it added or changed is gone")
+        if at is not None:
+            kept[at] = was, undone(before, item, now[at], sums, (*path, str(at)))
+    items = [(was, item) for was, item in kept.values() if item is not ABSENT]
+    order = [was for _, was, at in pairs if was is not None and at is not None]
+    if order != sorted(order):  # the repair has moved items
+        slots = [slot for slot, (was, _) in enumerate(items) if was is not None]
+        if [items[slot][0] for slot in slots] != order:
+            raise _changed(path, ": its items are in another order")
+        for slot, one in zip(slots, sorted((items[slot] for slot in slots), key=lambda one: one[0] or 0), strict=True):
+            items[slot] = one
+    removed = sorted({*range(len(old))} - {was for _, was, _ in pairs})
+    found = match([old[was] for was in removed], [item for was, item in items if was is None])
+    if found is not None and found.is_by_id and any(at is not None for at in found.places):
+        raise _changed(path, ": an item that it removed is back")
+    for place in removed:  # behind the items that were before it
+        slot = max((slot + 1 for slot, (was, _) in enumerate(items) if was is not None and was < place), default=0)
+        items.insert(slot, (place, old[place]))
+    return [item for _, item in items]
+
+
+def _places(new: Sequence[Any], other: Sequence[Any]) -> Places:
+    """Finds each item in another version of the list. Where no field tells them apart, only equal ones are found."""
+    if (found := match(new, other)) is not None:
+        return found.places
+    free: dict[str, list[int]] = {}
+    for at in reversed(range(len(other))):
+        free.setdefault(repr(other[at]), []).append(at)
+    return [places.pop() if (places := free.get(repr(item))) else None for item in new]

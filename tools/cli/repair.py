@@ -1,0 +1,132 @@
+"""`lastgood repair`: mends states with a script of the user, and undoes that."""
+
+from __future__ import annotations
+
+import time
+from typing import IO, Final
+
+import click
+
+import lastgood
+from lastgood.repair import run
+from lastgood.repair.menders import of_script
+from lastgood.repair.record import check_name
+from lastgood_server.tools.cli.client import Client, Failure, client_options, failure, wrong_usage
+from lastgood_server.tools.cli.output import LINE_S, Output, shell_word
+from lastgood_server.tools.cli.refs import MOMENT, TIME
+from lastgood_server.tools.cli.rollback import names_in
+from lastgood_server.tools.cli.state import change_text
+
+FIRST_LINE_S: Final = 2.0
+
+
+def _moment(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
+    """Reads a moment; `10m` means `10m ago`, as for `changed`."""
+    if text is None:
+        return None
+    try:
+        found: str = TIME.convert(text, option, context)
+    except click.BadParameter:
+        found = MOMENT.convert(text, option, context)
+    return found
+
+
+class _Progress:
+    """Prints a line on stderr now and then."""
+
+    def __init__(self) -> None:
+        self._due_s = time.monotonic() + FIRST_LINE_S
+
+    def __call__(self, phase: str, done: int, total: int) -> None:
+        if time.monotonic() >= self._due_s:
+            self._due_s = time.monotonic() + LINE_S
+            click.echo(f"{done:,} of {total:,} spaces {phase} …", err=True)
+
+
+@click.command(
+    epilog="\b\nExample:\n"
+    "  lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 --steps --run 'python mend.py' --dry-run\n"
+    "  lastgood repair tenfold --undo --add 'players/*/gold'"
+)
+@click.argument("name")
+@click.option("--prefix", default=None, help="All spaces whose name starts so.")
+@click.option("--names", type=click.File("rb"), help="The spaces in this file, one a line.")
+@click.option("--since", metavar="MOMENT", callback=_moment, help="The last moment before the damage.")
+@click.option("--until", metavar="MOMENT", callback=_moment, help="The first moment after it.  [default: now]")
+@click.option("--run", "command", metavar="COMMAND", help="The script. A shell starts it once.")
+@click.option("--steps", is_flag=True, help="Also give it each state between the two moments.")
+@click.option("--or-before", is_flag=True, help="Where a moment is not kept, take the last one before it.")
+@click.option("--rolled-back-too", is_flag=True, help="Also repair spaces that were rolled back since.")
+@click.option("--undo", is_flag=True, help="Restore the fields that this repair has changed.")
+@click.option("--add", multiple=True, metavar="PATH", help="With --undo: this number gets the difference back.")
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@client_options
+def repair(
+    client: Client,
+    name: str,
+    prefix: str | None,
+    names: IO[bytes] | None,
+    since: str | None,
+    until: str | None,
+    command: str | None,
+    steps: bool,
+    or_before: bool,
+    rolled_back_too: bool,
+    undo: bool,
+    add: tuple[str, ...],
+    dry_run: bool,
+) -> None:
+    """Repair the spaces that changed between two moments with a script of yours, and keep all else.
+
+    For each space the script reads a line of JSON with "space", "before", "after" and "now". It answers a line with
+    "space" and the repaired "now", or with "space" and "leave": "why". It is asked for all spaces before one is
+    changed, and again for a space that was saved meanwhile, so it must have no side effects.
+
+    A NAME repairs each space at most once: repeat the command to go on. Spaces that are left are named, with status 1.
+    """
+    with wrong_usage(ValueError):
+        check_name(name)
+    if undo and (
+        any(one is not None for one in (prefix, names, since, until, command)) or steps or or_before or rolled_back_too
+    ):
+        raise click.UsageError("--undo takes all spaces of the repair, and only --add and --dry-run")
+    if not undo and (add or not since or not command or (prefix is None) == (names is None)):
+        raise click.UsageError("--add goes with --undo" if add else "name --prefix or --names, --since and --run")
+    chosen = None if names is None else names_in(names)
+
+    async def work(store: lastgood.Store) -> lastgood.Repaired:
+        if command is None or since is None:
+            return await store.undo_repair(name, add=add, dry_run=dry_run, progress=_Progress())
+        asked = run.Asked(prefix, chosen, since, until, steps, or_before, rolled_back_too)
+        async with of_script(command) as script:
+            return await run.repair(store, name, script, asked, dry_run=dry_run, progress=_Progress())
+
+    async def told(store: lastgood.Store) -> lastgood.Repaired:
+        try:
+            return await work(store)
+        except lastgood.LastgoodError as error:
+            failed = failure(error, local=client.local)
+            notes = "".join(f"\n{note}" for note in getattr(error, "__notes__", ()))
+            raise Failure(failed.message + notes, exit_code=failed.exit_code, lines=True, **failed.document) from None
+
+    done = client.run(told, doing="checking spaces")
+    client.out.document(done, lambda: _tell(client.out, name, done, undo=undo, dry_run=dry_run))
+    if done.left:
+        raise click.exceptions.Exit(1)
+
+
+def _tell(out: Output, name: str, done: lastgood.Repaired, *, undo: bool, dry_run: bool) -> None:
+    verb = "undone" if undo else "repaired"
+    facts = [f"{len(done.changed):,} of {done.seen:,} spaces {'would be ' * dry_run}{verb}"]
+    facts += [f"{done.earlier:,} {verb} by an earlier run"] * bool(done.earlier)
+    facts += [f"{len(done.left):,} left"] * bool(done.left)
+    out.say("; ".join(facts))
+    if done.examples:
+        rows = [(one.space, ", ".join(map(change_text, one.changes)) + " …" * one.more) for one in done.examples]
+        out.table(["space", "differs"], rows)
+    if len(done.changed) > len(done.examples):
+        out.say(f"… ({len(done.examples)} of {len(done.changed):,}; --json names all)")
+    for space, why in done.left.items():
+        out.say(f"left: {space}: {why}")
+    if not undo and not dry_run and (done.changed or done.earlier):
+        out.say(f"undo it: lastgood repair {shell_word(name)} --undo")
