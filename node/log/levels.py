@@ -54,6 +54,8 @@ WHOLE_ENTRIES: Final = 5  # old bulk operations are dropped only between entries
 RESOLVED: Final = 5  # a label of many spaces keeps its meaning; a rollback tells "there was none" from "it is gone"
 ROLLBACKS: Final = 5  # each space remembers its newest rollbacks, and an undo which part its rollback changed
 
+HEIRS: Final = 6  # a space that a rollback restores gets the owner of the space that has its name
+
 
 def _release() -> str:
     try:

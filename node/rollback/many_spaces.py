@@ -22,7 +22,7 @@ from lastgood_server.node.log.commands import (
     Tx,
     writes_of,
 )
-from lastgood_server.node.log.levels import CUTS, INVERSE, NAMES, RESOLVED, SELECTIVE, UNDONE
+from lastgood_server.node.log.levels import CUTS, HEIRS, INVERSE, NAMES, RESOLVED, SELECTIVE, UNDONE
 from lastgood_server.node.log.results import (
     NoResult,
     Refusal,
@@ -234,11 +234,16 @@ class ManySpaces:
             if (over := self._within(take, asked.prefix)) is not None:
                 registry.add_bulk(left(reason="rollback", label=undo, **over, **catalogue.placed()))
         deleted = [registry.by_uid[uid].name for uid in plan.made[:NAMED_MAX]]
+        owners: dict[str, int] = {}  # of the spaces that give up their names
         for uid in plan.made:
+            if plan.restored and registry.level >= HEIRS:
+                owners[registry.by_uid[uid].name] = registry.by_uid[uid].owner
             yield from catalogue.set_aside(registry.by_uid[uid])
             yield None
         for uid in plan.restored if plan.takes else ():
-            registry.bring_back(registry.by_uid[uid])
+            space = registry.by_uid[uid]
+            space.owner = owners.get(space.name, space.owner)
+            registry.bring_back(space)
             yield None
         yield from registry.drop_oldest()
         inverse = any(isinstance(take, BulkWayBack) for take in plan.takes)
