@@ -48,6 +48,7 @@ class Question:
         self._query = where if where is not None and is_query(where) else None
         self.condition = None if where is None or self._query is not None else parse(where)
         self.paths = (*(self.condition.paths if self.condition else ()), *([only] if only else ()))
+        self.unused = dict(enumerate(self.condition.comparisons if self.condition else ()))  # by the states judged
         self._tables = {path.first for path in self.paths}
         self.shared = _shared(self.condition.lists, only.lists) if self.condition and only else 0
         for name in self._tables if only is not None else ():
@@ -68,7 +69,9 @@ class Question:
     def judge(self, content: bytes) -> Verdicts:
         """Returns a verdict for each combination of members that `*` stands for. Raises ConditionError."""
         if self.condition is not None:
-            return self.condition.judge(self.state(content))
+            state = self.state(content)
+            self.unused = {number: one for number, one in self.unused.items() if not one.applies(state)}
+            return {key: bad for key, bad in self.condition.judge(state).items() if ABSENT not in key[: self.shared]}
         if self._query is None:
             return {(): True}
         try:

@@ -37,6 +37,7 @@ from lastgood_server.cluster.sandbox.tasks import (
     Differ,
     Job,
     Judge,
+    Judged,
     Made,
     Task,
 )
@@ -65,8 +66,9 @@ def do(task: Task) -> bytes:
                 question.check()
                 return b""
             if isinstance(task, Judge):
-                verdicts = map(question.judge, task.contents)
-                return bytes(UNKNOWN if not one else BAD if True in one.values() else GOOD for one in verdicts)
+                judged = map(question.judge, task.contents)
+                verdicts = [UNKNOWN if not one else BAD if True in one.values() else GOOD for one in judged]
+                return msgspec.msgpack.encode(Judged(verdicts, [*question.unused]))
             if isinstance(task, Count):
                 return msgspec.msgpack.encode([_counted(one, question, task.to_good, until_s) for one in task.spaces])
             return msgspec.msgpack.encode([_made(job, question, until_s) for job in task.jobs])
@@ -119,20 +121,20 @@ def _made(job: Job, question: Question, until_s: float) -> Made:
             return Made(used, paused_at=search.paused_at)
     if not found:
         return Made(used, without=_texts(job, question, groups), has_part=_has_part(question, [job.content]))
-    new, mended = next(iter(found.values())), set(found)
+    new, mended, left_out = next(iter(found.values())), set(found), ""
     try:
         if only is not None:
-            new, mended = merged(job, only, found, question.reader)
+            new, mended, left_out = merged(job, only, found, question.reader)
     except (*UNREADABLE, apsw.Error, ValueError) as error:
         return Made(used, without=_texts(job, question, groups), why=str(error))
     missing = _texts(job, question, [group for group in groups if group not in mended])
     if not mended:
         has_part = _has_part(question, [job.content, *dict.fromkeys(found.values())])
-        return Made(used, without=missing, why=NOT_THERE, has_part=has_part)
+        return Made(used, without=missing, why=left_out or NOT_THERE, has_part=has_part)
     if any(_returns(question, *both, job.content, new) for both in parts):
         return Made(used, without=_texts(job, question, groups), why=RETURNS)
-    made = _told(job, question, new, Made(used, without=missing))
-    return replace(made, why=SAME) if made.same and question.is_conditional else made
+    made = _told(job, question, new, Made(used, without=missing, left_out=left_out))
+    return replace(made, why=SAME) if made.same and question.is_conditional and not left_out else made
 
 
 def _has_part(question: Question, contents: list[bytes]) -> bool:

@@ -8,15 +8,27 @@ from typing import Any, TypeAlias
 
 from lastgood.memento.anything import with_state
 from lastgood.memento.placing import place
-from lastgood.states.fields import ABSENT, aligned, is_same
+from lastgood.states.fields import (
+    ABSENT,
+    Items,
+    Names,
+    aligned,
+    escaped,
+    is_item_name,
+    is_same,
+    key_in,
+    may_pass_lists,
+    member,
+)
+from lastgood.states.items import item_names, items_named, items_of, keys_of, match
 from lastgood_server.cluster.sandbox import sqlite_tables as tables
 from lastgood_server.cluster.sandbox.process import StateRefusal
 from lastgood_server.cluster.sandbox.sql import DATABASE
 from lastgood_server.cluster.sandbox.states import parse_state, plain_state
-from lastgood_server.cluster.sandbox.tasks import Job
+from lastgood_server.cluster.sandbox.tasks import Job, listed
 from lastgood_server.cluster.sandbox.where import Binding, Path, bindings
 
-Merged: TypeAlias = tuple[bytes, set[Binding]]  # new content, and the groups of members that have got their part
+Merged: TypeAlias = tuple[bytes, set[Binding], str]  # new content, the groups that have got their part, `Made.left_out`
 
 
 def merged(job: Job, only: Path, found: dict[Binding, bytes], reader: tables.Reader) -> Merged:
@@ -33,19 +45,19 @@ def _merged_state(job: Job, only: Path, found: dict[Binding, bytes]) -> Merged:
     then = None if job.then is None else parse_state(job.then)[0]
     # In another version of a schema the field may have had another name.
     removes = memento is not None and then is not None and then.fingerprint == memento.fingerprint
-    mended = _fill(state, only, found, _plain, job.after, removes=removes)
+    mended, left_out = _fill(state, only, found, _plain, job.after, removes=removes)
     if memento is None or not mended:
-        return job.content, mended
+        return job.content, mended, left_out
     memento = with_state(memento, state)
     if placed is None:  # its program reads it with `Memento.from_bytes`
-        return bytes(memento), mended
+        return bytes(memento), mended, left_out
     after, writes = place(memento, job.page_size, placed)
     new = bytearray(job.content)
     for offset, data in writes:
         new.extend(bytes(max(0, offset - len(new))))
         new[offset : offset + len(data)] = data
     new.extend(bytes(max(0, after.size - len(new))))
-    return bytes(new[: after.size]), mended
+    return bytes(new[: after.size]), mended, left_out
 
 
 def _plain(content: bytes) -> Any:
@@ -59,8 +71,8 @@ def _merged_database(job: Job, only: Path, found: dict[Binding, bytes], reader: 
     table, then = reader.table(job.content, name), reader.table(older, name)
     if len(only.names) == 1 and not only.lists:
         if then is None and (table is None or job.then is None):
-            return job.content, set()
-        return _merged_table(job, older, table, then, reader), set(found)
+            return job.content, set(), ""
+        return _merged_table(job, older, table, then, reader), set(found), ""
     if table is None:
         raise StateRefusal("not_found", f"there is no table {name!r} now")
     column = only.last.lower()
@@ -68,9 +80,9 @@ def _merged_database(job: Job, only: Path, found: dict[Binding, bytes], reader: 
         raise StateRefusal("not_found", f"table {name!r} has no column {column!r} now")
     read = partial(_rows, reader, name)
     rows = read(job.content)
-    mended = _fill(rows, only, found, read, job.after, removes=job.then is not None and then == table)
+    mended, left_out = _fill(rows, only, found, read, job.after, removes=job.then is not None and then == table)
     now, new = table.flat(read(job.content)), table.flat(rows)
-    return tables.with_rows(job.content, table, now, new), mended
+    return tables.with_rows(job.content, table, now, new), mended, left_out
 
 
 def _rows(reader: tables.Reader, name: str, content: bytes) -> tables.State:
@@ -100,17 +112,28 @@ def _fill(
     after: bytes | None,
     *,
     removes: bool,
-) -> set[Binding]:
-    """Puts that part of older contents into a state, and returns the groups of members that received it. `after`: see
-    `Job`. `removes`: delete a field that its map lacked in the older state. Raises ValueError."""
+) -> tuple[set[Binding], str]:
+    """Puts that part of older contents into a state. Returns the groups of members that received it, and a text that
+    names what was left out. `after`: see `Job`. `removes`: delete a field that its map lacked in the older state.
+    Raises ValueError."""
     # All are aligned first, because items may be told apart by a field that is about to go back.
     contents = {id(content): content for content in (*found.values(), after) if content is not None}
     olds = {key: aligned(read(content), state, only.names, only.last) for key, content in contents.items()}
     done = ABSENT if after is None else olds[id(after)]
     mended, shared = set[Binding](), len(next(iter(found)))
+    left_out = _LeftOut(only)
+    for group, content in found.items() if after is None else ():
+        left_out.walk(state, olds[id(content)], only.names, group, "")
     for binding in [binding for group in found for binding in bindings(state, only.lists, group)]:
         old = olds[id(found[binding[:shared]])]
         now, then = only.find(state, binding), only.find(old, binding)
+        lists = [Path(only.names[:-1]).find(one, binding) for one in (state, old)]
+        if all(is_item_name(one, only.last) for one in lists):
+            if then is not ABSENT or (now is not ABSENT and removes):
+                value = then if done is ABSENT else _reverted(now, only.find(done, binding), then)
+                _put_item(lists[0], items_of(lists[1]), only.last, value)
+                mended.add(binding[:shared])
+            continue
         here, there = only.spot(state, binding), only.spot(old, binding)
         if there is None or (then is ABSENT and (now is ABSENT or not removes or only.names[-1] is None)):
             continue
@@ -125,7 +148,66 @@ def _fill(
         else:
             holder[key] = value
         mended.add(binding[:shared])
-    return mended
+    return mended, left_out.text
+
+
+def _put_item(items: list[Any], older: list[Any], name: str, value: Any) -> None:
+    """Replaces, inserts or removes the item with a name like `id=sword-9`. Raises ValueError."""
+    here, there = items_named(items, name), items_named(older, name)
+    if len(here) > 1 or len(there) > 1:
+        raise ValueError(f"more than one item has or had {name}")
+    at = (here or there or [0])[0]
+    items[at : at + len(here)] = [] if value is ABSENT else [value]
+
+
+class _LeftOut:
+    """Paths of members that don't get their part. `gone`: they had it, and are no longer there. `unclear`: present
+    items of which it is not known which they were."""
+
+    def __init__(self, only: Path) -> None:
+        self._but = only.last
+        self._gone: list[str] = []
+        self._unclear: list[str] = []
+
+    @property
+    def text(self) -> str:
+        kinds = (("gone since, and * brings back none", self._gone), ("no id of its own", self._unclear))
+        return "; ".join(f"{listed(paths)} ({why})" for why, paths in kinds if paths)
+
+    def walk(self, now: Any, old: Any, names: Names, group: Binding, at: str) -> None:
+        """Follows the rest of a path in both states, of which `old` is aligned. `group`: only these members."""
+        if not may_pass_lists(names) or not isinstance(old, dict | list):
+            return
+        name, rest = names[0], names[1:]
+        unclear = [key for key in sorted(getattr(old, "unclear", ())) if now[key] is not None]
+        if name is not None:
+            key = key_in(now, name)
+            self._unclear += [f"{at}{name}"] if key in unclear and not is_item_name(now, name) else []
+            self.walk(member(now, key), member(old, key_in(old, name)), rest, group, f"{at}{escaped(name)}/")
+            return
+        self._unclear += [f"{at}{key}" for key in unclear if group[:1] in ((), (key,))]
+        keys = [key for key in group[:1] or keys_of(old) if may_pass_lists(rest) or member(now, key) is ABSENT]
+        named = self._names(old) if keys and (isinstance(now, list) or isinstance(old, list)) else {}
+        for key in keys:
+            item, path = member(old, key), at + escaped(named.get(key) or (key[1] if _is_older(old, key) else key))
+            if member(now, key) is not ABSENT:
+                self.walk(now[key], item, rest, group[1:], f"{path}/")
+            elif unclear and (not named.get(key) or items_named(items_of(now), named[key] or "")):
+                continue  # it may be one of these
+            elif item is not None and any(
+                Path(rest).find(item, one) is not ABSENT for one in bindings(item, Path(rest).lists)
+            ):
+                self._gone.append(path)
+
+    def _names(self, holder: Any) -> dict[Any, str | None]:
+        items = items_of(holder)
+        found = match(items, (), self._but)
+        return {} if found is None else dict(zip(keys_of(holder), item_names(items, found.field), strict=True))
+
+
+def _is_older(holder: Any, key: Any) -> bool:
+    """Tells whether that is the key of an item which was not found again: see `Items`."""
+    return isinstance(holder, Items) and isinstance(key, tuple)
 
 
 def _reverted(now: Any, done: Any, then: Any) -> Any:

@@ -168,6 +168,10 @@ def _traced_back(task: Trace, records: Records) -> Traced:
         found.done += 1
     if task.strict and refused is not None and not readable:
         raise refused
+    if task.strict and value is ABSENT and not found.values and "*" in names_of(task.path):  # it may be a key
+        raise StateRefusal(
+            "bad_request", f"path: a log is of one field, so name a member in place of * in {task.path!r:.80}"
+        )
     found.last = json
     return found
 

@@ -11,9 +11,15 @@ from lastgood_server.node.archive.step import Back
 from lastgood_server.node.log.commands import Replacement
 
 GOOD, BAD, UNKNOWN = 0, 1, 2
+MEMBERS_TOLD: Final = 5  # in a text that says what stays
 NOT_THERE: Final = "it did not have that part then"
 SAME: Final = "it was the same then"
 RETURNS: Final = "its last good state holds a value that a rollback with only (--only) replaced: name a part again"
+
+
+def listed(members: list[str]) -> str:
+    more = f" and {len(members) - MEMBERS_TOLD} more" if len(members) > MEMBERS_TOLD else ""
+    return ", ".join(filter(None, members[:MEMBERS_TOLD])) + more
 
 
 class Check(msgspec.Struct, tag=True):
@@ -24,10 +30,18 @@ class Check(msgspec.Struct, tag=True):
 
 
 class Judge(msgspec.Struct, tag=True):
-    """Task: judge contents. Answers a byte for each: GOOD, BAD, or UNKNOWN if the condition does not apply to it."""
+    """Task: judge contents. Answers msgpack of `Judged`."""
 
     contents: list[bytes]
     where: str
+
+
+class Judged(msgspec.Struct, array_like=True):
+    """`verdicts`: for each content GOOD, BAD, or UNKNOWN if the condition does not apply to it. `unused`: numbers of
+    the condition's comparisons that apply to none."""
+
+    verdicts: list[int]
+    unused: list[int]
 
 
 class Differ(msgspec.Struct, tag=True):
@@ -85,6 +99,7 @@ class Made(msgspec.Struct, array_like=True):
     `used`: the steps that led to good states. `without`: members without a good value after any step; `""` for the
     whole state. `changes`: JSON of some of the fields that differ. `same`: nothing has to change. `paused_at`: time ran
     out after so many steps, and the search has to go on. `has_part`: a version has what `only` names.
+    `left_out`: names the members of that part which are gone since, or can't be told apart.
     """
 
     used: list[int]
@@ -98,6 +113,7 @@ class Made(msgspec.Struct, array_like=True):
     why: str | None = None
     paused_at: int | None = None
     has_part: bool = True
+    left_out: str = ""
 
 
 class Counting(msgspec.Struct, array_like=True):

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from lastgood.names import pointer
-from lastgood.states.fields import ABSENT, Names, json_of, key_in, member, names_of
+from lastgood.states.fields import ABSENT, Names, escaped, json_of, key_in, member, names_of
 from lastgood.states.items import keys_of
 
 CHARS_MAX: Final = 4_096
@@ -53,6 +53,10 @@ class Path(NamedTuple):
     def lists(self) -> Lists:
         stars = [at for at, name in enumerate(self.names) if name is None]
         return tuple(self.names[before + 1 : at] for before, at in pairwise([-1, *stars]))
+
+    @property
+    def text(self) -> str:
+        return "/".join(ANY if name is None else escaped(name) for name in self.names)
 
     @property
     def first(self) -> str:
@@ -93,15 +97,19 @@ def path_of(text: str) -> Path:
     return Path(tuple(None if name == ANY else name for name in names_of(pointer(text))))
 
 
-def bindings(state: Any, lists: Lists, begun: Binding = ()) -> Iterator[Binding]:
-    """Yields each combination of members that the `*` can stand for in this state, and that begins with `begun`."""
+def bindings(state: Any, lists: Lists, begun: Binding = (), *, or_absent: bool = False) -> Iterator[Binding]:
+    """Yields each combination of members that the `*` can stand for in this state, and that begins with `begun`.
+    `or_absent`: a `*` without any member stands for ABSENT."""
     if not lists:
         yield ()
         return
     inner = Path(lists[0]).find(state, ())
-    for key in (begun[:1] or keys_of(inner)) if isinstance(inner, dict | list) else ():
+    keys = begun[:1] or (keys_of(inner) if isinstance(inner, dict | list) else ())
+    if or_absent and not keys:
+        yield (ABSENT,) * len(lists)
+    for key in keys:
         if (below := member(inner, key)) is not ABSENT:
-            for rest in bindings(below, lists[1:], begun[1:]):
+            for rest in bindings(below, lists[1:], begun[1:], or_absent=or_absent):
                 yield (key, *rest)
 
 
@@ -132,6 +140,10 @@ class Comparison(NamedTuple):
             return COMPARE[self.sign](_exact(found), _exact(value))
         alike = (_is_number(found) and _is_number(value)) or (isinstance(found, str) and isinstance(value, str))
         return COMPARE[self.sign](found, value) if alike else None
+
+    def applies(self, state: Any) -> bool:
+        """Tells whether the state has this field anywhere, with a value that can be compared."""
+        return any(self.judge(state, binding) is not None for binding in bindings(state, self.path.lists))
 
     def _names_field(self, word: Path, found: Any, state: Any, binding: Binding) -> bool:
         """True if the word looks like the path of a field, from the top or beside the compared one. A text is only
@@ -167,16 +179,30 @@ class Condition(NamedTuple):
 
     term: Term
     lists: Lists
-    paths: tuple[Path, ...]
+    comparisons: tuple[Comparison, ...]
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        return tuple(dict.fromkeys(one.path for one in self.comparisons))
+
+    def needs(self, comparisons: list[Comparison]) -> bool:
+        """Tells whether the condition can't be true without some of these comparisons."""
+
+        def needs(term: Term) -> bool:
+            if isinstance(term, Comparison):
+                return any(term is one for one in comparisons)
+            return (all if term.word == "or" else any)(map(needs, term.terms))
+
+        return needs(self.term)
 
     def judge(self, state: Any, present: Any = ABSENT, groups: Iterable[Binding] = ((),)) -> Verdicts:
         """Returns a verdict for each combination of members that `*` stands for; without `*`, one for the state, with
-        the key `()`.
+        the key `()`. Where a `*` has no member, the terms without it still count.
 
         `present` is given with an older state: `or` then ignores terms that apply to neither of the two states.
         `groups`: judge only combinations that begin with one of these.
         """
-        members = (binding for group in groups for binding in bindings(state, self.lists, group))
+        members = (binding for group in groups for binding in bindings(state, self.lists, group, or_absent=True))
         found = {binding: self.term.judge(state, binding, present) for binding in members}
         return {binding: verdict for binding, verdict in found.items() if verdict is not None}
 
@@ -194,12 +220,13 @@ def parse(text: str) -> Condition:
     term = parser.either()
     if parser.kind:
         raise parser.error("'and', 'or' or the end")
-    longest = max((path.lists for path in parser.paths), key=len)
-    for path in parser.paths:
+    paths = [one.path for one in parser.comparisons]
+    longest = max((path.lists for path in paths), key=len)
+    for path in paths:
         if path.lists != longest[: len(path.lists)]:
             told = " and ".join(map(_lists_text, (longest, path.lists)))
             raise ConditionError(f"condition {text!r:.80}: each * is the same member everywhere, not of {told}")
-    return Condition(term, longest, tuple(dict.fromkeys(parser.paths)))
+    return Condition(term, longest, tuple(parser.comparisons))
 
 
 def _lists_text(lists: Lists) -> str:
@@ -209,7 +236,7 @@ def _lists_text(lists: Lists) -> str:
 class _Parser:
     def __init__(self, text: str) -> None:
         self._text, self._at, self._depth = text, 0, 0
-        self.paths: list[Path] = []
+        self.comparisons: list[Comparison] = []
         self._next()
 
     def _next(self) -> None:
@@ -267,8 +294,8 @@ class _Parser:
         if word is not None and _LIKE_A_NUMBER.fullmatch(value):
             raise self.error('a number as in JSON (1000, 0.5) or a "text"')
         self._next()
-        self.paths.append(path)
-        return Comparison(path, sign, value, word)
+        self.comparisons.append(Comparison(path, sign, value, word))
+        return self.comparisons[-1]
 
 
 def _value(text: str, *, quoted: bool) -> Any:

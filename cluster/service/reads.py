@@ -9,7 +9,7 @@ from functools import partial
 from io import BytesIO
 from itertools import groupby, pairwise
 from operator import attrgetter
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import UNSET, UnsetType
 
@@ -54,6 +54,16 @@ def retried_if_missing(read: Callable[[Any, Any], Answer]) -> Callable[[Any, Any
         reads._find(args.consistency, lambda: reply(read(reads, args)), reply)
 
     return handler
+
+
+class AuthorRun(NamedTuple):
+    """Changes in a row by one token and program: first and last LVC, and their times if the undo window has them."""
+
+    author: tuple[str | None, str | None]
+    first: int
+    last: int
+    first_ms: int | None
+    last_ms: int | None
 
 
 class Reads:
@@ -236,10 +246,17 @@ class Reads:
         return self._host.machine.registry.authors.facts(number, by)
 
     async def authors(self, name: str, after: int, upto: int) -> dict[tuple[str | None, str | None], tuple[int, int]]:
-        """Counts the changes of a space between two versions by author: (token, program) -> (count, newest LVC).
+        """Counts the changes of `author_runs` by author: (token, program) -> (count, newest LVC)."""
+        found: dict[tuple[str | None, str | None], tuple[int, int]] = {}
+        for run in await self.author_runs(name, after, upto):
+            found[run.author] = found.get(run.author, (0, 0))[0] + run.last + 1 - run.first, run.last
+        return found
+
+    async def author_runs(self, name: str, after: int, upto: int) -> list[AuthorRun]:
+        """Lists who made the changes of a space between two versions, oldest first.
 
         The first version is excluded. For changes older than the undo window, the archive knows only the last author of
-        each second. Unknown authors count as (None, None).
+        each second. An unknown author is (None, None).
         """
         pending = self.pending_authors(name)
         slices = partial(self._host.machine.version_slices, name, before=upto + 1, limit=upto - after)
@@ -252,12 +269,12 @@ class Reads:
             starts += await archivist.authors(uid, after, older)
         starts += [(next(run).lvc, number) for number, run in groupby(reversed(rows), attrgetter("author"))]
         starts += [one for one in pending.items() if (rows[0].lvc if rows else after) < one[0] <= upto]
-        found: dict[tuple[str | None, str | None], tuple[int, int]] = {}
-        for (first, number), (stop, _) in pairwise([*starts, (upto + 1, 0)]):
-            if first < stop:
-                author = self.author(number)[:2]
-                found[author] = found.get(author, (0, 0))[0] + stop - first, stop - 1
-        return found
+        times = {row.lvc: row.at_ms for row in rows}
+        return [
+            AuthorRun(self.author(number)[:2], first, stop - 1, times.get(first), times.get(stop - 1))
+            for (first, number), (stop, _) in pairwise([*starts, (upto + 1, 0)])
+            if first < stop
+        ]
 
     def pending_authors(self, name: str) -> dict[int, int]:
         """Authors of the rollbacks that the undo window of the space does not show yet, by LVC."""

@@ -2,7 +2,7 @@
 import { html, useState } from "./html.js";
 import { get } from "./session.js";
 import { clock, useLoad } from "./store.js";
-import { clockText, count, many, timeText } from "./format.js";
+import { clockText, count, many, time, timeText } from "./format.js";
 import { Band } from "./band.js";
 import { Action, SpaceLinks, Waiting } from "./parts.js";
 import { TakeBackBad } from "./selective.js";
@@ -17,6 +17,7 @@ const Name = ({ one }) => one.deleted ? one.space : html`<${SpaceLinks} spaces=$
 const Author = ({ one, onBack }) => html`<tr>
   <th scope="row">${one.program ?? "not known"} ${one.by && html`<span class="dim">${one.by}</span>`}</th>
   <td class="number">${many(one.count, "change")}</td>
+  <td>${one.first ? time(one.first, clock.now()) : "?"} – ${one.last ? time(one.last, clock.now()) : "?"}</td>
   <td><${Name} one=${one.example} /> <${Fields} ...${one.example} /></td>
   <td>${(one.program ?? one.by) && html`<${Action} onClick=${() => onBack(one.program ?? one.by)}>Roll back …<//>`}</td>
 </tr>`;
@@ -39,7 +40,7 @@ function Found({ since, until, prefix }) {
       ${changed > 0 && html`<${Action} kind="main" onClick=${() => setBy("")}>Roll back …<//>`}</p>
     ${changed > 0 && html`
       <div class="wide"><table class="changed">
-        <thead><tr><th>By</th><th class="number">How often</th><th>For example</th><th></th></tr></thead>
+        <thead><tr><th>By</th><th class="number">How often</th><th>First and last</th><th>For example</th><th></th></tr></thead>
         <tbody>${authors.map((one) => html`<${Author} key=${`${one.program} ${one.by}`} one=${one} onBack=${setBy} />`)}</tbody>
       </table></div>
       <div class="wide"><table class="changed">

@@ -42,10 +42,14 @@ function DryRun({ found, asked }) {
       ${spaces && found.writes > 0 && html`<li>${found.at_most && "At most "}<b>${many(found.writes, "change")}</b> would be
         overwritten, good or bad${found.authors?.some((one) => one.program) && `: ${found.authors.slice(0, NAMED).map(
           (one) => `${count(one.count)} by ${one.program ?? "others"}`).join(", ")}`}.</li>`}
+      ${found.writes > 0 && html`<li>To keep the good changes, use <code>lastgood repair</code> instead.</li>`}
+      ${!found.changed && found.other_authors && html`<li>Other changes are by ${found.other_authors.slice(0, NAMED).join(", ")}${
+        found.other_authors.length > NAMED && ", …"}.</li>`}
+      ${found.unknown_paths && html`<li class="warning">No state has a value to compare at ${found.unknown_paths.join(", ")}.</li>`}
       ${timeOf(found) && html`<li>The moment is <time datetime=${found.to} title=${found.to}>${time(found.to, clock.now())}</time>.</li>`}
       ${writers.length > 0 && html`<li class="warning">Still written to by ${writers.slice(0, NAMED).map(program).join("; ")}${
         writers.length > NAMED && "; …"}. Stop the bad version first, or it spoils them again.</li>`}
-      ${without.slice(0, NAMED).map((name) => html`<li class="warning">Stays, without a good state: ${name}</li>`)}
+      ${without.slice(0, NAMED).map((name) => html`<li class="warning">Not rolled back: ${name.includes(":") ? name : `${name}: it has no good state`}</li>`)}
       ${without.length > NAMED && html`<li class="warning">and ${count(without.length - NAMED)} more that stay</li>`}
     </ul>
     ${spaces?.length > 0 && html`<ul class="mended">
@@ -59,7 +63,7 @@ function DryRun({ found, asked }) {
 
 const told = ({ changed, made, restored, spaces, without = [] }, { only, where }) =>
   made || restored ? `${many(changed, "space")} rolled back. Deleted, as made since: ${count(made)}. Restored: ${count(restored)}.`
-  : !changed ? `Nothing was rolled back: ${without.length ? "no space that matches has a good state"
+  : !changed ? `Nothing was rolled back: ${without.length ? "what matches is named below"
     : where ? "no space matches" : "it is as it was then"}.`
   : !spaces ? `${many(changed, "space")} rolled back.`
   : only ? `${only} rolled back in ${many(changed, "space")}, no other field was touched.`

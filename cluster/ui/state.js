@@ -40,7 +40,7 @@ const side = (change, name, most) => name in change ? brief(change[name], most) 
 
 /** Fields that differ, in one line: `gold: 17 → -1`. */
 export const Fields = ({ changes, more }) => html`<span class="fields">${changes.map((one, place) => html`
-  <span key=${one.path}>${place > 0 && ", "}${one.path.slice(1) || "all of it"}: ${side(one, "before", SHORT)} → <b>${side(one, "after", SHORT)}</b></span>`)}
+  <span key=${one.path}>${place > 0 && ", "}${(one.item_path ?? one.path).slice(1) || "all of it"}: ${side(one, "before", SHORT)} → <b>${side(one, "after", SHORT)}</b></span>`)}
   ${more && " …"}</span>`;
 
 /** Follows each write, unless the state is so long that this would keep the node busy. */
@@ -59,7 +59,7 @@ export function StateChanges({ space, at, lvc, length }) {
     ${found.length > 0 && html`<div class="wide"><table class="changes">
       <thead><tr><th>Field</th><th>Then</th><th>Now</th></tr></thead>
       <tbody>${found.map((one) => html`<tr key=${one.path}>
-        <th scope="row">${one.path || "/"}</th><td class="then">${side(one, "before")}</td><td>${side(one, "after")}</td>
+        <th scope="row">${one.item_path ?? (one.path || "/")}</th><td class="then">${side(one, "before")}</td><td>${side(one, "after")}</td>
       </tr>`)}</tbody>
     </table></div>`}
   </section>`;

@@ -513,14 +513,16 @@ class Store:
         since: str | datetime | timedelta,
         until: str | datetime | timedelta | None = None,
         limit: int = 20,
+        by: str | None = None,
     ) -> Changes:
         """Lists the spaces that were changed between two moments, for names that start with `prefix`.
 
         For the `limit` spaces with most changes the answer also has their number and some of the fields that differ.
-        Times are as in `Space.moment`.
+        Times are as in `Space.moment`. `by`: only changes by this program or token, as in `rollback`.
         """
         end = None if until is None else await self.moment_text(until)
         args = requests.GetChanges(prefix=prefix, since=await self.moment_text(since), until=end, limit=limit)
+        args.changed_by = UNSET if by is None else by
         found: Changes = await self.ask(args, timeout_s=max(_TOGETHER_S, self.timing.timeout_s))
         return found
 

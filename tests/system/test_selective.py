@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import sqlite3
 import sys
 import threading
@@ -206,8 +207,21 @@ def test_only_what_one_program_has_done(lastgood_cluster, lastgood_store) -> Non
     assert [(one.before, one.after) for one in found.authors[0].example.changes] == [(17, -1)]
     asked = ["changed", "--prefix", "who-", "--since", "1m ago", "--endpoints", lastgood_cluster.endpoints[0]]
     told = CliRunner().invoke(cli, asked).output
-    assert "\nAUTHOR      CHANGES  FOR EXAMPLE  DIFFERS\n" in told
-    assert "\ngame 2.3.1        3  who-0        gold: 17 → -1" in told
+    assert re.search(r"\nAUTHOR +CHANGES +FIRST +LAST +FOR EXAMPLE +DIFFERS\n", told)
+    assert re.search(r"\ngame 2.3.1 +3 +([-0-9]+ [:0-9]+ +){2}who-0 +gold: 17 → -1", told)
+    new, old = found.authors
+    assert old.first <= old.last <= new.first <= new.last
+    with lastgood.sync.connect(lastgood_cluster.endpoints, program="game 2.3.1") as game:
+        game.space("who-0").save({"gold": -1, "chat": []})
+    own = lastgood_store.changed("who-", since=began, by="game 2.3.1")
+    assert (own.count, [one.space for one in own.spaces], own.other_authors) == (4, names[:3], ["game 2.3.0"])
+    assert own.authors[0].first == new.first and own.authors[0].last > new.last
+    assert "\nbefore and after these changes: --since '" in CliRunner().invoke(cli, [*asked, "--by", "game"]).output
+    back = ["rollback", *asked[1:3], began.isoformat(), *asked[-2:], "--dry-run"]
+    for command in (asked, back):
+        assert "'game 2.3.0', 'game 2.3.1'" in CliRunner().invoke(cli, [*command, "--by", "gaem"]).output
+    assert "`lastgood repair`" in CliRunner().invoke(cli, back).output
+    assert "repair" not in CliRunner().invoke(cli, [*back, "--by", "game 2.3.1"]).output
     for by, wanted in (("game 2.3.1", 3), ("game 2", 0), ("nobody", 0), ("game", 5)):
         for how in ({"where": "gold < 0"}, {"to": began}, {"to": began, "only": "gold"}):
             assert lastgood_store.rollback_dry_run("who-", by=by, **how).changed == wanted, (by, how)

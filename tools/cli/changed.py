@@ -2,40 +2,65 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timedelta
+
 import click
 
-from lastgood.api.states import ChangedBy, ChangedSpace
+from lastgood.api.states import ChangedBy, ChangedSpace, Changes
 from lastgood_server.tools.cli.client import Client, client_options
+from lastgood_server.tools.cli.output import Output, moment
 from lastgood_server.tools.cli.refs import TIME
-from lastgood_server.tools.cli.state import change_text
+from lastgood_server.tools.cli.state import change_text, tell_other_authors
 
 
-@click.command(epilog="\b\nExample:\n  lastgood changed --prefix arena- --since 10:15 --until 10:17")
+@click.command(
+    epilog="\b\nExample:\n  lastgood changed --prefix arena- --since 10:15 --until 10:17\n"
+    "  lastgood changed --prefix arena- --since '2h ago' --by 'game-server 2.3.1'"
+)
 @click.option("--prefix", default="", help="Only spaces with this prefix.")
 @click.option("--since", type=TIME, required=True, help="Beginning of the time: 10:15, '5m ago'.")
 @click.option("--until", type=TIME, default=None, help="End of the time.  [default: now]")
+@click.option("--by", metavar="PROGRAM|TOKEN", default=None, help="Only changes by this one.")
 @click.option("--limit", type=click.IntRange(1, 1000), default=20, help="Show so many spaces.  [default: 20]")
 @client_options
-def changed(client: Client, prefix: str, since: str, until: str | None, limit: int) -> None:
-    """Show which spaces were changed or deleted within some time, how often, and some fields that differ."""
-    found = client.run(lambda store: store.changed(prefix, since=since, until=until, limit=limit))
+def changed(client: Client, prefix: str, since: str, until: str | None, by: str | None, limit: int) -> None:
+    """Show which spaces were changed or deleted within some time, by whom and when, and some fields that differ."""
+    found = client.run(lambda store: store.changed(prefix, since=since, until=until, limit=limit, by=by))
 
     def human() -> None:
         out = client.out
+        whose = f" by {by!r}" if by else ""
         deleted = f", {found.deleted:,} of them deleted" if found.deleted else ""
-        out.say(f"{found.count:,} changes in {found.changed:,} of {found.seen:,} spaces{deleted}")
-        if any(one.program or one.by for one in found.authors):
+        out.say(f"{found.count:,} changes{whose} in {found.changed:,} of {found.seen:,} spaces{deleted}")
+        if not found.changed:
+            tell_other_authors(out, found.other_authors or [])
+        if any(one.program or one.by or by for one in found.authors):
             out.say("")
-            authors = [(_who(one), one.count, one.example.space, _differences(one.example)) for one in found.authors]
-            out.table(["author", "changes", "for example", "differs"], authors)
+            out.table(["author", "changes", "first", "last", "for example", "differs"], [*map(_row, found.authors)])
         if found.spaces:
             out.say("")
             rows = [(_name(one), one.count, _differences(one)) for one in found.spaces[:limit]]
             out.table(["space", "changes", "differs"], rows)
         if found.changed > limit:
             out.say(f"… ({limit} of {found.changed:,}; --limit shows more)")
+        if by:
+            _tell_moments(out, found)
 
     client.out.document(found, human)
+
+
+def _row(one: ChangedBy) -> tuple[str | int | None, ...]:
+    return _who(one), one.count, moment(one.first), moment(one.last), one.example.space, _differences(one.example)
+
+
+def _tell_moments(out: Output, found: Changes) -> None:
+    """Prints moments around the changes. A time means the end of its second, so the first one is a second earlier."""
+    authors = [one for one in found.authors if one.program or one.by]
+    times = [datetime.fromisoformat(at) for one in authors for at in (one.first, one.last) if at]
+    if times and len(times) == 2 * len(authors):
+        since, until = (moment(at.isoformat()) for at in (min(times) - timedelta(seconds=1), max(times)))
+        out.say("")
+        out.say(f"before and after these changes: --since '{since}' --until '{until}'")
 
 
 def _who(author: ChangedBy) -> str:

@@ -18,9 +18,10 @@ from lastgood.names import is_space_name, time_of
 from lastgood_server.tools.cli.client import Client, client_options, failure, past_guards
 from lastgood_server.tools.cli.output import Output, moment, named, notice, shell_word, size_text
 from lastgood_server.tools.cli.refs import MOMENT, NATURAL, SPACE, SPACE_OR_MOMENT, fixed, time_told
-from lastgood_server.tools.cli.state import change_text, difference, tell
+from lastgood_server.tools.cli.state import change_text, difference, tell, tell_other_authors
 
 SHOWN: Final = 20  # spaces
+OWN: Final = "lastgood"  # this command, as the author of changes
 UNDO: Final = "@before-rollback-"  # with a number that no other rollback has
 
 
@@ -266,10 +267,10 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
 
 def _why_nothing(done: lastgood.SpacesRolledBack, where: str | None, by: str | None) -> str:
     if done.without:
-        return "no space that matches has a good state"
+        return "what matches is named below"
     none = f"none matches {where!r}" if where else f"none differs from {done.to}"
     if by:
-        none = f"none has a change by {by!r} to roll back"
+        none = f"none {f'that matches {where!r} ' if where else ''}has a change by {by!r} to roll back"
     return f"{done.seen or 0:,} space{'' if done.seen == 1 else 's'} examined, {none}"
 
 
@@ -310,12 +311,16 @@ def _tell_chosen(out: Output, done: lastgood.SpacesRolledBack, how: dict[str, An
         out.say(f"{only} rolled back in {count}, no other field was touched")
     else:
         out.say(f"{count} rolled back, no other was touched")
+    if done.unknown_paths:
+        out.say(f"no state has a value to compare at: {', '.join(done.unknown_paths)}")
+    if not done.changed:
+        tell_other_authors(out, done.other_authors or [])
     if done.writes:
         what = f"changes{f' of {only}' if only else ''} {'to undo' if done.dry_run else 'undone'}, good or bad"
         out.say(f"{what}: {'at most ' if done.at_most else ''}{done.writes:,}")
-        _tell_authors(out, done)
+        _tell_authors(out, done, by=how["by"])
     for name in without[:SHOWN]:
-        out.say(f"stays, without a good state: {name}")
+        out.say(f"not rolled back: {name}{'' if ':' in name else ': it has no good state'}")
     if len(without) > SHOWN:
         out.say(f"… ({SHOWN} of {len(without):,}; --json has all)")
     if done.undo is not None:  # with --only it is right at every feature level
@@ -328,14 +333,20 @@ def _tell_undone(out: Output, words: str, done: lastgood.RolledBack | lastgood.D
         _tell_authors(out, done)
 
 
-def _tell_authors(out: Output, done: lastgood.SpacesRolledBack | lastgood.RolledBack | lastgood.DryRun) -> None:
-    """Says whose changes a rollback overwrites."""
+def _tell_authors(
+    out: Output, done: lastgood.SpacesRolledBack | lastgood.RolledBack | lastgood.DryRun, by: str | None = None
+) -> None:
+    """Says whose changes a rollback overwrites, and how to keep those of other programs than this one and `by`."""
     authors = done.authors or []
     for one in authors[:SHOWN] if any(one.program or one.by for one in authors) else ():
         who = " ".join(filter(None, [one.program, one.by and f"({one.by})"])) or "others, or not known"
         out.say(f"  {one.count:,} by {who}")
     if len(authors) > SHOWN:
         out.say(f"  … ({SHOWN} of {len(authors):,} authors; --json has all)")
+    others = getattr(done, "other_authors", None) or []
+    if any(one.program != OWN and (by is None or one.program in [None, *others]) for one in authors):
+        is_dry = isinstance(done, lastgood.DryRun) or getattr(done, "dry_run", False)
+        out.say(f"to keep the good ones, {'use' if is_dry else 'undo this and use'} `lastgood repair` instead")
 
 
 @click.command(epilog="\b\nExample:\n  lastgood wal room-17 --limit 20\n  lastgood wal room-17 --json | head -1")

@@ -19,11 +19,12 @@ from lastgood.connection.http_client import Reply
 from lastgood.names import pointer
 from lastgood_server.cluster.units import check_names, decode_text
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
-from lastgood_server.tools.cli.output import Output, author, cut, json_text, moment, readable
+from lastgood_server.tools.cli.output import Output, author, cut, json_text, moment, readable, shell_word
 from lastgood_server.tools.cli.refs import MOMENT_OR_LIVE, SPACE, SPACE_AT
 
 JSON_HEADERS: Final = {"Content-Type": "application/json"}
 CHANGES_MAX: Final = 1000
+AUTHORS_SHOWN: Final = 20
 _NUMBERED: Final = re.compile("[0-9]+-[0-9]+")  # names of transactions that their program did not name
 
 
@@ -217,9 +218,17 @@ def tell_changes(out: Output, changes: list[FieldChange], *, more: bool) -> None
         out.say(f"and more; these are the first {len(changes)}")
 
 
+def tell_other_authors(out: Output, names: list[str]) -> None:
+    """Prints what `--by` could have named."""
+    if names:
+        more = f" … ({AUTHORS_SHOWN} of {len(names):,}; --json has all)" if len(names) > AUTHORS_SHOWN else ""
+        out.say(f"authors of other changes: {', '.join(map(shell_word, names[:AUTHORS_SHOWN]))}{more}")
+
+
 def change_text(change: FieldChange) -> str:
-    """Formats a change as `players/ann/gold: 20 → -5`."""
-    return f"{change.path.removeprefix('/') or '(all)'}: {_short(change.before)} → {_short(change.after)}"
+    """Formats a change as `players/ann/gold: 20 → -5`, with a path that `--only` and `log` take."""
+    path = change.item_path or change.path
+    return f"{path.removeprefix('/') or '(all)'}: {_short(change.before)} → {_short(change.after)}"
 
 
 def _short(value: object) -> str:

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, NamedTuple
+from math import inf
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from lastgood import requests
 from lastgood.answers import ChangedBy, ChangedSpace, Changes, StateDiff
-from lastgood_server.cluster.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Differ
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.reads import Reads, before_lvc
+from lastgood_server.cluster.service.reads import AuthorRun, Reads, before_lvc
 from lastgood_server.cluster.service.rollback.searches import Searches, each
-from lastgood_server.cluster.service.rollback.select import names_below
+from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, Author, is_by, names_below, others_than
 from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.node.reads.changed_since import A_SLICE, has_gone
 from lastgood_server.node.reads.pinned import PinnedVersion
@@ -28,7 +29,8 @@ from lastgood_server.node.tables.bulk import is_away
 from lastgood_server.node.tables.log_clock import EVER, Then
 
 CHANGED_MAX: Final = 1_000  # spaces in an answer
-AUTHORED_MAX: Final = 10_000  # spaces whose authors are looked up
+AUTHORED_MAX: Final = 10_000  # spaces whose authors are looked up, unless one is asked for
+EXAMPLE_SPACES: Final = 3  # in which fields are looked for that an author has changed
 COMPARED_BYTES_MAX: Final = 4 << 20  # of one state; larger ones are not compared
 BATCH_BYTES: Final = 1 << 20  # of the states that are compared in one task, unless one space has more
 DIFFS_BYTES_MAX: Final = 8 << 20  # of all differences in an answer
@@ -37,31 +39,49 @@ LEFT_OUT: Final = StateDiff([], True)
 
 
 class _Changed(NamedTuple):
-    """Space that has changed, with its LVC at both times. `key` finds it even if it is deleted now."""
+    """Space that has `changes` between two LVCs. `key` finds it even if it is deleted now."""
 
     name: str
     key: str
     before: int
     after: int
+    changes: int
     deleted: bool = False
     restored: bool = False
 
-    @property
-    def changes(self) -> int:
-        return self.after - self.before
+    def answer(self, diff: StateDiff) -> ChangedSpace:
+        return ChangedSpace(self.name, self.changes, diff.changes, diff.more, self.deleted, self.restored)
 
-    def answer(self, count: int, diff: StateDiff) -> ChangedSpace:
-        return ChangedSpace(self.name, count, diff.changes, diff.more, self.deleted, self.restored)
+    def within(self, runs: list[AuthorRun]) -> _Changed:
+        """Returns the same space with only these changes."""
+        changes = sum(run.last + 1 - run.first for run in runs)
+        return self._replace(before=runs[0].first - 1, after=runs[-1].last, changes=changes)
+
+    def order(self) -> tuple[Any, ...]:
+        return -self.deleted, -self.changes, natural(self.name), self.name
 
 
-class _Author(msgspec.Struct):
-    """Changes by one author."""
+class _Author:
+    """Changes by one author. `examples`: in the order in which they are tried."""
 
-    space: _Changed  # the space with most of these changes
-    newest: int  # LVC of the last one there
-    most: int = 0  # number of changes in that space
-    count: int = 0  # in all spaces
-    spaces: int = 0
+    def __init__(self) -> None:
+        self.count = self.spaces = 0
+        self.first_ms, self.last_ms = inf, 0  # 0: not known
+        self.examples: list[_Changed] = []
+
+    def add(self, space: _Changed, runs: list[AuthorRun], first_ms: int, last_ms: int) -> None:
+        own, oldest, newest = space.within(runs), runs[0], runs[-1]
+        self.count, self.spaces = self.count + own.changes, self.spaces + 1
+        self.first_ms, self.last_ms = min(self.first_ms, first_ms), max(self.last_ms, last_ms)
+        # The last change may have changed no field, or may no longer be kept on its own.
+        tried = (newest.last - 1, newest.last), (oldest.first - 1, oldest.first), (newest.first - 1, newest.last)
+        self.examples += [own._replace(before=before, after=after) for before, after in dict.fromkeys(tried)]
+        self.examples.sort(key=lambda one: (-one.changes, one.name))
+        del self.examples[EXAMPLE_SPACES * len(tried) :]
+
+    def answer(self, author: Author, example: ChangedSpace) -> ChangedBy:
+        first, last = (rfc3339(int(at_ms) or None) for at_ms in (self.first_ms, self.last_ms))
+        return ChangedBy(*author, self.count, self.spaces, example, first, last)
 
 
 def _deleted_ms(space: Brief | SpaceState, then: Then) -> int | None:
@@ -105,23 +125,65 @@ class ChangeReads:
             before = await self._lvc_at(key, now, since) if after else 0
             deleted, restored = is_gone is not None, is_gone is None and was_gone is not None
             if after > before or deleted or restored:
-                changed.append(_Changed(now.name, key, before, after, deleted, restored))
+                changed.append(_Changed(now.name, key, before, after, after - before, deleted, restored))
 
         await each(names, compare)
-        changed.sort(key=lambda one: (-one.deleted, -one.changes, natural(one.name), one.name))
-        shown = changed[: args.limit]
-        authors = await self._authors(changed[:AUTHORED_MAX])
-        examples = [one.space._replace(before=one.newest - 1, after=one.newest) for one in authors.values()]
-        diffs = await self._diffs(shown + examples)
-        by = [
-            ChangedBy(*author, one.count, one.spaces, one.space.answer(one.most, diff))
-            for (author, one), diff in zip(authors.items(), diffs[len(shown) :], strict=True)
-        ]
-        by.sort(key=lambda one: -one.count)
-        shown_diffs = diffs[: len(shown)] + [NOT_COMPARED] * (CHANGED_MAX - len(shown))
-        rows = [one.answer(one.changes, diff) for one, diff in zip(changed, shown_diffs, strict=False)]
+        named = None if args.changed_by is msgspec.UNSET else args.changed_by
+        reply(Answer(200, await self._answer(sorted(changed, key=_Changed.order), len(names), named, args.limit)))
+
+    async def _answer(self, changed: list[_Changed], seen: int, named: str | None, limit: int) -> Changes:
+        """`named`: the program or token whose changes count; None for all."""
+        authors, met, own = dict[Author, _Author](), set[Author](), list[_Changed]()
+
+        async def look(one: _Changed) -> None:
+            runs = await self._reads.author_runs(one.key, one.before, one.after)
+            by_author: dict[Author, list[AuthorRun]] = {}
+            for run in runs:
+                by_author.setdefault(run.author, []).append(run)
+            met.update(by_author)
+            meant = {author for author in by_author if named is None or is_by(named, author)}
+            if meant:
+                own.append(one.within([run for run in runs if run.author in meant]))
+            for author, its in by_author.items():
+                if author in meant or author == UNKNOWN_AUTHOR:
+                    first_ms = its[0].first_ms or await self._archived_ms(one.key, its[0].first)
+                    last_ms = its[-1].last_ms or await self._archived_ms(one.key, its[-1].last)
+                    authors.setdefault(author, _Author()).add(one, its, first_ms, last_ms)
+
+        await each(changed[:AUTHORED_MAX] if named is None else changed, look)
+        changed = changed if named is None else sorted(own, key=_Changed.order)
+        diffs = await self._diffs(changed[:limit])
+        diffs += [NOT_COMPARED] * (CHANGED_MAX - len(diffs))
+        rows = [one.answer(diff) for one, diff in zip(changed, diffs, strict=False)]
+        examples = await self._examples(authors)
+        by = sorted(
+            (one.answer(author, examples[author]) for author, one in authors.items()), key=lambda one: -one.count
+        )
         count, deleted = sum(one.changes for one in changed), sum(one.deleted for one in changed)
-        reply(Answer(200, Changes(count, len(changed), len(names), rows, by, deleted)))
+        return Changes(count, len(changed), seen, rows, by, deleted, others_than(named, met))
+
+    async def _archived_ms(self, key: str, lvc: int) -> int:
+        """Asks the archive when a change was made: if it has not kept that state, the end of the one before it
+        counts. Returns 0 if that is not known."""
+        if (archivist := self._host.archivist) is None:
+            return 0
+        if made_ms := await archivist.made_ms(key, lvc):
+            return made_ms
+        before, _ = await archivist.beside(key, lvc)
+        return 0 if before is None else before.until_ms
+
+    async def _examples(self, authors: dict[Author, _Author]) -> dict[Author, ChangedSpace]:
+        """Finds for each author a change in which fields differ."""
+        found = {author: one.examples[0].answer(NOT_COMPARED) for author, one in authors.items()}
+        left, number = authors, 0
+        while left := {author: one for author, one in left.items() if number < len(one.examples)}:
+            tried = {author: one.examples[number] for author, one in left.items()}
+            for (author, example), diff in zip(tried.items(), await self._diffs([*tried.values()]), strict=True):
+                if diff != NOT_COMPARED:
+                    found[author] = example.answer(diff)
+                    del left[author]
+            number += 1
+        return found
 
     async def _keys_below(self, prefix: str, since: Then) -> list[str]:
         """Lists the spaces below a prefix, also those that were deleted since. Raises ProblemError if there is none."""
@@ -137,20 +199,6 @@ class ChangeReads:
         if keys and next(registry.shown_from("", prefix), None) is None:
             return keys
         return keys + await names_below(registry, prefix)
-
-    async def _authors(self, changed: list[_Changed]) -> dict[tuple[str | None, str | None], _Author]:
-        """Counts changes by author (token and program)."""
-        authors: dict[tuple[str | None, str | None], _Author] = {}
-
-        async def count_authors(one: _Changed) -> None:
-            for author, (count, newest) in (await self._reads.authors(one.key, one.before, one.after)).items():
-                known = authors.setdefault(author, _Author(one, newest))
-                known.count, known.spaces = known.count + count, known.spaces + 1
-                if (-count, one.name) < (-known.most, known.space.name):
-                    known.space, known.newest, known.most = one, newest, count
-
-        await each(changed, count_authors)
-        return authors
 
     def _time(self, text: str | None) -> int | None:
         """Parses a time into ms. Raises ProblemError unless it is a time in the past."""

@@ -22,13 +22,21 @@ from lastgood.memento.frame import looks_like_memento
 from lastgood.memento.placing import looks_placed
 from lastgood_server.cluster.answer import ProblemError, is_problem
 from lastgood_server.cluster.sandbox.sql import DATABASE
-from lastgood_server.cluster.sandbox.tasks import BAD, SAME, UNKNOWN, Check, Judge, Made, Mend
+from lastgood_server.cluster.sandbox.tasks import BAD, SAME, UNKNOWN, Check, Judge, Judged, Made, Mend, listed
+from lastgood_server.cluster.sandbox.where import is_query, parse
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.past import STEPS, Past, Shortcut, Then
 from lastgood_server.cluster.service.rollback.searches import Process, Unreadable, each
-from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, Selection, authors_of, detail_of, is_by
+from lastgood_server.cluster.service.rollback.select import (
+    UNKNOWN_AUTHOR,
+    Author,
+    Selection,
+    authors_of,
+    detail_of,
+    is_by,
+)
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.rollback.catch_up import brief
@@ -42,8 +50,8 @@ MENDED: Final = 16  # of these, examined together with their past
 STATE_BYTES_MAX: Final = 64 << 20  # of one space, and of all changes together
 SHORTCUT_BYTES_MAX: Final = 256 << 20  # of all together
 SPACES_MAX: Final = 131_072  # that may change
-MEMBERS_TOLD: Final = 5
 BY_UNKNOWN: Final = "it is no longer known who has changed it"
+NO_GOOD: Final = "no good value"
 DELETED: Final = "it is deleted"
 ROLLBACKS_UNKNOWN: Final = "it is no longer known which of its states before lvc:{} were rolled back"
 NOT_KEPT: Final = "its states before lvc:{} are no longer kept"
@@ -64,7 +72,8 @@ class Row(NamedTuple):
 
 class Plan:
     """`rows`: by uid. `stays`: name -> why that space, or a part of it, is not rolled back. `seen`: spaces that were
-    examined."""
+    examined. `authors`: of the changes that were looked at for the request's author. `unknown_paths`: those of
+    the condition at which no state has a value to compare."""
 
     def __init__(self, host: NodeParts, reads: Reads, process: Process, ask: Ask) -> None:
         self._host, self._reads, self.process, self.ask = host, reads, process, ask
@@ -72,6 +81,9 @@ class Plan:
         self.rows: dict[int, Row] = {}
         self.stays: dict[str, str] = {}
         self.seen = 0
+        self.authors: set[Author] = set()
+        self.unknown_paths: list[str] = []
+        self._unused: set[int] | None = None  # see `Judged`
         self._part = part_of(ask.only)
         self._shortcuts: dict[int, Shortcut] = {}  # by uid
         self._shortcut_bytes = 0
@@ -86,10 +98,8 @@ class Plan:
             await self.process.do(Check(ask.where, ask.only))
         await selection.select()
         await self._look(selection.names)
-        if ask.where is not None and selection.names and self._unknown == len(selection.names) and not self.stays:
-            detail = f"none of {self._unknown} spaces has what the condition names: {ask.where}"
-            how = "paths are written a/b; a text is not compared with a number"
-            raise ProblemError("not_found", f"{detail} ({how})", known=True)
+        if ask.where is not None and selection.names:
+            self._check_paths(ask.where, len(selection.names))
         if self._has_part == {False} and not ask.is_undo:
             detail = (
                 f"only: {ask.only!r} is in none of the versions compared over spaces below {ask.args.prefix or ''!r}"
@@ -99,6 +109,19 @@ class Plan:
             await selection.check_known()
         self.stays |= dict.fromkeys(selection.deleted, DELETED)
         self.seen = len({*selection.names, *selection.deleted}) if selection.deleted else len(selection.names)
+
+    def _check_paths(self, where: str, spaces: int) -> None:
+        """Raises ProblemError if the condition can't be true without a path that no space has."""
+        lacking = where if self._unknown == spaces else None
+        if self._unused and not is_query(where):
+            condition = parse(where)
+            unused = [condition.comparisons[number] for number in sorted(self._unused)]
+            self.unknown_paths = [*dict.fromkeys(one.path.text for one in unused)]
+            lacking = lacking or (", ".join(self.unknown_paths) if condition.needs(unused) else None)
+        if lacking is not None and not self.stays:
+            detail = f"none of {spaces} spaces has what the condition names: {lacking}"
+            how = "paths are written a/b; a text is not compared with a number"
+            raise ProblemError("not_found", f"{detail} ({how})", known=True)
 
     async def again(self, moved: list[int]) -> None:
         """Plans these spaces again, because they have changed. Raises ProblemError."""
@@ -149,12 +172,15 @@ class Plan:
     async def _judged(self, where: str, some: list[Content]) -> list[int]:
         """Tells for each state whether it is bad."""
         try:
-            return list(await self.process.do(Judge([content for _, content in some], where)))
+            raw = await self.process.do(Judge([content for _, content in some], where))
         except ProblemError as refused:
             if len(some) > 1 and refused.answer.status != 400:
                 return [verdict for one in some for verdict in await self._judged(where, [one])]
             self.stays[some[0][0].space] = _why_unread(refused, some[0][0].space)
             return [UNKNOWN]
+        judged = msgspec.msgpack.decode(raw, type=Judged)
+        self._unused = set(judged.unused) if self._unused is None else self._unused.intersection(judged.unused)
+        return judged.verdicts
 
     # ------------------------------------------------------------ to a moment
 
@@ -264,8 +290,9 @@ class Plan:
         if past.then is None and not await self._is_by_author(now, lvc):
             return
         self._has_part.add(made.has_part)
-        if made.without or made.why:
-            self.stays[now.space] = made.why or self._without_good(past, made.without)
+        if made.without or made.why or made.left_out:
+            why = made.why or (self._without_good(past, made.without) if made.without else "")
+            self.stays[now.space] = "; ".join(filter(None, (why, made.left_out)))
         if made.size is None:
             return
         undone = self._runs(now, lvc, self._part) or []
@@ -278,11 +305,10 @@ class Plan:
 
     def _without_good(self, past: Past, without: list[str]) -> str:
         """Names the members without a good value, and says so if an older one may have existed."""
-        more = f" and {len(without) - MEMBERS_TOLD} more" if len(without) > MEMBERS_TOLD else ""
-        members, end = ", ".join(filter(None, without[:MEMBERS_TOLD])) + more, ""
+        members, end = listed(without), ""
         if past.then is None and past.shortcut is None and past.oldest > 1:
             end = (ROLLBACKS_UNKNOWN if past.oldest <= past.horizon else NOT_KEPT).format(past.oldest)
-        return f"{members} ({end})" if members and end else members or end
+        return f"{members} ({end or NO_GOOD})" if members else end
 
     def _runs(self, now: PinnedVersion, lvc: int, part: int) -> list[Run] | None:
         space = brief(self._host.machine.registry, now.uid) if now.epoch != now.uid else None
@@ -299,6 +325,7 @@ class Plan:
         space, runs = brief(self._host.machine.registry, now.uid), self._runs(now, lvc, self._part)
         runs = [] if runs is None or space is None else runs + rollbacks_beyond(space, now.lvc, lvc)
         authors = await authors_of(self._reads, now.space, runs)
+        self.authors.update(authors)
         if any(is_by(by, author) for author in authors):
             self._by_author.add(now.uid)
         elif UNKNOWN_AUTHOR in authors:

@@ -26,7 +26,7 @@ from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.past import Past
 from lastgood_server.cluster.service.rollback.plan import LOOKED_BYTES, MENDED, Plan, Row
 from lastgood_server.cluster.service.rollback.searches import each
-from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, Author, authors_of
+from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, Author, authors_of, others_than
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.node.log.commands import RollbackSpacesOp
 from lastgood_server.node.pages.damage import LocalCorruption
@@ -143,6 +143,7 @@ class Reports:
             without[TOLD_MAX:] = [f"…: and {len(without) - TOLD_MAX:,} more spaces"]
         writers = self._writes.writers_of([row.now.space for row in rows]) if body.dry_run else body.writers
         body = replace(body, to=ask.to, writers=writers, seen=plan.seen, spaces=spaces, without=without)
+        body = replace(body, other_authors=others_than(ask.by, plan.authors), unknown_paths=plan.unknown_paths or UNSET)
         if ask.args.or_before:
             body = replace(body, earlier=plan.selection.earlier)
         if ask.only is None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from os.path import commonprefix
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 from urllib.parse import unquote
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from lastgood_server.cluster.answer import ProblemError, is_problem
 from lastgood_server.cluster.service.conditions import unwrap
@@ -39,6 +39,7 @@ from lastgood_server.node.state.space_cache import Deleted
 from lastgood_server.node.tables.lineage import JUMP
 
 NAMES_A_TICK: Final = 4_096
+OTHERS_MAX: Final = 1_000  # names of authors in an answer
 
 Author: TypeAlias = tuple[str | None, str | None]  # token and program
 UNKNOWN_AUTHOR: Final[Author] = (None, None)
@@ -222,9 +223,17 @@ async def authors_of(reads: Reads, key: str, runs: list[Run]) -> Counter[Author]
 
 def is_by(named: str, author: Author) -> bool:
     """True if `named` is that token, or that program, with or without its version: `game 2.3` and `game/2.3` are both
-    `game`."""
+    `game`. A program on a browser engine has its own name behind the engine's."""
     program = unquote(author[1] or "")  # see `lastgood.names.in_ascii`
-    return named in author or f"{program} ".startswith((f"{unquote(named)} ", f"{unquote(named)}/"))
+    starts = (f"{unquote(named)} ", f"{unquote(named)}/")
+    products = program.split() if program.startswith("Mozilla/") else []
+    return named in author or any(f"{name} ".startswith(starts) for name in (program, *products))
+
+
+def others_than(named: str | None, authors: Iterable[Author]) -> list[str] | UnsetType:
+    """Lists the programs and tokens that `named` does not match, each as `is_by` takes it."""
+    others = (author for author in authors if named is not None and not is_by(named, author))
+    return sorted({name for author in others for name in author if name})[:OTHERS_MAX] or UNSET
 
 
 async def names_below(registry: Registry, prefix: str, *, may_be_none: bool = False) -> list[str]:

@@ -409,6 +409,8 @@ class SpacesRolledBack(Struct, frozen=True):
     only: The part of the states that rolled back, also if an undo has not named it. Absent for whole states.
     prefixes: Of a dry run to a `@label` without a prefix: all that have this label, newest first. The first rolls back.
     missing: From the SDK in a fleet: the clusters that have not rolled back, with the reason. Absent if all have.
+    other_authors: With `changed_by`: up to 1,000 other programs and tokens that have changed these spaces since.
+    unknown_paths: Paths of `where` at which no state has a value to compare. Absent if there are none.
 
     >>> cut = await store.snapshot_many(prefix=room.name, label="good")
     >>> written = await room.write(0, b"bad")
@@ -435,6 +437,8 @@ class SpacesRolledBack(Struct, frozen=True):
     without: list[str] | UnsetType = UNSET
     prefixes: list[str] | UnsetType = UNSET
     missing: dict[str, str] | UnsetType = UNSET
+    other_authors: list[str] | UnsetType = UNSET
+    unknown_paths: list[str] | UnsetType = UNSET
     authors: list[Overwritten] | UnsetType = UNSET
     at_most: bool | UnsetType = UNSET
     only: str | UnsetType = UNSET

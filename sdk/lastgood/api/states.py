@@ -59,11 +59,14 @@ class FieldChange(Struct, frozen=True):
     path: JSON pointer of the field.
     before: Its value at the first moment, left out where it was not there.
     after: Its value at the second moment, left out where it was not there.
+    item_path: The path with list items named by a field (`/inv/id=sword-9`), which finds them at any index. Absent if
+        it has no such item.
     """
 
     path: str
     before: Any = UNSET
     after: Any = UNSET
+    item_path: str | UnsetType = UNSET
 
 
 class StateDiff(Struct, frozen=True):
@@ -115,7 +118,9 @@ class ChangedBy(Struct, frozen=True):
     program: Name of the program, null if it is not known any more.
     count: Number of changes that it made.
     spaces: Number of spaces that it made them in.
-    example: One of these, with the newest of these changes.
+    example: One of these, with fields that it has changed there.
+    first: Time of its first change within that time (RFC 3339), null if that is not known any more.
+    last: Time of its last one.
     """
 
     by: str | None
@@ -123,6 +128,8 @@ class ChangedBy(Struct, frozen=True):
     count: int
     spaces: int
     example: ChangedSpace
+    first: str | None = None
+    last: str | None = None
 
 
 class Changes(Struct, frozen=True):
@@ -132,8 +139,10 @@ class Changes(Struct, frozen=True):
     changed: Number of spaces that were changed, deleted or restored.
     seen: Number of spaces that were looked at.
     spaces: The first 1,000 of those: deleted ones first, then the one with most changes.
-    authors: Authors of the changes in the first 10,000 of these spaces, the most active first.
+    authors: Authors of the changes in the first 10,000 of these spaces, the most active first. With `changed_by`: those
+        that it matches in all spaces, and an entry without names for changes whose author is not known any more.
     deleted: Number of spaces that were deleted, as far as they can still be restored.
+    other_authors: With `changed_by`: up to 1,000 programs and tokens that made the other changes.
     """
 
     count: int
@@ -142,6 +151,7 @@ class Changes(Struct, frozen=True):
     spaces: list[ChangedSpace]
     authors: list[ChangedBy]
     deleted: int = 0
+    other_authors: list[str] | UnsetType = UNSET
 
 
 @operation("GET", "/v1/changes", Role.READ, Changes, "not_found", "outside_window", "unsupported_media_type")
@@ -152,12 +162,14 @@ class GetChanges(Question, kw_only=True):
     since: Beginning of that time (RFC 3339).
     until: End of that time (RFC 3339); without it, now.
     limit: Number of spaces of which fields are compared.
+    changed_by: Only changes by this program or token. Fields are compared from its first change to its last.
     """
 
     prefix: Prefix = ""
     since: Moment
     until: Moment | None = None
     limit: Limit = 20
+    changed_by: Annotated[str, Meta(min_length=1, max_length=256)] | UnsetType = UNSET
 
 
 class FieldValue(Struct, frozen=True):

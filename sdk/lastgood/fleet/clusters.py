@@ -433,11 +433,17 @@ class Fleet:
         for one in sorted((one for part in some for one in part.authors), key=lambda one: one.count, reverse=True):
             known = merged.get((one.by, one.program), replace(one, count=0, spaces=0))
             merged[one.by, one.program] = replace(
-                known, count=known.count + one.count, spaces=known.spaces + one.spaces
+                known,
+                count=known.count + one.count,
+                spaces=known.spaces + one.spaces,
+                example=known.example if known.example.changes or not one.example.changes else one.example,
+                first=known.first and one.first and min(known.first, one.first),
+                last=max(filter(None, (known.last, one.last)), default=None),
             )
         authors = sorted(merged.values(), key=lambda one: one.count, reverse=True)
         count, changed, seen = (sum(getattr(part, name) for part in some) for name in ("count", "changed", "seen"))
-        return Changes(count, changed, seen, spaces[:1_000], authors, sum(part.deleted for part in some))
+        others = sorted({name for part in some for name in part.other_authors or ()})[:1_000] or UNSET
+        return Changes(count, changed, seen, spaces[:1_000], authors, sum(part.deleted for part in some), others)
 
     async def _history(self, args: requests.ListHistory) -> list[Happening]:
         found = await self.all(lambda one: history.parts_of(one, args, partial(self._shown, one)))

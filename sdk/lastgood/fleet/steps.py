@@ -1069,6 +1069,9 @@ def _sum_up(found: dict[str, SpacesRolledBack], missing: dict[str, str]) -> Spac
     for author in (author for one in parts for author in one.authors or ()):
         authors[author.by, author.program] += author.count
     sums["authors"] = [Overwritten(*author, count) for author, count in authors.most_common()] or UNSET
+    sums["other_authors"] = sorted({name for one in parts for name in one.other_authors or ()})[:1_000] or UNSET
+    unknown = [one.unknown_paths or [] for one in parts if one.seen] or [[]]
+    sums["unknown_paths"] = [path for path in unknown[0] if all(path in paths for paths in unknown)] or UNSET
     sums |= {name: next(filter(None, (getattr(one, name) for one in parts)), UNSET) for name in ("at_most", "only")}
     times = [one.took_ms for one in parts if one.took_ms is not None]
     return replace(parts[0], took_ms=max(times, default=None), missing=dict(sorted(missing.items())) or UNSET, **sums)

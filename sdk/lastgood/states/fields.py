@@ -1,9 +1,9 @@
 """Fields of plain data: finds one by its JSON pointer (RFC 6901), the same one in another version, and
-those that differ between two states."""
+those that differ between two states. In place of an index, a pointer may name an item by a field: `/inv/id=sword-9`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from math import isfinite
 from typing import Any, Final, TypeAlias
@@ -12,7 +12,18 @@ from unicodedata import normalize
 import msgspec
 
 from lastgood.answers import FieldChange
-from lastgood.states.items import Row, Rows, are_lists, items_of, keys_of, match
+from lastgood.states.items import (
+    Matched,
+    Row,
+    Rows,
+    are_lists,
+    item_names,
+    items_named,
+    items_of,
+    keys_of,
+    match,
+    match_unchanged,
+)
 
 ABSENT: Final[Any] = msgspec.UNSET
 
@@ -40,6 +51,8 @@ def field(state: Any, pointer: str) -> Any:
 
 def _member(state: Any, name: str) -> Any:
     """Finds a member by the text of its key, because JSON writes all keys as text."""
+    if isinstance(state, list):
+        return state[key_in(state, name)]
     if not isinstance(state, dict):
         raise TypeError(name)
     return state[key_of(state, name)]
@@ -157,15 +170,26 @@ def is_same(one: Any, other: Any) -> bool:
 
 
 class Items(dict[Any, Any]):
-    """Items of an older list, or older rows, by the index or rowid that they have now."""
+    """Items of an older list, or older rows, by the index or rowid that they have now. Those that were not found have
+    other keys. `unclear`: keys of present items that may be among these."""
+
+    unclear: frozenset[Any] = frozenset()
 
 
 def names_of(pointer: str) -> tuple[str, ...]:
     return tuple(part.replace("~1", "/").replace("~0", "~") for part in pointer.split("/")[1:])
 
 
+def is_item_name(holder: Any, name: str) -> bool:
+    """Tells whether the name means an item of that list by a field: `id=sword-9`."""
+    return "=" in name and isinstance(holder, list | Items)
+
+
 def key_in(holder: Any, name: str) -> Any:
     """Returns the key or index that a name stands for; ABSENT if there is no such member."""
+    if is_item_name(holder, name):
+        found = items_named(items_of(holder), name)
+        return keys_of(holder)[found[0]] if len(found) == 1 else ABSENT
     if isinstance(holder, dict):
         try:
             return key_of(holder, name)
@@ -196,7 +220,8 @@ def aligned(older: Any, now: Any, names: Names, but: str) -> Any:
     if may_pass_lists(rest):
         for key in keys_of(older) if name is None else [key_in(older, name)]:
             if key is not ABSENT:
-                older[key] = aligned(older[key], member(now, key), rest, but)
+                inner = member(now, key if name is None else key_in(now, name))
+                older[key] = aligned(older[key], inner, rest, but)
     return older
 
 
@@ -206,11 +231,14 @@ def _by_present_keys(older: Any, now: Any, but: str, *, is_named: bool) -> Any:
     found = match(items_of(now), items_of(older), but)
     if found is None and (is_named or isinstance(now, Rows) or len(now) == len(older)):
         return older
-    present = {} if found is None else dict(zip(found.places, keys_of(now), strict=True))
-    return Items(
+    found, keys = found or match_unchanged(now, older), keys_of(now)
+    present = dict(zip(found.places, keys, strict=True))
+    items = Items(
         (present.get(place, key if member(now, key) is ABSENT else ("older", key)), older[key])
         for place, key in enumerate(keys_of(older))
     )
+    items.unclear = frozenset(keys[at] for at in found.unclear)
+    return items
 
 
 # ------------------------------------------------------------------
@@ -218,33 +246,59 @@ def _by_present_keys(older: Any, now: Any, but: str, *, is_named: bool) -> Any:
 
 Mask: TypeAlias = "dict[Any, Mask] | None"  # members that differ; None: the whole value does
 Pair: TypeAlias = tuple[Any, Any, Any]  # key or index, old value, new value
+_Step: TypeAlias = tuple[str, str, Any, Any]  # path, path with the names of items, old value, new value
+_Namer: TypeAlias = Callable[[Any, Any], str | None]
 
 
 def changes(before: Any, after: Any, limit: int) -> tuple[list[FieldChange], bool]:
     """Returns at most `limit` fields that differ, in their order, and whether there are more. A removed item of a list
-    has its old index in the path, all others have their new one."""
+    has its old index in the path, all others have their new one. `item_path` has no such ambiguity."""
     found = list(islice(_changes(before, after), limit + 1))
     return found[:limit], len(found) > limit
 
 
 def _changes(before: Any, after: Any) -> Iterator[FieldChange]:
-    todo: list[Iterator[Pair]] = [iter([("", before, after)])]
+    todo: list[Iterator[_Step]] = [iter([("", "", before, after)])]
     while todo:  # not recursive, because a state may be nested deeper than Python's stack
         entry = next(todo[-1], None)
         if entry is None:
             todo.pop()
             continue
-        at, old, new = entry
+        at, named, old, new = entry
         if are_lists(old, new):
-            todo.append(_below(at, _items(old, new)))
+            found = match(items_of(new), items_of(old))
+            todo.append(_below(at, named, _items(old, new, found), _item_namer(old, new, found)))
         elif isinstance(old, dict) and isinstance(new, dict):
-            todo.append(_below(at, _members(old, new)))
+            todo.append(_below(at, named, _members(old, new)))
         elif type(old) is not type(new) or old != new:
-            yield FieldChange(at, *(each if each is ABSENT else msgspec.Raw(json_of(each)) for each in (old, new)))
+            values = [each if each is ABSENT else msgspec.Raw(json_of(each)) for each in (old, new)]
+            yield FieldChange(at, values[0], values[1], ABSENT if named == at else named)
 
 
-def _below(at: str, pairs: Iterator[Pair]) -> Iterator[Pair]:
-    return ((f"{at}/{text_of(key).replace('~', '~0').replace('/', '~1')}", old, new) for key, old, new in pairs)
+def _below(at: str, named: str, pairs: Iterator[Pair], name_of: _Namer | None = None) -> Iterator[_Step]:
+    for key, old, new in pairs:
+        part, name = escaped(key), name_of and name_of(old, new)
+        yield f"{at}/{part}", f"{named}/{escaped(name) if name else part}", old, new
+
+
+def escaped(key: Any) -> str:
+    """Returns a key as a part of a JSON pointer."""
+    return text_of(key).replace("~", "~0").replace("/", "~1")
+
+
+def _item_namer(old: Any, new: Any, found: Matched | None) -> _Namer | None:
+    """Makes a function that names a pair of items, if the name means just these two."""
+    found = found or match(items_of(old), ())
+    if found is None or not isinstance(new, list):
+        return None
+    lists = [dict(zip(map(id, one), item_names(one, found.field), strict=True)) for one in (old, new)]
+    is_id = found.is_by_id or found.field == "name"
+
+    def name_of(*pair: Any) -> str | None:
+        names = {names[id(item)] for names, item in zip(lists, pair, strict=True) if item not in (ABSENT, None)}
+        return names.pop() if len(names) == 1 and (is_id or pair[0] is not ABSENT) else None
+
+    return name_of
 
 
 def _members(old: dict[Any, Any], new: dict[Any, Any]) -> Iterator[Pair]:
@@ -252,10 +306,9 @@ def _members(old: dict[Any, Any], new: dict[Any, Any]) -> Iterator[Pair]:
         yield key, old.get(key, ABSENT), new.get(key, ABSENT)
 
 
-def _items(old: Any, new: Any) -> Iterator[Pair]:
+def _items(old: Any, new: Any, found: Matched | None) -> Iterator[Pair]:
     """Pairs the items of two lists, or `Rows`. If items have only changed places, they are compared by position, so
     that different states never look equal."""
-    found = match(items_of(new), items_of(old))
     if found is None:
         yield from _members(old, new) if isinstance(new, Rows) else _by_position(old, new)
         return

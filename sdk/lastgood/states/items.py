@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 IDS: Final[tuple[str, ...]] = ("id", "_id", "uid", "uuid", "key")  # the first of these decides alone
 _LIKE_AN_ID: Final = re.compile(r"(?:[_-](?i:u?u?id)|[a-z0-9](?:Id|ID|Uid|Uuid|UUID))$|^(?i:id|uid|uuid)$")
+NAME_CHARS_MAX: Final = 64  # of an id by which differences name its item
 
 Places: TypeAlias = list[int | None]
 _Way: TypeAlias = dict[int, int | None]  # newer index -> older one, or None for a new item. Omits unclear items
@@ -54,7 +55,15 @@ def match(new: Sequence[Any], old: Sequence[Any], but: str = "") -> Matched | No
     found = _by_ids(new, old, ids, but.lower())
     if found is None:
         return None
-    field, way = found
+    return _with_unchanged(new, old, *found)
+
+
+def match_unchanged(new: Sequence[Any], old: Sequence[Any]) -> Matched:
+    """Finds only the items that have not changed, for lists that `match` can't handle."""
+    return _with_unchanged(new, old, "", {})
+
+
+def _with_unchanged(new: Sequence[Any], old: Sequence[Any], field: str, way: _Way) -> Matched:
     if len(way) < len(new):
         way |= _unchanged(new, old, way)
     return Matched([*map(way.get, range(len(new)))], field, frozenset(range(len(new)) - way.keys()))
@@ -84,7 +93,7 @@ def values_of(items: Sequence[Any], name: str) -> list[str | int | None]:
     return [value if type(value) in (str, int) else None for value in found]
 
 
-def _places(values: list[str | int | None]) -> dict[str | int, int | None]:
+def _places(values: Sequence[str | int | None]) -> dict[str | int, int | None]:
     """Maps each value to its index, or to None if it is repeated."""
     places: dict[str | int, int | None] = {}
     for at, value in enumerate(values):
@@ -168,6 +177,20 @@ def _unchanged(new: Sequence[Any], old: Sequence[Any], way: _Way) -> _Way:
                 left.setdefault(text, []).append(place)
         found |= {at: left[text].pop() for at, text in texts.items() if at not in found and left.get(text)}
     return found
+
+
+def item_names(items: Sequence[Any], field: str) -> list[str | None]:
+    """Returns for each item the name by which a path finds it at any index, `id=sword-9`; None if it has none."""
+    texts = [None if value is None else str(value) for value in values_of(items, field)]
+    places = _places(texts) if "=" not in field else {}
+    alone = {text for text, at in places.items() if at is not None and len(str(text)) <= NAME_CHARS_MAX}
+    return [f"{field}={text}" if text in alone else None for text in texts]
+
+
+def items_named(items: Sequence[Any], name: str) -> list[int]:
+    """Returns the indexes of the items that a name like `id=sword-9` means."""
+    field, _, text = name.partition("=")
+    return [at for at, value in enumerate(values_of(items, field)) if value is not None and str(value) == text]
 
 
 def are_lists(one: Any, other: Any) -> bool:

@@ -24,6 +24,7 @@ from lastgood_server.cluster.sandbox.tasks import (
     Differ,
     Job,
     Judge,
+    Judged,
     Made,
     Mend,
 )
@@ -124,6 +125,13 @@ def test_a_field_that_a_member_does_without_does_not_hide_its_good_states(only: 
     _, new = mended(job_of([saved(one) for one in history]), "*/gold < 0 or */debt > 9", only)
     gold = 17 if only is None else 5  # the debt does not come back with the gold
     assert unpack_anything(read_placed(new).memento) == {"ann": {"gold": gold, **debt}}
+
+
+@pytest.mark.parametrize("only", [None, "*/gold"])
+def test_an_empty_list_in_one_half_of_or_does_not_hide_the_other(only: str | None) -> None:
+    now, before = ({"ann": {"gold": gold, "inv": []}} for gold in (-1, 17))
+    _, new = mended(job_of([saved(now), saved(before)]), "*/gold < 0 or */inv/*/count < 0", only)
+    assert loaded(new) == before
 
 
 def test_keys_that_are_no_texts_and_values_that_json_does_not_know() -> None:
@@ -438,11 +446,62 @@ def test_a_full_text_index_follows_its_table(only: str) -> None:
     assert rows(new, "select rowid from words('tea')") == [(1,)]
 
 
+def judged(raw: bytes) -> Judged:
+    return msgspec.msgpack.decode(raw, type=Judged)
+
+
 def test_what_is_told_of_each_content() -> None:
     contents = [saved({"gold": -1}), saved({"gold": 1}), saved({}), b"", b"bytes", database(*TABLES)]
-    assert do(Judge(contents, "gold < 0")) == bytes([BAD, GOOD, UNKNOWN, UNKNOWN, UNKNOWN, UNKNOWN])
-    assert do(Judge(contents, "select * from players")) == bytes([UNKNOWN] * 5 + [BAD])
-    assert do(Judge(contents, "select * from nobody")) == bytes([UNKNOWN] * 6)
+    assert judged(do(Judge(contents, "gold < 0"))) == Judged([BAD, GOOD, UNKNOWN, UNKNOWN, UNKNOWN, UNKNOWN], [])
+    assert judged(do(Judge(contents, "select * from players"))).verdicts == [UNKNOWN] * 5 + [BAD]
+    assert judged(do(Judge(contents, "select * from nobody"))).verdicts == [UNKNOWN] * 6
+    assert judged(do(Judge(contents, "gold < 0 or gld < 0 or players/*/gold < 0"))).unused == [1]
+
+
+SWORD, POTION, MAP = ({"id": name, "level": 1} for name in ("sword/9", "potion", "map"))
+GONE = " (gone since, and * brings back none)"
+
+
+@pytest.mark.parametrize(
+    ("only", "then", "now", "told"),
+    [
+        ("inv/*", {"sword": 9, "potion": 1}, {"potion": 1}, f"inv/sword{GONE}"),
+        ("inv/*", {"sword": 9, "potion": 1}, {}, f"inv/sword, inv/potion{GONE}"),
+        ("inv/*", {"sword": 9}, None, f"inv/sword{GONE}"),
+        ("inv/*/*", {"ann": {"sword": 9}, "bob": {}}, {}, f"inv/ann{GONE}"),
+        ("inv/*", [SWORD, POTION], [POTION], f"inv/id=sword~19{GONE}"),
+        ("inv/*/level", [POTION, SWORD], [POTION, None], f"inv/id=sword~19{GONE}"),
+        ("inv/*", [POTION], [], f"inv/id=potion{GONE}"),
+        ("inv/*", ["sword", "potion"], ["potion"], f"inv/0{GONE}"),
+        ("inv/*/level", [POTION, {"level": 1}], [{"level": 2}, POTION], "inv/0 (no id of its own)"),
+        ("inv/0/level", [POTION, {"level": 1}], [{"level": 2}, POTION], "inv/0 (no id of its own)"),
+        ("inv/*/level", [MAP], [MAP | {"level": 2}] * 2, "inv/0, inv/1 (no id of its own)"),
+        ("inv/*/level", [POTION, None, {"level": 1}], [{"level": 1}, POTION, MAP], ""),
+    ],
+)
+def test_members_that_are_gone_or_unclear_are_named(only: str, then: object, now: object, told: str) -> None:
+    made, new = mended(Job(saved({"inv": now}), PAGE, [], saved({"inv": then})), None, only)
+    assert (made.why or made.left_out, loaded(new), made.has_part) == (told, {"inv": now}, True)
+
+
+def test_rows_that_are_gone_are_named() -> None:
+    job = Job(database(*TABLES, "delete from players where name = 'ann'"), PAGE, [], database(*TABLES))
+    assert mended(job, None, "players/*/gold")[0].left_out == f"players/ann{GONE}"
+
+
+def test_the_path_of_a_lost_item_brings_back_that_item() -> None:
+    then, now = {"inv": [MAP, SWORD, POTION]}, {"inv": [MAP, POTION | {"level": 2}]}
+    (told,) = msgspec.json.decode(do(Differ([(saved(then), saved(now))])))
+    lost, changed = (one["item_path"] for one in told["changes"])
+    assert (lost, changed) == ("/inv/id=sword~19", "/inv/id=potion/level")
+    _, new = mended(Job(saved(now), PAGE, [], saved(then)), None, lost)
+    assert loaded(new) == {"inv": [MAP, SWORD, POTION | {"level": 2}]}
+    assert loaded(mended(Job(new, PAGE, [], saved(now), new), None, lost)[1]) == now
+    for path in (changed, "inv/1/level"):
+        made, new = mended(Job(saved(now), PAGE, [], saved(then)), None, path)
+        assert loaded(new) == {"inv": [MAP, POTION]} and changed.encode() in made.changes
+    twice = Job(saved({"inv": [SWORD, SWORD]}), PAGE, [], saved(then))
+    assert mended(twice, None, lost)[0].why == "more than one item has or had id=sword/9"
 
 
 @pytest.mark.parametrize(("where", "only"), [("gold <", None), ("select * fro x", None), (None, "/"), (None, "")])
@@ -455,7 +514,7 @@ def test_what_is_wrong_is_said_before_anything_is_looked_at(where: str | None, o
 async def test_it_runs_in_a_process_that_can_open_nothing() -> None:
     reader = Sandbox(module="lastgood_server.cluster.sandbox.last_good")
     try:
-        assert await reader.do(Judge([saved({"gold": -1})], "gold < 0")) == bytes([BAD])
+        assert judged(await reader.do(Judge([saved({"gold": -1})], "gold < 0"))).verdicts == [BAD]
         job = job_of([database(*TABLES, "update players set gold = -1"), database(*TABLES)])
         (made,) = msgspec.msgpack.decode(
             await reader.do(Mend([job], "select * from players where gold < 0", "players")), type=list[Made]

@@ -62,8 +62,8 @@ async def test_what_differs(reader: Sandbox) -> None:
     told = msgspec.json.decode(await reader.do(CompareStates(held(STATE), held(after))))
     assert told == {
         "changes": [
-            {"path": "/players/0", "after": {"name": "eve"}},
-            {"path": "/players/1/gold", "before": 20, "after": -5},
+            {"path": "/players/0", "after": {"name": "eve"}, "item_path": "/players/name=eve"},
+            {"path": "/players/1/gold", "before": 20, "after": -5, "item_path": "/players/name=ann/gold"},
             {"path": "/a~1b", "before": {"7": True}},
             {"path": "/new", "after": None},
         ],
@@ -94,6 +94,10 @@ async def test_the_log_of_a_field_follows_its_item_and_tells_true_from_one() -> 
         return [*(json for _, json in traced.values), traced.last]
 
     assert values(Trace(now, 4096, "/0/banned", steps, 9, True)) == [b"[1]", b"[true]", None, b"[]"]
+    assert values(Trace(now, 4096, "/name=ann/banned", steps, 9, True)) == [None, b"[true]"]
+    assert values(Trace(held({"*": 1}), 4096, "/*", [], 9, True)) == [b"1"]
+    with pytest.raises(StateRefusal, match=r"in place of \* in '/\*/banned'"):
+        values(Trace(now, 4096, "/*/banned", steps, 9, True))
     assert values(Trace(older[0], 4096, "/0/banned", steps[1:], 9, False, now)) == [b"[true]", None, b"[]"]
 
 

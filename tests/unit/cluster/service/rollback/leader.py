@@ -20,6 +20,7 @@ from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.sandbox import last_good
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.rollback.changes import ChangeReads
 from lastgood_server.cluster.service.rollback.many import Rollbacks
 from lastgood_server.cluster.service.rollback.one_space import OneSpace
 from lastgood_server.cluster.service.rollback.searches import Searches
@@ -80,6 +81,7 @@ class Leader:
         self.reads, writes = Reads(host, Barrier(host), asyncio.ensure_future), Writes(host)
         searches = Searches(lambda: SimpleNamespace(do=self.do))
         self.one_space = OneSpace(host, self.reads, writes)
+        self.changes = ChangeReads(host, self.reads, searches)
         self.many = Rollbacks(host, self.reads, writes, StageQueue(host), searches, asyncio.ensure_future)
 
     @property

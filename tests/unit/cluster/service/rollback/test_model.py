@@ -12,6 +12,9 @@ owners, and the node restarts. The laws:
 6. An undo restores what was there, and touches nothing else.
 7. Whoever writes during a rollback of a part loses nothing else.
 8. Refusing everything is no way to keep these laws: each history has a least number of answers.
+9. An item of a list gets only its own values. One with an id of its own gets them; all others, and those that are gone,
+   are named.
+10. A name that has a space before and after a rollback keeps its owner.
 
 More of them: `SEEDS=1000 TESTS=full pytest tests/unit/cluster/service/rollback/test_model.py`.
 """
@@ -287,13 +290,19 @@ class History:
 
     async def both(self, kind: Any, args: dict[str, Any], must: bool) -> tuple[Any, Any]:
         """Runs the dry run and the rollback, and returns their answers; None if they are refused."""
+        owners = self.owners()
         seen, done = [await self.leader.answer(kind(**args, dry_run=dry)) for dry in (True, False)]
+        assert all(owners.get(name, owner) == owner for name, owner in self.owners().items()), "another owner"
         assert seen.status == done.status, (args, seen, done)
         if done.status != 200:
             self.check_refusal(done, must)
             return None, None
         self.count_answer()
         return seen.body, done.body
+
+    def owners(self) -> dict[str, int]:
+        spaces = self.leader.registry.by_name if isinstance(self.leader, Leader) else {}
+        return {name: spaces[name].owner for name in self.world if name in spaces}
 
     def count_answer(self) -> None:
         self.answers += 1
@@ -550,6 +559,88 @@ class ByArchive(History):
             await asyncio.sleep(0)
 
 
+class WithSeats(History):
+    """Each room has a list of seats: players with an id, copies of them, guests without an id, and holes. The last two
+    digits of the chips tell whose they are, which a rollback of the chips does not look at."""
+
+    CHIPS = "seats/*/chips"
+    DEALER = 1  # never leaves: where no item has an id, positions count
+
+    def make(self, name: str) -> None:
+        super().make(name)
+        self.save(name, seats=[self.seat(who) for who in (self.DEALER, 2, 3)])
+
+    def seat(self, who: int, sign: int = 1) -> State:
+        return ({"id": f"p{who}"} if who < 10 else {}) | {"chips": sign * ((self.number + 1) * 100 + who)}
+
+    @staticmethod
+    def who(seat: State) -> int:
+        return abs(seat["chips"]) % 100
+
+    def own(self, state: State, who: int) -> list[State]:
+        return [seat for seat in state.get("seats", ()) if seat and self.who(seat) == who]
+
+    def play(self, name: str) -> None:
+        rng, seats = self.rng, [*self.world[name].state["seats"]]
+        at = rng.randrange(len(seats))
+        if seats[at] is None or self.who(seats[at]) != self.DEALER:
+            comer = self.seat(rng.choice([2, 3, 4, 11, 12]))
+            seats[at : at + 1] = rng.choice([[None], [comer], [], [seats[at], comer], [seats[at], None], [seats[at]]])
+        else:
+            seats.append(rng.choice([None, self.seat(rng.choice([2, 3, 11]))]))
+        seats = [seat and rng.choice([seat, self.seat(self.who(seat), rng.choice([1, -1]))]) for seat in seats]
+        self.save(name, seats=rng.sample(seats, len(seats)))
+
+    def step(self) -> None:
+        super().step()
+        if self.world:
+            self.play(self.rng.choice(sorted(self.world)))
+
+    async def go_back(self) -> None:
+        self.wait(1)
+        (at, then), before, to_good = self.some_time(), dict(self.world), self.rng.random() < 0.4
+        args = {"prefix": "", "only": self.CHIPS} | ({"where": f"{self.CHIPS} < 0"} if to_good else {"at": at})
+        if (done := await self.ask(args, must=bool(self.world))) is None:
+            return
+        named = dict(one.partition(":")[::2] for one in done.without)
+        for name, room in before.items():
+            state, old = self.leader.load(name), then.get(name)
+            assert self.without_chips(state) == self.without_chips(room.state), "another's chips, or more than chips"
+            if to_good:
+                self.check_good(state, room, name in named)
+            elif old is not None and old.uid == room.uid and old.line:
+                self.check_then(state, old.state, named.get(name))
+            if state != room.state:
+                self.world[name] = room.changed(state)
+        if done.undo and self.rng.random() < 0.5 and await self.ask({"to": done.undo}, must=not self.forgets):
+            self.world |= {
+                name: self.world[name].changed(room.state) for name, room in before.items() if self.world[name] != room
+            }
+        self.check()
+
+    def without_chips(self, state: State) -> State:
+        return state | {"seats": [seat and seat | {"chips": self.who(seat)} for seat in state["seats"]]}
+
+    def check_then(self, state: State, then: State, told: str | None) -> None:
+        for who in {self.who(seat) for seat in then.get("seats", ()) if seat}:
+            now, old = self.own(state, who), self.own(then, who)
+            if who < 10 and len(now) == len(old) == 1:
+                assert now == old, "a player with an id has not got his chips"
+            elif who < 10 and not now and len(old) == 1:
+                assert f"seats/id=p{who}" in (told or "") or " more (" in (told or ""), "one who is gone is not named"
+            else:
+                assert told is not None or all(seat in now for seat in old), "chips were left out in silence"
+
+    def check_good(self, state: State, room: Room, is_named: bool) -> None:
+        for seat in filter(None, state["seats"]):
+            who = self.who(seat)
+            had = [self.own(one.state, who) for one in room.line]
+            assert any(seat in seats for seats in had) and (seat["chips"] > 0 or is_named)
+            if who < 10 and len(had[-1]) == 1 and all(one.by for one in room.line):
+                good = [seats[0] for seats in had if len(seats) == 1 and seats[0]["chips"] > 0]
+                assert seat == (good or had[-1])[-1], "a player with an id has not got his chips"
+
+
 def seeds(usual: int, full: int, *found: int) -> list[Any]:
     """`found`: seeds that have shown a fault."""
     return first(usual, dict.fromkeys([*range(int(os.environ.get("SEEDS", full))), *found]))
@@ -558,6 +649,11 @@ def seeds(usual: int, full: int, *found: int) -> list[Any]:
 @pytest.mark.parametrize("seed", seeds(12, 70, 564, 592))
 async def test_every_form_keeps_the_laws(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     await History(tmp_path, seed, monkeypatch).run()
+
+
+@pytest.mark.parametrize("seed", seeds(4, 20))
+async def test_items_of_lists_keep_the_laws(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    await WithSeats(tmp_path, seed, monkeypatch).run()
 
 
 @pytest.mark.parametrize("seed", seeds(4, 30, 75))

@@ -24,6 +24,7 @@ from lastgood_server.node.log.commands import (
     PrepareSpacesOp,
     RollbackOp,
     RollbackSpacesOp,
+    TakeOverOp,
     TakeSnapshotsOp,
     Tx,
 )
@@ -43,6 +44,63 @@ async def rooms(tmp_path):
 
     yield make
     leader.close()
+
+
+@pytest.mark.parametrize(
+    ("where", "unknown"),
+    [
+        ("gold < 0 and levle > 5", None),
+        ('gold < 0 and level > "5"', None),
+        ("gold < 0 and (levle > 5 or lvl > 5)", None),
+        ("gold < 0 and level > 5", []),
+        ("gold < 0 or levle > 5", ["levle"]),
+        ("gold < 0 and (levle > 5 or level > 5)", ["levle"]),
+        ("gold < 0 or (level > 5 and p/*/levle > 5)", ["p/*/levle"]),
+    ],
+)
+async def test_each_path_of_a_condition_is_checked(rooms, monkeypatch, where: str, unknown: list[str] | None) -> None:
+    monkeypatch.setattr(plan, "LOOKED_AT", 1)
+    leader = rooms(["a1", "a2"])
+    for gold in (17, -1):
+        leader.save("a1", {"gold": gold, "level": 9})
+    leader.save("a2", {"gold": 40})
+    if unknown is None:
+        with pytest.raises(ProblemError, match="none of 2 spaces has what the condition names: lev"):
+            await leader.ask(where=where)
+    else:
+        done = await leader.ask(where=where)
+        assert (done.changed, done.unknown_paths or []) == (1, unknown)
+
+
+async def test_a_name_that_matches_nobody_gets_the_authors(rooms) -> None:
+    leader, shop = rooms(["a1", "a2"]), "Mozilla/5.0 (X11) AppleWebKit/537.36 shop/2.1.0 Electron/28.0.0"
+    leader.one(TakeSnapshotsOp(prefix="a", label="good"))
+    leader.save("a1", {"gold": -1}, "game 2")
+    leader.save("a2", {"gold": -1}, shop)
+    for by, changed, others in (("gaem", 0, [shop, "game 2"]), ("shop/2.1.0", 1, ["game 2"]), ("shop", 1, ["game 2"])):
+        seen = await leader.ask(to="@good", changed_by=by, dry_run=True)
+        assert (seen.changed, seen.other_authors) == (changed, others)
+
+
+@pytest.mark.parametrize("is_taken", [True, False])
+@pytest.mark.parametrize("by_time", [True, False])
+async def test_a_space_that_comes_back_gets_the_owner_that_its_name_has(rooms, by_time: bool, is_taken: bool) -> None:
+    leader = rooms(["a1"])
+    leader.one(TakeOverOp("a1"))
+    leader.save("a1", {"offset": 1})
+    leader.one(TakeSnapshotsOp(prefix="a", label="good"))
+    moment = shown(leader.wall_ms + 1) if by_time else "@good"
+    leader.now_ms += 5_000
+    leader.one(DeleteSpaceOp("a1"))
+    leader.one(CreateSpaceOp("a1"))
+    owner = leader.one(TakeOverOp("a1")).epoch if is_taken else 0
+    done = await leader.ask(at=moment)
+    leader.node.checkpoint()
+    leader.restart()
+    assert (leader.load("a1"), leader.registry.by_name["a1"].owner) == ({"offset": 1}, owner)
+    owner = leader.one(TakeOverOp("a1")).epoch
+    await leader.ask(to=done.undo)
+    assert (leader.load("a1"), leader.registry.by_name["a1"].owner) == (None, owner)
 
 
 async def test_what_has_no_good_state_is_named_and_stays(rooms) -> None:
@@ -217,7 +275,7 @@ async def test_the_long_past_of_a_busy_space_is_read_once(rooms) -> None:
     leader.between = play
     done = await leader.ask(where="*/gold < 0", only="*/gold")
     assert leader.load("a1") == {"ann": {"gold": 5}, "cy": {"gold": -1}, "turn": 100}
-    assert (done.without, done.spaces[0].lvc) == (["a1: cy"], 2)
+    assert (done.without, done.spaces[0].lvc) == (["a1: cy (no good value)"], 2)
     assert leader.steps < 120
 
 

@@ -1,0 +1,48 @@
+"""Who changed what, and when: from the undo log, and from the archive."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import pytest
+
+from lastgood import requests
+from lastgood_server.node.log.commands import CreateSpaceOp
+from lastgood_server.node.log.limits import StateLimits
+from tests.unit.cluster.service.rollback.leader import Leader, shown
+
+
+@pytest.mark.parametrize(("undo_bytes", "off_ms"), [(1 << 30, 0), (1_000, 1_000)])
+async def test_a_program_that_has_stopped_has_its_times_and_an_example(tmp_path, undo_bytes: int, off_ms: int) -> None:
+    leader, times = Leader(tmp_path, StateLimits(undo_bytes_total=undo_bytes)), {"game 1": [], "game 2": []}
+    for name in ("a1", "a2"):
+        leader.one(CreateSpaceOp(name))
+        leader.save(name, {"gold": 0})
+    await leader.archivist.tick()
+    leader.now_ms += 5_000
+    since = shown(leader.wall_ms)
+    for second in range(30):
+        leader.now_ms += 1_000
+        name, by = ("a2", "game 1") if second == 8 else ("a1", "game 2" if 5 <= second < 12 else "game 1")
+        for gold in (1, 2, 2):  # the last save of each second changes no field
+            leader.save(name, {"gold": 10 * second + gold}, by)
+        times[by].append(leader.wall_ms)
+        await leader.archivist.tick()
+
+    async def changed(**args: str):
+        answers = []
+        await leader.changes.get_changes(requests.GetChanges(prefix="a", since=since, **args), answers.append)
+        return answers[0].body
+
+    found = await changed()
+    assert {one.program for one in found.authors} == {*times}
+    for one in found.authors:
+        first, last = (round(datetime.fromisoformat(at).timestamp() * 1000) for at in (one.first, one.last))
+        assert abs(first - times[one.program][0]) <= off_ms and abs(last - times[one.program][-1]) <= off_ms
+        assert [change.path for change in one.example.changes] == ["/gold"]
+    own = await changed(changed_by="game 2")
+    assert (own.count, own.changed, own.seen, own.other_authors) == (18, 1, 2, ["game 1"])
+    assert [(one.before, one.after) for one in own.spaces[0].changes] == [(42, 112)]
+    nobody = await changed(changed_by="gaem")
+    assert (nobody.count, nobody.authors, nobody.other_authors) == (0, [], ["game 1", "game 2"])
+    leader.close()
