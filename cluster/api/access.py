@@ -32,6 +32,8 @@ TOLD_EVERY_S: Final = 1.0
 REFUSED_EVERY_S: Final = 60.0  # at most one log line per token and address in this time
 REFUSED_MAX: Final = 1_000  # tokens and addresses that are counted separately
 AGENT_CHARS_MAX: Final = 200
+CONSOLE: Final = "web console"
+CONSOLE_HEADER: Final = "Lastgood-Console"  # sent by cluster/ui/session.js
 SDK_AGENT: Final = re.compile(r"lastgood \((.*), pid \d+ on [^()]*\)")  # made by connection/http_client.py of the SDK
 
 NOBODY: Final = Author(None, "", "")
@@ -46,10 +48,9 @@ def agent_of(request: web.BaseRequest) -> str:
 
 def program_of(request: web.BaseRequest) -> str:
     """Program that makes the request, without the part that tells its processes apart."""
+    if request.headers.get(CONSOLE_HEADER) == "1":  # a page can't set its User-Agent in every browser
+        return CONSOLE
     agent = agent_of(request)
-    # All browsers say both, PowerShell only the first. Pages of other sites are refused.
-    if agent.startswith("Mozilla/") and "Gecko" in agent:
-        return "web console"
     named = SDK_AGENT.fullmatch(agent)
     return agent if named is None else named[1]
 

@@ -32,7 +32,7 @@ from lastgood.fleet.steps import OF_AN_UPDATE, OF_FIRST, overlap
 from lastgood.requests import Request
 from lastgood.routes.state import ROUTES, moved_spaces
 from lastgood_server.cluster.answer import Answer, ProblemError, is_problem, problem
-from lastgood_server.cluster.api.access import agent_of, program_of
+from lastgood_server.cluster.api.access import CONSOLE, agent_of, program_of
 from lastgood_server.cluster.api.consul import token_of
 from lastgood_server.cluster.api.requests import host_name
 from lastgood_server.cluster.service.fleet import FleetView
@@ -147,7 +147,7 @@ class FleetDoor:
             detail += ". Ask there: without TLS, a token is not redirected to another host"
         answer = problem("wrong_cluster", detail, cluster=home, nodes=nodes)
         # Nodes refuse the pages of other nodes, so the console shows the address.
-        if usable and is_problem(answer.body) and program_of(request) != "web console":
+        if usable and is_problem(answer.body) and program_of(request) != CONSOLE:
             location = usable[next(self._turns) % len(usable)] + target
             answer = Answer(307, {**answer.body, "status": 307}, {"Location": location})
         return ProblemError.of(answer)
@@ -245,7 +245,7 @@ def _command(asked: Any) -> str:
             options |= {"--label": asked.label, "--deadline-s": asked.deadline_s}
         case requests.GetChanges():
             words = ["changed"]
-            options |= {"--since": asked.since, "--until": asked.until}
+            options |= {"--since": asked.since, "--until": asked.until, "--by": asked.changed_by}
         case requests.PostKeysRollback():
             words = ["kv", "rollback", asked.prefix, *([asked.at] if asked.at else [])]
             options = {"--undo" if asked.undo else "--to": asked.index}

@@ -50,6 +50,7 @@ async function once(method, path, { body, headers, signal }, read) {
       credentials: "omit",
       cache: "no-store",
       headers: {
+        "Lastgood-Console": "1",
         ...(token && { Authorization: `Bearer ${token}` }),
         ...(body !== undefined && { "Content-Type": "application/json" }),
         ...headers,

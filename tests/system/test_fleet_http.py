@@ -298,7 +298,7 @@ def test_a_route_with_spaces_does_not_go_back_in_one_cluster(fleet):
 def test_no_token_and_no_console_is_sent_to_another_host(fleet):
     target, token = f"/v1/spaces/{fleet.room('b')}", {"Authorization": "Bearer secret"}
     assert len({fleet.ask("a", "GET", target, **token).headers["location"] for _ in "12"}) == 2  # each node in turn
-    for headers in (token | {"Host": "localhost"}, {"User_Agent": "Mozilla/5.0 Gecko"}):
+    for headers in (token | {"Host": "localhost"}, {"Lastgood_Console": "1"}):
         reply = fleet.ask("a", "GET", target, **headers)
         assert (reply.status, reply.body["cluster"], sorted(reply.body["nodes"])) == (421, "b", sorted(fleet.urls["b"]))
         assert "location" not in reply.headers

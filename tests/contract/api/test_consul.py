@@ -184,13 +184,14 @@ async def test_only_a_failed_condition_is_false(door):
     assert (await door.ask("PUT", "/v1/kv/a", data=b"x"))[::2] == (409, b"needs feature level 2")
 
 
-async def test_a_script_is_not_taken_for_the_console(door):
+async def test_only_the_console_is_taken_for_the_console(door):
     script = "Mozilla/5.0 (Windows NT 10.0; Microsoft Windows 10.0.19045; en-US) PowerShell/7.4.1"
     firefox = "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0"
     chrome = "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/126.0.0.0 Safari/537.36"
-    for agent, program in ((script, script), (firefox, "web console"), (chrome, "web console")):
-        await door.ask("PUT", "/v1/kv/a", data=b"x", headers={"User-Agent": agent})
-        assert door.service.last.author.program == program
+    for agent in (script, firefox, chrome, f"{chrome} shop/2.1.0 Electron/28.0.0"):
+        for said, program in (({}, agent), ({"Lastgood-Console": "1"}, "web console")):
+            await door.ask("PUT", "/v1/kv/a", data=b"x", headers={"User-Agent": agent, **said})
+            assert door.service.last.author.program == program
 
 
 async def test_tokens_in_consuls_places():
