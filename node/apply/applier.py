@@ -64,7 +64,6 @@ from lastgood_server.node.log.levels import (
     AUTHORS,
     CONDITIONS,
     DOWNTIME,
-    FAIR,
     HOLDERS,
     LINEAGE,
     MANY_RANGES,
@@ -474,8 +473,7 @@ class Applier:
             self.registry.needs = raised.build
         if before < HOLDERS <= self.registry.level:
             yield from bound_labelled(self.registry)
-        if before < FAIR <= self.registry.level:
-            self.registry.book.share_fairly()
+        self.registry.book.raise_level(self.registry.level, (self.moment.index, self.moment.wall_ms))
         if before < PACKED <= self.registry.level:
             self.registry.changed.update(self.registry.by_uid)  # small spaces have other digests from here on
             if self.registry.limits.spaces_max == SPACES_MAX_FIRST:
@@ -491,7 +489,7 @@ class Applier:
             members = registry.configuration.incarnations if registry.configuration is not None else {}
             before = Ancestor(registry.cluster_key or "", registry.cluster_id or "", tuple(sorted(members.values())))
             registry.lineage = registry.lineage.recovered(before, asked.key)
-        yield from refound(registry, asked.cluster_id)
+        yield from refound(registry, asked.cluster_id, self.moment)
         yield NoResult()
 
 
@@ -605,7 +603,7 @@ def happen(registry: Registry, catalogue: Catalogue) -> Iterator[None]:
 # a session or an LVC of the old cluster is refused.
 
 
-def refound(registry: Registry, cluster_id: str) -> Iterator[None]:
+def refound(registry: Registry, cluster_id: str, moment: Moment) -> Iterator[None]:
     """Gives the cluster and all spaces new numbers, one space in each slice. Snapshots, labels and policies stay. Undo
     windows are dropped, because their LVCs must follow one another."""
     registry.cluster_id = cluster_id
@@ -619,7 +617,9 @@ def refound(registry: Registry, cluster_id: str) -> Iterator[None]:
         yield from registry.book.drop(space.uid)
         space.epoch = registry.counter  # which is above every epoch: the next rollback raises both
         space.lvc += JUMP
+        space.changed = moment.stamp  # it may have had changes that the survivor never saw
         space.log_seq += JUMP
         space.snapshot_seq += JUMP
         space.window = registry.book.open(space.uid, space.lvc)
+        space.window.evicted = moment.index if moment.stamp else 0
         yield None

@@ -63,7 +63,7 @@ from lastgood_server.node.pages.heap import U8, U32, Heap, HeapSet
 from lastgood_server.node.pages.page_table import Leaf, Leaves
 from lastgood_server.node.state.image import REPLICATED, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
 from lastgood_server.node.state.packed import (
-    PACKED_VERSION,
+    PACKED_VERSIONS,
     ROWS_TOGETHER,
     AnyImage,
     Packed,
@@ -303,9 +303,9 @@ class _CheckpointLoader:
             keys, values = zip(*batch, strict=True)
             self._require_sums(SPACE, keys, values)
             kinds = bytes(map(itemgetter(0), values))
-            if kinds.count(PACKED_VERSION) < len(kinds):
-                others += [(key, value[: -CRC.size]) for key, value in batch if value[0] != PACKED_VERSION]
-                values = tuple(value for value in values if value[0] == PACKED_VERSION)
+            if kinds.translate(None, PACKED_VERSIONS):
+                others += [(key, value[: -CRC.size]) for key, value in batch if value[0] not in PACKED_VERSIONS]
+                values = tuple(value for value in values if value[0] in PACKED_VERSIONS)
             stored = load_all(values, self.store.path, sum_bytes=CRC.size)
             uids = stored.rows.fixed["uid"].tolist()
             summary.add(uids, stored.rows)

@@ -55,6 +55,8 @@ RESOLVED: Final = 5  # a label of many spaces keeps its meaning; a rollback tell
 ROLLBACKS: Final = 5  # each space remembers its newest rollbacks, and an undo which part its rollback changed
 
 HEIRS: Final = 6  # a space that a rollback restores gets the owner of the space that has its name
+LAST_CHANGE: Final = 6  # each space knows when it changed last, also without undo records
+DELETED_FIRST: Final = 6  # long deleted spaces lose their undo records first; others an eighth of theirs at once
 
 
 def _release() -> str:

@@ -18,7 +18,7 @@ from lastgood_server.node.log.results import Refusal, SnapshotInfo
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.node.pages.page_table import Table
-from lastgood_server.node.reads.changed_since import has_gone
+from lastgood_server.node.reads.changed_since import has_gone, is_unchanged
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.state.packed import Brief
@@ -168,6 +168,9 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
         if (lvc := next(later, now.lvc)) > space.lvc:
             yield lvc
             return
+    if is_unchanged(registry, space, then):
+        yield space.lvc
+        return
     window, book = registry.window_of(space.uid), registry.book
     low, high = (window.first_lvc + window.before(key) for key in (then.first, then.stop))
     if low < high:  # it has to be read for a while, and may change meanwhile
@@ -194,7 +197,8 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
         if not then.had(head.raft_index, head.at_ms):
             break
         low += 1
-    yield low - 1 if low > window.first_lvc or is_whole(space.log_seq, window) else Unwritten(space.uid, low - 1)
+    is_known = low > window.first_lvc or is_whole(space.log_seq, window) or book.reaches(window, then)
+    yield low - 1 if is_known else Unwritten(space.uid, low - 1)
 
 
 def nearest(

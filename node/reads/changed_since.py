@@ -18,6 +18,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.state.space_cache import Deleted
 from lastgood_server.node.tables.bulk import NEVER, BulkSnapshot
+from lastgood_server.node.tables.log_clock import EVER, Then
 
 RECALLED_MAX: Final = 131_072  # most spaces changed since; the log must carry the old state of each
 CLOCKS_MS: Final = 60_000  # by which the clocks of two leaders may differ
@@ -25,8 +26,9 @@ A_SLICE: Final = 128  # spaces of which only a number is looked at
 
 
 class Since(NamedTuple):
-    """`changed`: names of spaces that existed then and may have changed, including `Deleted` ones. `unsure`: of these,
-    spaces of which the undo window no longer knows it (name, uid, LVC). `then`: the time as `PastMoment`."""
+    """`changed`: names of spaces that existed then and may have changed, including `Deleted` ones. `unsure`: other
+    spaces, whose last change is too old to have a time (name, uid, LVC); they may have changed too. `then`: the time as
+    `PastMoment`."""
 
     changed: list[str]
     unsure: list[tuple[str, int, int]]
@@ -59,14 +61,17 @@ def since(
     place = registry.clock.when(at_ms)
     now_ms = registry.now_ms + 1
     for when, uid, name in registry.gone[::-1]:
-        space = registry.by_uid[uid]
-        if space.gone is None or has_gone(space, then.has, at_ms):
+        space = registry.by_uid.get(uid)
+        if space is None or space.gone is None:  # purged or restored meanwhile
+            continue
+        if has_gone(space, then.has, at_ms):
             break
         now_ms = when
         if then.covers(space):
             there = True
             key = space.window.newest_key
-            if key >= place.stop or (not 0 < key < place.first and (yield from _changed_ms(registry, space)) > at_ms):
+            is_older = 0 < key < place.first or is_unchanged(registry, space, place)
+            if not is_older and (key >= place.stop or (yield from _changed_ms(registry, space)) > at_ms):
                 changed[Deleted(name, uid)] = None
             if len(changed) > RECALLED_MAX:
                 yield too_many(prefix)
@@ -87,9 +92,16 @@ def since(
         uid = registry.spaces.uids.get(name, 0)
         if uid <= counter and not (uid in registry.returned and then.misses(registry.by_uid[uid].away)):
             there = True
-            key, lvc = (0, 0) if name in changed else _last_change(registry, uid)  # none counts twice
-            if not key:
-                unsure += [(name, uid, lvc)] if lvc else []
+            key = _newest_key(registry, uid)
+            if name in changed:
+                pass  # none counts twice
+            elif not key:
+                bare = registry.look_up(uid)  # it has no undo records
+                if bare is not None and not is_unchanged(registry, bare, place):
+                    if bare.changed is None:
+                        unsure.append((name, uid, bare.lvc))
+                    else:
+                        changed[name] = None
             elif key >= place.stop:
                 by_entry.setdefault(key >> 12, []).append(name)
                 later += 1
@@ -136,6 +148,15 @@ def has_gone(space: Brief | SpaceState, has: Callable[[int, int], bool], at_ms: 
     return space.gone is not None and space.gone.at_ms <= at_ms  # below level NAMES
 
 
+def is_unchanged(registry: Registry, space: Brief | SpaceState, then: Then) -> bool:
+    """True if the space has certainly not changed since a time at which it existed. Needs no undo record. Bulk
+    operations that it has yet to follow don't count."""
+    if then.first == EVER or not space.log_seq:
+        return True
+    latest = space.changed or registry.book.meta.stamped_since
+    return latest is not None and then.had(*latest)
+
+
 def _changed_ms(registry: Registry, space: SpaceState) -> Generator[None, None, float]:
     """Returns when the space changed last; infinity if the undo window does not know."""
     window, lvc = space.window, space.window.newest_lvc
@@ -147,13 +168,9 @@ def _changed_ms(registry: Registry, space: SpaceState) -> Generator[None, None, 
     return inf if space.lvc else 0
 
 
-def _last_change(registry: Registry, uid: int) -> tuple[int, int]:
-    """Returns the place of the last change in the log, 0 if the undo window does not have it, and then the LVC if it is
-    needed."""
+def _newest_key(registry: Registry, uid: int) -> int:
+    """Returns the place of the last change in the log, 0 if the undo window does not have it."""
     space, image = registry.spaces.objects.get(uid), registry.spaces.images.get(uid)
     if space is not None:
-        return space.window.newest_key, space.lvc
-    if isinstance(image, Packed):
-        key = image.newest_key
-        return key, 0 if key else image.look()[0].lvc
-    return 0, 0
+        return space.window.newest_key
+    return image.newest_key if isinstance(image, Packed) else 0

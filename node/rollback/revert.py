@@ -215,7 +215,7 @@ class Reverter:
         space.size = past.size
         space.pages = past.pages
         space.set_context(past.context)
-        space.lvc = from_lvc + 1
+        space.lvc, space.changed = from_lvc + 1, moment.stamp
         space.epoch = epoch or space.epoch + 1
         space.log_seq += 1
         author = AUTHOR.pack(self.book.author) if self.book.author else b""

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from lastgood_server.node.log.levels import FIRST, RESOLVED, THINNED, WIDE
+from lastgood_server.node.log.levels import FIRST, LAST_CHANGE, RESOLVED, THINNED, WIDE
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, SnapshotInfo
 from lastgood_server.node.snapshots.policy import LABELLED_DEFAULT, LATELY_MS, decide_snapshot, lately_max
@@ -18,6 +18,7 @@ from lastgood_server.node.state.packed import kept_policy, policy_in, say_policy
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.tables.events import EventBook
+from lastgood_server.node.tables.log_clock import Stamp
 from lastgood_server.node.undo.record import INTERVAL_MAX, Context
 
 PREPARING_MS: Final = 1_800_000  # longest time to prepare a rollback of many spaces
@@ -27,16 +28,18 @@ Removed = tuple[SnapshotInfo, str]  # a dropped snapshot, and the reason for use
 class Moment:
     """When a command applies: Raft index, replicated time, wall time for display, and the cluster's feature level.
 
-    `removed`: labelled snapshots that the present operation has pushed out.
+    `removed`: labelled snapshots that the present operation has pushed out. `stamp`: what a space that changes now
+    stores as its last change.
     """
 
-    __slots__ = ("index", "level", "now_ms", "removed", "wall_ms")
+    __slots__ = ("index", "level", "now_ms", "removed", "stamp", "wall_ms")
 
     def __init__(self, index: int, now_ms: int, wall_ms: int, level: int = FIRST.level) -> None:
         self.index = index
         self.now_ms = now_ms
         self.wall_ms = wall_ms
         self.level = level
+        self.stamp: Stamp | None = (index, wall_ms) if level >= LAST_CHANGE else None
         self.removed: list[Removed] = []
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from lastgood_server.node.log.levels import FAIR, PACKED
+from lastgood_server.node.log.levels import PACKED
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.pages.digest import DigestTable
 from lastgood_server.node.pages.heap import HeapSet
@@ -27,6 +27,7 @@ from lastgood_server.node.state.image import (
     STAGE,
     UPDATE,
     FrozenState,
+    LastChange,
     Raised,
     SpaceImage,
     SpaceMeta,
@@ -99,7 +100,8 @@ class Freezer:
             return repack(space, space.left)
         self.registry.spaces.opened(space)
         snapshots = [snapshot.image() for snapshot in space.snapshots.values()]
-        return pack(_space_meta(space), space.heap, space.table.leaves, snapshots, space.window, records_max)
+        meta = _space_meta(space, None)
+        return pack(meta, space.heap, space.table.leaves, snapshots, space.window, space.last_change(), records_max)
 
     def _pack_some(self) -> bool:
         """Tries to pack some objects. After a start or a raised level all spaces are objects. Returns whether more are
@@ -276,7 +278,7 @@ class Freezer:
             incarnations=dict(registry.incarnations),
             limits=registry.limits
             if registry.level == 1
-            else Raised(registry.needs, registry.limits, registry.kv.meta, registry.lineage).stored,
+            else Raised(registry.needs, registry.limits, registry.kv.meta, registry.lineage, registry.book.meta).stored,
             session_seq=registry.idempotency.session_seq,
             event_seq=registry.events.seq,
             events_dropped=dict(registry.events.dropped),
@@ -295,7 +297,7 @@ def _space_image(space: SpaceState, rows_from_lvc: int) -> SpaceImage:
     """Returns the image of a space, with its undo records of `rows_from_lvc` and later."""
     snapshots = tuple(snapshot.image() for snapshot in space.snapshots.values())
     window = _window_image(space.window, rows_from_lvc)
-    return SpaceImage(_space_meta(space), space.table.freeze(), snapshots, window)
+    return SpaceImage(_space_meta(space, space.last_change()), space.table.freeze(), snapshots, window)
 
 
 def pack_images(images: list[SpaceImage], heaps: HeapSet) -> list[AnyImage]:
@@ -303,7 +305,8 @@ def pack_images(images: list[SpaceImage], heaps: HeapSet) -> list[AnyImage]:
     found: list[AnyImage] = []
     for image in images:
         heap = heaps.get(image.meta.page_size)
-        found.append(pack(image.meta, heap, image.leaves, image.snapshots, _restore_window(image)) or image)
+        window, changed = _restore_window(image), image.meta.policy.changed or None
+        found.append(pack(image.meta, heap, image.leaves, image.snapshots, window, changed) or image)
     return found
 
 
@@ -318,7 +321,7 @@ def _window_image(window: UndoWindow, rows_from_lvc: int) -> WindowImage:
     )
 
 
-def _space_meta(space: SpaceState) -> SpaceMeta:
+def _space_meta(space: SpaceState, changed: LastChange | None) -> SpaceMeta:
     kept = kept_policy(
         space.policy, space.removed, space.seen, space.taken, space.gone, space.away, space.before, space.owner
     )
@@ -327,7 +330,7 @@ def _space_meta(space: SpaceState) -> SpaceMeta:
         uid=space.uid,
         page_size=space.page_size,
         max_pages=space.max_pages,
-        policy=extended(kept, rollbacks=space.rollbacks),
+        policy=extended(kept, rollbacks=space.rollbacks, changed=changed),
         created_ms=space.created_ms,
         epoch=space.epoch,
         lvc=space.lvc,
@@ -348,7 +351,7 @@ def _space_meta(space: SpaceState) -> SpaceMeta:
 def restore_registry(registry: Registry, state: FrozenState) -> None:
     """Fills an empty registry from a whole state. The leaves are used as they are, so nobody may write to them."""
     meta, rows = state.meta, {name: image.rows for name, image in state.tables.items()}
-    registry.needs, limits, kv, registry.lineage = meta.raised
+    registry.needs, limits, kv, registry.lineage, registry.book.meta = meta.raised
     registry.set_limits(limits)
     registry.kv.restore(rows[KV_ROW.name], rows[KV_LOG.name], rows[KV_AUTHOR.name], kv)
     registry.applied_index = meta.applied_index
@@ -394,7 +397,7 @@ def _restore_spaces(registry: Registry, state: FrozenState) -> list[Due]:
         windows,
         dict(zip(numbers[order].tolist(), map(living.__getitem__, order.tolist()), strict=True)),
         state.meta.blob_no,
-        fair=registry.level >= FAIR,
+        level=registry.level,
         packed=np.array(found.uids, np.uint64),
         weights=found.weights,
     )
@@ -414,7 +417,8 @@ def _restore_spaces(registry: Registry, state: FrozenState) -> list[Due]:
 
 def _restore_window(image: SpaceImage) -> UndoWindow:
     counted = int(np.frombuffer(image.window.columns[Entry._fields.index("counted")], np.uint64).sum())
-    window = UndoWindow(image.meta.uid, image.window.first_lvc, entries_of(image.window.columns), counted)
+    entries, last = entries_of(image.window.columns), image.meta.policy.changed
+    window = UndoWindow(image.meta.uid, image.window.first_lvc, entries, counted, last[2] if last else 0)
     for lvc, leaves in sorted(image.window.retained.items()):
         window.retain(lvc, leaves)
         window.retained_bytes += window.retained_by(lvc)
@@ -435,6 +439,7 @@ def _restore_space(registry: Registry, image: SpaceImage) -> SpaceState:
     )
     space.epoch = meta.epoch
     space.lvc = meta.lvc
+    space.changed = meta.policy.changed[:2] if meta.policy.changed else None
     space.size = meta.size
     space.pages = meta.pages
     space.log_seq = meta.log_seq

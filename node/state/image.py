@@ -11,14 +11,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, astuple
 
 from lastgood.api.operation import Author
-from lastgood_server.node.log.levels import AUTHORS, FIRST, HOLDERS, KV, LINEAGE, NAMES, WIDE, Build
+from lastgood_server.node.log.levels import AUTHORS, FIRST, HOLDERS, KV, LAST_CHANGE, LINEAGE, NAMES, WIDE, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.log.results import AnyUpdate, BasicPolicy, KvRow, PolicyRecord, Result, SnapshotInfo
@@ -30,6 +30,7 @@ from lastgood_server.node.tables.keys import KvChange, KvMeta
 from lastgood_server.node.tables.lineage import Lineage
 from lastgood_server.node.tables.rows import BYTES, NUMBER, TEXT, RowsImage, Table
 from lastgood_server.node.undo.record import Context, Pieces
+from lastgood_server.node.undo.window import UndoMeta
 
 
 class SnapshotMeta(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -61,6 +62,9 @@ class PastRollback(NamedTuple):
     made: int
     to: int
     part: int
+
+
+LastChange: TypeAlias = tuple[int, int, int]  # `SpaceState.changed`, and `UndoWindow.evicted`
 
 
 class Gone(NamedTuple):
@@ -106,17 +110,22 @@ class KeptPolicy(BasicPolicy, frozen=True):
     def rollbacks(self) -> tuple[PastRollback, ...] | UnsetType:
         return UNSET
 
+    @property
+    def changed(self) -> LastChange | UnsetType:
+        return UNSET
+
 
 class _Extended(KeptPolicy, frozen=True):
-    """A policy with members of level 5. A sixteenth member of `KeptPolicy` would change the bytes of all policies, even
-    where it is unset: msgpack then begins the map in another way."""
+    """A policy with members of level 5 or later. A sixteenth member of `KeptPolicy` would change the bytes of all
+    policies, even where it is unset: msgpack then begins the map in another way."""
 
     conditional: int | UnsetType = UNSET
     rollbacks: tuple[PastRollback, ...] | UnsetType = UNSET
+    changed: LastChange | UnsetType = UNSET
 
 
 def extended(policy: KeptPolicy, **members: Any) -> KeptPolicy:
-    """Adds those members of level 5 that are neither empty nor unset."""
+    """Adds those members of level 5 or later that are neither empty nor unset."""
     given = {name: value for name, value in members.items() if value}
     return _Extended(**asdict(policy) | given) if given else policy
 
@@ -149,8 +158,9 @@ class SpaceMeta(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     def __post_init__(self) -> None:
         """Decoders fill in members that are not stored."""
-        if type(self.policy) is _Extended and not self.policy.conditional and not self.policy.rollbacks:
-            first = astuple(self.policy)[: len(KeptPolicy.__struct_fields__)]
+        policy = self.policy
+        if type(policy) is _Extended and not (policy.conditional or policy.rollbacks or policy.changed):
+            first = astuple(policy)[: len(KeptPolicy.__struct_fields__)]
             msgspec.structs.force_setattr(self, "policy", KeptPolicy(*first))
 
 
@@ -181,7 +191,8 @@ def _digested(policy: KeptPolicy) -> tuple[KeptPolicy, list[float | None]]:
     numbers = [getattr(policy, name) for name in PolicyRecord.__struct_fields__]
     floats = [None if value is None else float(value) for value in numbers if value is not UNSET]
     names = ("removed", "seen", "taken", "gone", "away", "before", "owner")
-    return extended(KeptPolicy(**{name: getattr(policy, name) for name in names}), rollbacks=policy.rollbacks), floats
+    kept = KeptPolicy(**{name: getattr(policy, name) for name in names})
+    return extended(kept, rollbacks=policy.rollbacks, changed=policy.changed), floats
 
 
 class SpaceImage(msgspec.Struct, frozen=True, eq=False, gc=False):
@@ -238,11 +249,13 @@ class Raised(NamedTuple):
     limits: StateLimits
     kv: KvMeta = KvMeta()
     lineage: Lineage = Lineage()
+    undo: UndoMeta = UndoMeta()
 
     @property
     def stored(self) -> Raised:
         """Returns only the members that builds of the cluster's level write, because digests cover these bytes."""
-        return self if self.needs.level >= LINEAGE else tuple.__new__(Raised, self[:3])
+        level = self.needs.level
+        return self if level >= LAST_CHANGE else tuple.__new__(Raised, self[: 4 if level >= LINEAGE else 3])
 
 
 class StateMeta(msgspec.Struct, array_like=True, frozen=True):

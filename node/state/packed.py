@@ -28,6 +28,7 @@ from lastgood_server.node.state.image import (
     Before,
     Gone,
     KeptPolicy,
+    LastChange,
     PastRollback,
     RemovedLabel,
     SnapshotImage,
@@ -39,11 +40,15 @@ from lastgood_server.node.state.image import (
 )
 from lastgood_server.node.state.roots import page_digests_in
 from lastgood_server.node.tables.bulk import Absences
+from lastgood_server.node.tables.log_clock import Stamp
 from lastgood_server.node.undo.record import Context
 from lastgood_server.node.undo.window import ENTRY, WEIGHTS, UndoWindow, columns_of
 from lastgood_server.wal.checks import Corrupt, invariant
 
-PACKED_VERSION: Final = 1  # also distinguishes such a row from a msgpack array
+# Versions of a row, which also distinguish it from a msgpack array.
+PLAIN: Final = 1
+STAMPED: Final = 2  # its lasting part ends with STAMP
+PACKED_VERSIONS: Final = bytes((PLAIN, STAMPED))
 
 LEAVES_MAX: Final = 64  # of the live state, snapshots and undo records together
 RECORDS_FEW: Final = 64  # so many undo records are written again with each change of the space
@@ -97,6 +102,7 @@ SLOT_BYTES: Final = SLOT.size
 FACTS_BYTES: Final = 12  # of an entry: its version and its mark
 FACTS_A_SLOT: Final = FACTS_BYTES // SLOT_BYTES
 LASTING: Final = Layout("<BB")  # bytes of the name, and of the policy
+STAMP: Final = Layout("<QQQ")  # a `LastChange`; small writes replace it
 
 
 class _Look(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -170,6 +176,7 @@ class Brief(NamedTuple):
     away: Absences
     snapshots: dict[int, SnapshotMeta]
     rollbacks: tuple[PastRollback, ...]
+    changed: Stamp | None
 
 
 class Due(NamedTuple):
@@ -225,10 +232,11 @@ class Packed(msgspec.Struct, eq=False, gc=False):
         """Returns its facts without unpacking it, which would take twenty times as long."""
         row = self.row
         name, _, rest = lasting_of(self.raw, row)
-        lasting = _lasting(rest)
+        lasting, last = _lasting(rest), stamp_of(self.raw, row)
         return Brief(
             name, row.uid, lasting.created_ms, row.epoch, row.lvc, row.size, row.log_seq, lasting.gone, row.seen,
             lasting.taken, lasting.away, {one.facts.id: one for one in lasting.snapshots}, lasting.rollbacks,
+            last and last[:2],
         )  # fmt: skip
 
     def is_plainly_at(self, lvc: int, seen: int) -> bool:
@@ -256,9 +264,8 @@ class Packed(msgspec.Struct, eq=False, gc=False):
     def window(self) -> UndoWindow:
         """Returns the undo window, for readers. It tells which records retain pages, but does not have these pages."""
         raw, row = self.raw, self.row
-        window = UndoWindow(
-            row.uid, row.first_lvc, raw[slots_at(row) + SLOT_BYTES * row.live : lasting_at(row)], row.counted
-        )
+        entries, last = raw[slots_at(row) + SLOT_BYTES * row.live : lasting_at(row)], stamp_of(raw, row)
+        window = UndoWindow(row.uid, row.first_lvc, entries, row.counted, last[2] if last else 0)
         for lvc, _ in _rest_of(raw, row).retained if row.retains else ():
             window.retain(lvc, {})
         return window
@@ -303,12 +310,21 @@ def policy_at(raw: bytes, at: int) -> PolicyRecord:
     return policy_in(raw[at : at + policy_bytes])
 
 
+def stamp_at(row: Row) -> int:
+    """Returns the place of STAMP within the lasting part; its end if the row has none."""
+    return row.lasting_bytes - STAMP.size if row.version == STAMPED else row.lasting_bytes
+
+
+def stamp_of(raw: bytes, row: Row) -> LastChange | None:
+    return STAMP.unpack_from(raw, lasting_at(row) + stamp_at(row)) if row.version == STAMPED else None
+
+
 def lasting_of(raw: bytes, row: Row) -> tuple[str, PolicyRecord, bytes]:
     """Returns name, policy, and the other immutable fields, still packed."""
     at = lasting_at(row)
     name_bytes, policy_bytes = LASTING.unpack_from(raw, at)
     name_at = at + LASTING.size
-    rest = raw[name_at + name_bytes + policy_bytes : at + row.lasting_bytes]
+    rest = raw[name_at + name_bytes + policy_bytes : at + stamp_at(row)]
     return str(raw[name_at : name_at + name_bytes], "utf-8"), policy_at(raw, at), rest
 
 
@@ -318,17 +334,19 @@ def pack(
     leaves: Leaves,
     snapshots: Sequence[SnapshotImage],
     window: UndoWindow,
+    changed: LastChange | None,
     records_max: int = RECORDS_MAX,
 ) -> Packed | None:
     """Packs a space, with references of its own to its slots. Thread that applies.
 
-    Returns None, with nothing changed, if the space is too large or has too many undo records.
+    Returns None, with nothing changed, if the space is too large or has too many undo records. `changed` comes apart
+    from `meta`, because a policy without it is found in the caches.
     """
     records = len(window)
     if records > records_max:
         return None
     slots: list[bytes] = []
-    facts = _say(meta, leaves, snapshots, window.first_lvc, records, slots)
+    facts = _say(meta, leaves, snapshots, window.first_lvc, records, changed, slots)
     if facts is None:
         return None
     present, lasting = facts
@@ -348,8 +366,8 @@ def pack(
     )
     live, taken, kept = (b"".join(part) for part in (slots[: len(leaves)], slots[len(leaves) : shared], slots[shared:]))
     head = HEAD.pack(
-        PACKED_VERSION, is_special, bool(retained), len(roots), len(live) // SLOT_BYTES, len(taken) // SLOT_BYTES,
-        len(kept) // SLOT_BYTES, len(lasting), window.retained_bytes, window.bytes,
+        STAMPED if changed else PLAIN, is_special, bool(retained), len(roots), len(live) // SLOT_BYTES,
+        len(taken) // SLOT_BYTES, len(kept) // SLOT_BYTES, len(lasting), window.retained_bytes, window.bytes,
     )  # fmt: skip
     rest = _encode(_Rest(roots if any(roots) else (), retained))
     packed = Packed(heap, b"".join((head, present, live, window.stored_entries(), lasting, taken, kept, rest)))
@@ -363,6 +381,7 @@ def _say(
     snapshots: Sequence[SnapshotImage],
     first_lvc: int,
     records: int,
+    changed: LastChange | None,
     slots: list[bytes],
 ) -> tuple[bytes, bytes] | None:
     """Packs the fields of a small space: the mutable ones and the immutable ones. Returns None if the space is large,
@@ -394,7 +413,8 @@ def _say(
         context.baseline_dirty_pages, context.transactions,
     )  # fmt: skip
     said = [LEAF.pack(number, len(said) // FACTS_BYTES) + said for number, said in live]
-    return b"".join((present, *said)), b"".join((LASTING.pack(len(name), len(policy)), name, policy, _encode(lasting)))
+    sizes, stamp = LASTING.pack(len(name), len(policy)), STAMP.pack(*changed) if changed else b""
+    return b"".join((present, *said)), b"".join((sizes, name, policy, _encode(lasting), stamp))
 
 
 def _pack_table(leaves: Leaves, slots: list[bytes]) -> Table | None:
@@ -504,7 +524,10 @@ def packed_digest(packed: Packed) -> bytes:
 def small_digest(image: SpaceImage) -> bytes | None:
     """Returns the digest that a space would have if it were packed; None if it is too large."""
     slots: list[bytes] = []
-    facts = _say(image.meta, image.leaves, image.snapshots, image.window.first_lvc, image.window.count, slots)
+    meta, window = image.meta, image.window
+    facts = _say(
+        meta, image.leaves, image.snapshots, window.first_lvc, window.count, meta.policy.changed or None, slots
+    )
     tables = (image.leaves, *(each.leaves for each in image.snapshots))
     heap = next((leaf.heap for leaves in tables for leaf in leaves.values()), None)
     return None if facts is None else _digest_of(heap, b"".join(facts), b"".join(slots))
@@ -569,7 +592,7 @@ def unpack(packed: Packed, make: MakeLeaf = Borrowed) -> SpaceImage:
         columns_of(raw[slots_at(row) + SLOT_BYTES * row.live : lasting_at(row)]),
         {lvc: leaves_of(table) for lvc, table in rest.retained},
     )
-    return SpaceImage(_meta_of(row, name, policy, lasting), live, snapshots, window)
+    return SpaceImage(_meta_of(row, name, policy, lasting, stamp_of(raw, row)), live, snapshots, window)
 
 
 def _live_of(raw: bytes, row: Row) -> Table:
@@ -586,14 +609,16 @@ def _rest_of(raw: bytes, row: Row) -> _Rest:
     return _rest(raw[lasting_at(row) + row.lasting_bytes + SLOT_BYTES * (row.taken + row.retained) :])
 
 
-def _meta_of(row: Row, name: str, policy: PolicyRecord, lasting: _Look) -> SpaceMeta:
+def _meta_of(row: Row, name: str, policy: PolicyRecord, lasting: _Look, changed: LastChange | None = None) -> SpaceMeta:
     kept = kept_policy(policy, lasting.removed, row.seen, lasting.taken, lasting.gone, lasting.away)
     return SpaceMeta(
         name=name,
         uid=row.uid,
         page_size=1 << row.page_shift,
         max_pages=row.max_pages,
-        policy=extended(kept, rollbacks=lasting.rollbacks) if isinstance(lasting, _WithRollbacks) else kept,
+        policy=extended(kept, rollbacks=lasting.rollbacks, changed=changed)
+        if isinstance(lasting, _WithRollbacks)
+        else kept,
         created_ms=lasting.created_ms,
         epoch=row.epoch,
         lvc=row.lvc,
@@ -667,7 +692,7 @@ class StoredPacked(NamedTuple):
 
 def is_packed(value: bytes | memoryview) -> bool:
     """Tells whether a stored row of a space is a packed one."""
-    return len(value) > 0 and value[0] == PACKED_VERSION
+    return len(value) > 0 and value[0] in PACKED_VERSIONS
 
 
 class LoadedPacked(NamedTuple):

@@ -7,7 +7,20 @@ from struct import Struct as Layout
 from typing import Final
 
 from lastgood_server.node.pages.page_table import FEW, SLOTS, Few, Table
-from lastgood_server.node.state.packed import FACTS_BYTES, LEAF, ROW, SLOT_BYTES, Packed, Row, policy_at, retain
+from lastgood_server.node.state.packed import (
+    FACTS_BYTES,
+    LEAF,
+    PLAIN,
+    ROW,
+    SLOT_BYTES,
+    STAMP,
+    STAMPED,
+    Packed,
+    Row,
+    policy_at,
+    retain,
+    stamp_at,
+)
 from lastgood_server.node.state.space import Left, SpaceState
 from lastgood_server.node.undo.window import ENTRY, UndoWindow
 
@@ -62,6 +75,10 @@ def unpack_partly(packed: Packed) -> SpaceState:
     space.window = UndoWindow(row.uid, row.first_lvc, raw[records_at:lasting_at], row.counted)
     lasting = raw[lasting_at:]
     space.policy = policy_at(lasting, 0)
+    space.changed = None
+    if row.version == STAMPED:
+        index, wall_ms, space.window.evicted = STAMP.unpack_from(lasting, stamp_at(row))
+        space.changed = index, wall_ms
     space.left = packed, row, lasting
     space.owner = 0  # one that has an owner is not packed
     return space
@@ -89,15 +106,18 @@ def repack(space: SpaceState, left: Left, *, for_good: bool = False) -> Packed:
             if slot:
                 ref_of[slot] += 1
     entries = window.stored_entries()
+    version, stamp = (STAMPED, STAMP.pack(*space.changed, window.evicted)) if space.changed else (PLAIN, b"")
+    before, after = lasting[: stamp_at(row)], lasting[row.lasting_bytes :]
     fixed = _pack_row(
-        row.version, row.is_special, row.retains, row.snapshots, row.live, row.taken, row.retained, row.lasting_bytes,
-        window.retained_bytes, window.bytes, row.page_shift, len(said), len(entries) // _ENTRY_BYTES,
+        version, row.is_special, row.retains, row.snapshots, row.live, row.taken, row.retained,
+        len(before) + len(stamp), window.retained_bytes, window.bytes, row.page_shift, len(said),
+        len(entries) // _ENTRY_BYTES,
         window.first_lvc, space.pages, space.interval, space.baseline_interval, space.chain, space.max_pages,
         space.uid, space.epoch, space.lvc, space.size, space.log_seq, space.seen, space.last_snapshot, space.baseline,
         space.dirty_pages, space.baseline_dirty_pages, space.transactions,
     )  # fmt: skip
-    found = Packed(heap, b"".join((fixed, *said, *slots, entries, lasting)))
+    found = Packed(heap, b"".join((fixed, *said, *slots, entries, before, stamp, after)))
     if row.taken:
-        retain(heap, lasting[row.lasting_bytes : row.lasting_bytes + SLOT_BYTES * row.taken])
+        retain(heap, after[: SLOT_BYTES * row.taken])
     space.left = found, row, lasting
     return found

@@ -47,7 +47,7 @@ from lastgood_server.node.tables.lineage import Lineage, key_of
 from lastgood_server.node.tables.log_clock import LogClock
 from lastgood_server.node.tables.rows import Rows
 from lastgood_server.node.tables.updates import UpdateBook
-from lastgood_server.node.undo.window import RecordLog, UndoBook, UndoWindow
+from lastgood_server.node.undo.window import Deletion, RecordLog, UndoBook, UndoWindow
 
 Writes = list[tuple[int, memoryview]]
 
@@ -142,6 +142,7 @@ PREPARED_TTL: Final = 4
 GONE_MS: Final = 7 * 86_400_000
 GONE_MAX: Final = 262_144  # many, because a bad release may delete all spaces of a service
 GONE_BYTES_MAX: Final = 1 << 30
+FRESH_MS: Final = 600_000  # for so long a deleted space has the same right to the undo log as a living one
 ABSENCES_MAX: Final = 64  # deletions remembered for one space; during older ones it counts as existing
 
 TIMERS_FEW: Final = 4_096  # stale timers that are kept, besides as many as there are current ones
@@ -184,6 +185,7 @@ class Registry:
         self.returned: set[int] = set()  # uids of living spaces that came back
         self.book = UndoBook(undo, limits)
         self.book.weigh, self.book.use = self.spaces.weigh, self.spaces.use
+        self.book.long_deleted = self._long_deleted
         self.authors = AuthorBook()
         self.events = EventBook(limits.events_max)
         self.events.author_of, self.events.level = self.authors.get, lambda: self.level
@@ -371,6 +373,11 @@ class Registry:
     def removable(self) -> Iterator[int]:
         """Yields uids of deleted spaces that no open update covers, the oldest first."""
         return (uid for _, uid, name in self.gone if self.covered.get(name, (0,))[0] != uid)
+
+    def _long_deleted(self, after: Deletion) -> Deletion | None:
+        """Returns the next deletion after that one, if it was more than FRESH_MS ago."""
+        at = bisect_left(self.gone, (after[0], after[1] + 1, ""))
+        return self.gone[at][:2] if at < len(self.gone) and self.gone[at][0] < self.now_ms - FRESH_MS else None
 
     def seen_by_update(self, name: str) -> SpaceState | None:
         """Returns the space of that name as the open update sees it, even if it was deleted since and comes back with

@@ -15,8 +15,17 @@ from lastgood_server.node.log.limits import RING_MAX
 from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo, SpaceRecord
 from lastgood_server.node.pages.heap import Heap
 from lastgood_server.node.pages.page_table import Leaves, Table
-from lastgood_server.node.state.image import Before, Gone, PastRollback, RemovedLabel, SnapshotImage, SnapshotMeta
+from lastgood_server.node.state.image import (
+    Before,
+    Gone,
+    LastChange,
+    PastRollback,
+    RemovedLabel,
+    SnapshotImage,
+    SnapshotMeta,
+)
 from lastgood_server.node.tables.bulk import Absences
+from lastgood_server.node.tables.log_clock import Stamp
 from lastgood_server.node.undo.record import Context
 from lastgood_server.node.undo.window import UndoWindow
 
@@ -111,6 +120,7 @@ class SpaceState(Watchable):
         "baseline_interval",
         "before",
         "chain",
+        "changed",
         "created_ms",
         "dirty_pages",
         "epoch",
@@ -172,6 +182,7 @@ class SpaceState(Watchable):
         self.table = Table(heap, leaves)
         self.epoch = uid
         self.lvc = 0
+        self.changed: Stamp | None = None  # the newest change, unless that was below level LAST_CHANGE
         self.size = 0
         self.pages = 0
         self.log_seq = 0  # of the last record; counts from 1
@@ -234,6 +245,9 @@ class SpaceState(Watchable):
     def has_any(self, operations: Container[int]) -> bool:
         """Tells whether one of these bulk snapshots took a snapshot here."""
         return any(operation in operations for operation, _ in self.taken)
+
+    def last_change(self) -> LastChange | None:
+        return None if self.changed is None else (*self.changed, self.window.evicted)
 
     def context(self) -> Context:
         """Returns the present dirtiness."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -25,6 +25,8 @@ PIECE_ROWS: Final = 1_024  # the oldest rows are dropped a piece at a time
 EVER: Final = 1 << 62
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(tuple[list[int], list[int], list[int]]).decode
+
+Stamp: TypeAlias = tuple[int, int]  # index and wall time of a log entry
 
 
 class Then(NamedTuple):

@@ -17,16 +17,18 @@ from contextlib import suppress
 from itertools import groupby, takewhile
 from operator import itemgetter
 from struct import Struct as Layout
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from lastgood_server.node.log.levels import DELETED_FIRST, FAIR, FIRST, LAST_CHANGE
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.pages.page_table import Leaves, read_leaves
+from lastgood_server.node.tables.log_clock import EVER, Stamp, Then
 from lastgood_server.node.tables.rows import Rows
 from lastgood_server.node.undo.record import HEAD, RETAINED, SMALL_BYTES, Pieces, UndoRecord, decode_record
 from lastgood_server.wal.checks import Corrupt, invariant
@@ -83,10 +85,11 @@ class UndoWindow:
     """Undo records of one space: an `Entry` for each, as bytes, oldest first. Entries before `head` are evicted, and
     are cut off from time to time."""
 
-    __slots__ = ("bytes", "entries", "first_lvc", "head", "retained", "retained_bytes", "uid")
+    __slots__ = ("bytes", "entries", "evicted", "first_lvc", "head", "retained", "retained_bytes", "uid")
 
-    def __init__(self, uid: int, first_lvc: int, entries: bytes = b"", counted: int = 0) -> None:
+    def __init__(self, uid: int, first_lvc: int, entries: bytes = b"", counted: int = 0, evicted: int = 0) -> None:
         """`counted`: bytes that the entries count together."""
+        self.evicted = evicted  # log index of the newest evicted record; 0 up to `UndoMeta.stamped_since`
         self.uid = uid
         self.first_lvc = first_lvc  # LVC of the oldest record
         self.head = 0
@@ -191,6 +194,7 @@ EVICTED_MAX: Final = 8_192  # records of other spaces that one transaction evict
 SLICE_RECORDS: Final = 1_024  # dropped between two looks at the clock
 RANKED_MIN: Final = 64  # spaces whose ranks are looked up together when the common bound is near
 RANKED_AHEAD: Final = 4  # the same for pages that records retain, with each such record
+DELETED_MAX: Final = 1_024  # deleted spaces that one eviction looks at; if that frees too little, others lose records
 SKIPPED_MAX: Final = 64  # spaces without older records than those of this operation; if more, the next one evicts
 
 
@@ -217,11 +221,26 @@ class Weight(NamedTuple):
 WEIGHTS: Final = np.dtype([("records", "<u4"), ("counted", "<i8"), ("retained_bytes", "<i8"), ("retains", "u1")])
 
 
+Deletion: TypeAlias = tuple[int, int]  # replicated time and uid
+
+
+class UndoMeta(NamedTuple):
+    """Replicated facts of all windows, from level LAST_CHANGE on.
+
+    `stamped_since`: the entry that raised the level; spaces without a time of last change have not changed after it.
+    Spaces deleted up to `emptied` have no records any more, and those up to `unretained` none that retain pages.
+    """
+
+    stamped_since: Stamp | None = None
+    emptied: Deletion = (0, 0)
+    unretained: Deletion = (0, 0)
+
+
 class UndoBook:
     """All windows of a node over one undo log, with the bound on their sum.
 
     `windows` has those of unpacked spaces. For a packed space (node/state/packed.py), `weigh` returns the weight of its
-    window, and `use` unpacks it.
+    window, and `use` unpacks it. `long_deleted` returns the deletion that follows a given one, unless it is recent.
     """
 
     def __init__(self, log: RecordLog, limits: StateLimits) -> None:
@@ -230,11 +249,13 @@ class UndoBook:
         self.windows: dict[int, UndoWindow] = {}
         self.weigh: Callable[[int], Weight | None] = lambda uid: None
         self.use: Callable[[int], object] = lambda uid: None
+        self.long_deleted: Callable[[Deletion], Deletion | None] = lambda after: None
+        self.meta = UndoMeta()
         self.blobs: dict[int, Blob] = {}
         self.bytes = 0  # counted, of all windows, without `retained_bytes`
         self.retained_bytes = 0  # counted, of pages that records retain by reference
         self.added = 0  # records since this node has this state: one for each change
-        self._fair = False  # see `share_fairly`
+        self._level = FIRST.level  # of the cluster
         self._queue = EvictionQueue()
         self._retained_queue = EvictionQueue()
         self._blob_no = 1  # of the entry that is being applied
@@ -354,7 +375,9 @@ class UndoBook:
         if window.first_lvc in window.retained:
             self._evict(window, 1)
             return
-        _, number, _, _, counted, _, _ = _unpack_entry(window.entries, window.head * _ENTRY_BYTES)
+        key, number, _, _, counted, _, _ = _unpack_entry(window.entries, window.head * _ENTRY_BYTES)
+        if (since := self.meta.stamped_since) and key >> 12 > since[0]:
+            window.evicted = key >> 12
         window.bytes -= counted
         self.bytes -= counted
         window.head += 1
@@ -371,6 +394,8 @@ class UndoBook:
         """Drops the oldest `records` of a window."""
         dropped = list(ENTRY.iter_unpack(window.stored_entries(0, records)))
         counted = sum(map(itemgetter(4), dropped))
+        if (since := self.meta.stamped_since) and dropped and dropped[-1][0] >> 12 > since[0]:
+            window.evicted = dropped[-1][0] >> 12
         while window.retained and (lvc := next(iter(window.retained))) < window.first_lvc + records:
             retained_bytes = window.retained_by(lvc)
             self.bytes += retained_bytes
@@ -384,11 +409,17 @@ class UndoBook:
         self._release_all(dropped)
         window.trim_much()
 
-    def share_fairly(self) -> None:
-        """From now on the common bound evicts records of the space that uses most. Before, it evicted the oldest record
-        of all spaces."""
-        self._fair = True
-        self._order()
+    def raise_level(self, level: int, entry: Stamp) -> None:
+        """Follows the cluster's feature level, which this log entry has raised.
+
+        Below FAIR the common bound evicts the oldest record of all spaces, then records of the space that uses most.
+        """
+        before, self._level = self._level, level
+        if before < FAIR <= level:
+            self._queue.restart(self.windows)
+            self._retained_queue.restart(self.windows)
+        if before < LAST_CHANGE <= level:
+            self.meta = self.meta._replace(stamped_since=entry)
 
     def _rank(self, uid: int) -> int | None:
         """Rank of a space in the eviction queue; None if it has no records."""
@@ -398,7 +429,7 @@ class UndoBook:
             return None if weight is None or not weight.records else weight.retained_bytes - weight.bytes
         if not len(window):
             return None
-        return window.retained_bytes - window.bytes if self._fair else window.entry(0).key
+        return window.retained_bytes - window.bytes if self._level >= FAIR else window.entry(0).key
 
     def _retained_rank(self, uid: int) -> int | None:
         """The same in the queue of spaces whose records retain pages."""
@@ -408,21 +439,43 @@ class UndoBook:
             return None if weight is None or not weight.retains else -weight.retained_bytes
         if not window.retained:
             return None
-        return -window.retained_bytes if self._fair else _first_retained(window)[0]
+        return -window.retained_bytes if self._level >= FAIR else _first_retained(window)[0]
 
     def _window(self, uid: int) -> UndoWindow:
         if uid not in self.windows:
             self.use(uid)
         return self.windows[uid]
 
-    def _order(self) -> None:
-        self._queue.restart(self.windows)
-        self._retained_queue.restart(self.windows)
+    def _evict_deleted(self, records_max: int, *, retaining: bool) -> int:
+        """Empties the windows of long deleted spaces, oldest deletion first, until one of the common bounds holds.
+        `retaining`: that of retained pages. Returns how many of `records_max` records may still be evicted."""
+        if self._level < DELETED_FIRST:
+            return records_max
+        done, rank = (self.meta.unretained, self._retained_rank) if retaining else (self.meta.emptied, self._rank)
+        for _ in range(DELETED_MAX):
+            is_over = (self.retained_bytes if retaining else self.bytes) > self.limits.undo_bytes_total
+            deletion = self.long_deleted(done) if is_over and records_max else None
+            if deletion is None:
+                break
+            uid = deletion[1]
+            if rank(uid) is not None:
+                window = self._window(uid)
+                records = min(len(window), records_max)
+                records_max -= records
+                self._evict(window, records)
+                self._cut_uids.add(uid)
+                if len(window):
+                    break
+            done = deletion
+        if done != (self.meta.unretained if retaining else self.meta.emptied):
+            self.meta = self.meta._replace(unretained=done) if retaining else self.meta._replace(emptied=done)
+        return records_max
 
     def _evict_retaining(self, newest_key: int, records_max: int) -> None:
         """Drops undo records that retain pages, and those before them in their windows, until the retained pages fit
         into `undo_bytes_total`. Drops at most `records_max`, and none of `newest_key`."""
         skipped: list[int] = []
+        records_max = self._evict_deleted(records_max, retaining=True)
         while self.retained_bytes > self.limits.undo_bytes_total and records_max > 0 and len(skipped) < SKIPPED_MAX:
             uid = self._retained_queue.first(self._retained_rank)
             if uid is None:
@@ -448,6 +501,7 @@ class UndoBook:
         if more must be evicted."""
         skipped: list[int] = []
         more = False
+        records_max = self._evict_deleted(records_max, retaining=False)
         while self.bytes > self.limits.undo_bytes_total and len(skipped) < SKIPPED_MAX:
             uid = self._queue.first(self._rank)
             if uid is None:
@@ -459,8 +513,13 @@ class UndoBook:
             if not records_max:
                 more = True
                 break
-            records_max -= 1
-            self._drop_oldest(window)
+            # Many at once, because each eviction may unpack a space, which the next checkpoint has to write.
+            records = min(len(window) // 8, SLICE_RECORDS, records_max) if self._level >= DELETED_FIRST else 1
+            if records > 1:
+                self._evict(window, records)
+            else:
+                self._drop_oldest(window)
+            records_max -= records or 1
             self._cut_uids.add(uid)
         self._queue.outdated.update(skipped)
         return more
@@ -614,6 +673,11 @@ class UndoBook:
         invariant(found == (window.uid, lvc), "an undo record is that of its LVC", lvc=lvc)
         return record
 
+    def reaches(self, window: UndoWindow, then: Then) -> bool:
+        """True if all changes whose records were evicted had certainly happened by then."""
+        since = self.meta.stamped_since
+        return since is not None and (then.had(window.evicted, EVER) if window.evicted else then.had(*since))
+
     def authors(self, window: UndoWindow, lvcs: Iterable[int], bytes_max: int) -> Iterator[int]:
         """Yields the authors of these descending LVCs, until the window ends or more bytes would have to be read.
         Raises wal.checks.Corrupt."""
@@ -652,7 +716,7 @@ class UndoBook:
         blobs: dict[int, Blob],
         blob_no: int,
         *,
-        fair: bool,
+        level: int,
         packed: npt.NDArray[np.uint64],
         weights: npt.NDArray[np.void],
     ) -> None:
@@ -664,7 +728,7 @@ class UndoBook:
         counted, retained_bytes = weights["counted"], weights["retained_bytes"]
         self.retained_bytes = int(retained_bytes.sum()) + sum(window.retained_bytes for window in windows.values())
         self.bytes = int(counted.sum()) + sum(window.bytes for window in windows.values()) - self.retained_bytes
-        self._fair = fair
+        self._level = level
         paying = weights["records"] != 0
         self._queue.restore(packed[paying], (retained_bytes - counted)[paying])
         self._queue.outdated.update(windows)

@@ -203,6 +203,7 @@ def _commit(space: SpaceState, tx: Tx, author: int, book: UndoBook, at_moment: M
     )  # fmt: skip
     record = b"".join((head, raw_id, touched, ranges, images))
     space.lvc, space.log_seq, space.size = lvc, log_seq, size
+    space.changed = at_moment.stamp
     space.transactions += 1
     book.add(space.window, index << 12 | position, record, len(record) + counted, seq, pages)
     return TxDone(lvc, space.epoch, log_seq, tx_id)

@@ -219,7 +219,7 @@ def _apply(space: SpaceState, tx: Tx, writes: Writes, book: UndoBook, moment: Mo
     image_bytes = sum(map(len, images))
     if image_bytes <= RANGE_BYTES_MAX:
         record, images = b"".join((record, *images)), []
-    space.lvc = lvc
+    space.lvc, space.changed = lvc, moment.stamp
     space.log_seq = log_seq
     space.transactions += 1
     book.append(

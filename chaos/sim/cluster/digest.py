@@ -103,7 +103,7 @@ def space_sum(space: SpaceState, look: Look) -> int | None:
         space.uid, space.name, space.lvc, space.epoch, space.size, space.pages, space.log_seq, space.snapshot_seq,
         space.snapshot_lvc, tuple(space.context()), window.first_lvc, len(window), window.bytes,
         space.interval_due_ms, sorted(window.retained),
-        space.seen, space.taken, space.gone, space.away, space.before,
+        space.seen, space.taken, space.gone, space.away, space.before, space.last_change(),
         space.update, space.state, [(s.id, sorted(s.pins), s.covered, s.due_ms) for s in space.snapshots.values()],
     )  # fmt: skip
     of_bytes = look.sum_of(space.table.leaves)
@@ -129,7 +129,7 @@ def common_facts(machine: StateMachine) -> Facts:
         (name, stage.nbytes, len(stage.parts), stage.due_ms) for name, stage in registry.stages.stages.items()
     )
     return (
-        registry.needs, registry.now_ms, registry.counter,
+        registry.needs, registry.now_ms, registry.counter, registry.book.meta,
         events.seq, len(events.snapshot_ring), len(events.other_ring),
         len(book.keys), book.session_seq, tuple(sorted(sessions)), tuple(sorted(stages)), len(registry.by_name),
         bulk.seq, len(bulk.operations), bulk.touched(bulk.taken), tuple(map(astuple, bulk.pending)), len(registry.gone),

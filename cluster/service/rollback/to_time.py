@@ -32,9 +32,11 @@ from lastgood_server.node.archive.deltas import writes_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import NAMES
 from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.reads.at_time import Unwritten, lvc_at
 from lastgood_server.node.reads.changed_since import RECALLED_MAX, Since, too_many
 from lastgood_server.node.reads.past_states import PastStates
 from lastgood_server.node.rollback.many_spaces import TOO_LATE, at_bulk_snapshot, restores_namesakes
+from lastgood_server.node.tables.log_clock import shown
 
 BYTES_MAX: Final = 1 << 30  # of pages that differ from now, in all spaces
 SPACES_AN_OPERATION: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
@@ -73,7 +75,9 @@ class ToTime:
         slices = partial(machine.since_slices, prefix, at_ms, counter, self._snapshot_index, or_none)
         since: Since = unwrap(await reads.sliced(slices))
         names, archivist = since.changed, self._host.archivist
-        if since.unsure and archivist is not None:
+        if archivist is None:
+            names = [*names, *(name for name, _, _ in since.unsure)]
+        elif since.unsure:
             names = [*names, *await archivist.changed_since(since.unsure, at_ms)]
         if len(names) > RECALLED_MAX:
             unwrap(too_many(prefix))
@@ -92,9 +96,20 @@ class ToTime:
         return Prepared(switch, self._states.earlier, self._targets)
 
     async def _find_target(self, name: str) -> None:
-        lvc = await self._states.lvc(name)
-        if (uid := self._host.machine.registry.spaces.uid_of(name)) is not None:
+        machine = self._host.machine
+        if self._host.archivist is not None:
+            lvc = await self._states.lvc(name)
+        else:
+            lvc = unwrap(await self._reads.sliced(lambda: lvc_at(machine.registry, name, self._states.at_ms)))
+            if isinstance(lvc, Unwritten):
+                raise self._not_kept(name)
+        if (uid := machine.registry.spaces.uid_of(name)) is not None:
             self._targets[uid] = lvc
+
+    def _not_kept(self, name: str) -> ProblemError:
+        when, node = shown(self._states.at_ms), self._host.config.id
+        detail = f"the undo log no longer has space {name!r} as it was at {when}, and node {node} has no archive"
+        return ProblemError("outside_window", detail)
 
     async def _prepare_some(self, submitter: _Submitter, names: list[str]) -> None:
         """Writes the old states of several spaces to the log. Most of them are in the undo log."""
@@ -109,6 +124,8 @@ class ToTime:
 
     async def _prepare(self, submitter: _Submitter, name: str) -> None:
         """Writes the old state of one space to the log, if it has changed since."""
+        if self._host.archivist is None:
+            raise self._not_kept(name)
         past = await self._states.find(name)
         registry = self._host.machine.registry
         space, take = registry.by_uid.get(past.uid), registry.bulk.at(self._snapshot_index)

@@ -221,7 +221,7 @@ def everything(node: DurableNode) -> dict[str, object]:
         spaces[name] = (
             space.info(), space.context(), space.interval_due_ms, space.snapshot_seq, space.snapshot_lvc, space.log_seq,
             machine.read(name, 0, None).data, rows(space.table.leaves), snapshots, space.labels,
-            {name: ids[:] for name, ids in space.filed.items() if ids}, space.removed,
+            {name: ids[:] for name, ids in space.filed.items() if ids}, space.removed, space.last_change(),
             [(entry.key, entry.counted) for entry in map(space.window.entry, range(len(space.window)))],
             {lvc: rows(leaves) for lvc, leaves in space.window.retained.items()}, machine.wal(name, limit=1000),
         )  # fmt: skip
@@ -234,9 +234,11 @@ def everything(node: DurableNode) -> dict[str, object]:
         "stages": {name: (stage.due_ms, stage.parts) for name, stage in sorted(registry.stages.stages.items())},
         "updates": (registry.updates.seq, registry.updates.chain, machine.updates(None), registry.updates.next_due_ms),
         "events": (registry.events.seq, registry.events.dropped, machine.events(0, limit=10_000)),
-        "undo": (registry.book.bytes, registry.book.retained_bytes),
+        "undo": (registry.book.bytes, registry.book.retained_bytes, registry.book.meta),
         "bulk": {name: bytes(registry.bulk.table.find(name)) for name in registry.bulk.table.names()},
-        "followed": {uid: (s.seen, s.taken, s.gone, s.before) for uid, s in registry.by_uid.items()},
+        "followed": {
+            uid: (s.seen, s.taken, s.gone, s.before, s.window.first_lvc) for uid, s in registry.by_uid.items()
+        },
     }
 
 

@@ -46,7 +46,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import NAMES, PACKED, ROLLBACKS, Build
+from lastgood_server.node.log.levels import LAST_CHANGE, NAMES, PACKED, ROLLBACKS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import FROZEN, Leaf
@@ -148,6 +148,20 @@ def test_rows_of_rollbacks(tmp_path):
         assert space.rollbacks == ((3, 1, 0), (4, 1, 1 << 32 | crc32(b"/gold")), (5, 1, 1))
     expected = (GOLDEN.parent / "checkpoint-rollbacks.txt").read_text()
     assert listing(node, (SPACE, "mark")) == expected, "rollbacks are written differently now: that needs a new version"
+
+
+def test_rows_of_last_changes(tmp_path):
+    """A packed space and a large one have the place and time of their last change, and the head those of the level."""
+    node = DurableNode(str(tmp_path / "n"), [])
+    node.apply(RaiseLevel(Build(LAST_CHANGE, "0.6.0")), now_ms=1_000)
+    node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1_001)
+    node.apply(Tx("a", [(0, b"good")]), Tx("b", [(leaf << 20, b"good") for leaf in range(65)]), now_ms=1_002)
+    node.checkpoint()
+    found = listing(node, ("state", SPACE))
+    assert found == (GOLDEN.parent / "checkpoint-changed.txt").read_text(), "that needs a new version"
+    packed = bytes.fromhex(next(line for line in found.splitlines() if line.startswith(SPACE)).split()[2])
+    stamp_stop = 156 + 5 + 16 + 44 + unpack_from("<I", packed, 10)[0]  # one leaf, entry and undo record
+    assert (packed[0], unpack_from("<QQQ", packed, stamp_stop - 24)) == (2, (3, 1_001_002, 0))
 
 
 def test_a_leaf_by_hand(tmp_path):

@@ -263,9 +263,9 @@ def test_a_long_staged_commit_hands_its_record_over_in_pieces() -> None:
     plain = made.undo.append
     job_steps: list[int] = []
 
-    def append(record: bytes) -> int:
+    def append(record: bytes, content: int) -> int:
         appends.append(len(job_steps))
-        return plain(record)
+        return plain(record, content)
 
     made.machine.registry.book.log.append = append  # type: ignore[method-assign]
     made.apply_raw(encode_command([Tx("a", [], stage="s", stage_parts=3)], stamp_ms=2000, wall_ms=0), job_steps)

@@ -1,0 +1,75 @@
+"""Without an archive and with a full undo log, a rollback to a time restores all spaces or none."""
+
+from __future__ import annotations
+
+import pytest
+
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.state.registry import FRESH_MS
+from tests.unit.cluster.service.rollback.leader import Leader, shown
+
+TOTAL = 100_000
+ROOMS = [f"a{number}" for number in range(10)]
+
+
+@pytest.fixture
+async def leader(tmp_path):
+    """Rooms with a good state and without undo records."""
+    leader = Leader(tmp_path, StateLimits(undo_bytes_total=TOTAL))
+    leader.reads._host.archivist = None
+    leader.one(ops.CreateSpaceOp("busy"))
+    for name in ROOMS:
+        leader.one(ops.CreateSpaceOp(name))
+        write(leader, name, b"good")
+    crowd_out(leader)
+    yield leader
+    leader.close()
+
+
+def write(leader: Leader, name: str, text: bytes) -> None:
+    leader.now_ms += 1_000
+    leader.one(ops.Tx(name, [(0, memoryview(text))]))
+
+
+def crowd_out(leader: Leader) -> None:
+    for _ in range(2):
+        write(leader, "busy", bytes(TOTAL))
+    assert not any(len(leader.registry.by_name[name].window) for name in ROOMS)
+
+
+def contents(leader: Leader) -> list[bytes]:
+    return [content for _, content in leader.spaces("a").values()]
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+async def test_a_change_that_the_undo_log_has_lost_is_no_reason_to_skip_a_space(leader, dry_run):
+    at = shown(leader.wall_ms)
+    write(leader, "a0", b"bad!")
+    crowd_out(leader)
+    write(leader, "a1", b"bad!")
+    with pytest.raises(ProblemError) as refused:
+        await leader.ask(at=at, dry_run=dry_run)
+    assert refused.value.answer.status == 410 and "no longer has space 'a" in refused.value.answer.body["detail"]
+    assert contents(leader) == [b"bad!"] * 2 + [b"good"] * 8
+
+
+async def test_quiet_rooms_without_records_stay_and_just_deleted_ones_come_back(leader):
+    for number in range(40):  # fill the undo log, and are deleted long before the bad deploy
+        leader.one(ops.CreateSpaceOp(f"old{number}"))
+        for _ in range(2):
+            write(leader, f"old{number}", bytes(2_000))
+        leader.one(ops.DeleteSpaceOp(f"old{number}"))
+    leader.now_ms += FRESH_MS
+    at = shown(leader.wall_ms)
+    for name in ROOMS[:4]:
+        write(leader, name, b"bad!")
+    for name in ROOMS[2:6]:
+        leader.one(ops.DeleteSpaceOp(name))
+    for _ in range(150):
+        write(leader, "busy", bytes(1_000))
+    assert leader.registry.book.meta.emptied > (0, 0)
+    planned, done = await leader.ask(at=at, dry_run=True), await leader.ask(at=at)
+    assert (planned.changed, planned.restored) == (done.changed, done.restored) and done.restored == 4
+    assert contents(leader) == [b"good"] * 10
