@@ -39,10 +39,6 @@ CATCH_UP_S_MAX = 30.0
 NETWORK_NEEDS = frozenset({"cuts"})  # of every run on machines of their own: `netns` loads its rules as it starts
 MACHINES_CATCH_UP_S_MAX = 60.0  # several nodes start, recover and install at once
 EQUAL_EVERY = 3  # windows
-# Findings that a machine which is too busy can cause, whatever the nodes do.
-OF_TIME = frozenset(
-    {"the run itself", "every node comes back", "recovers by itself", "something happened", "goes on under faults"}
-)
 
 
 @dataclass

@@ -13,6 +13,7 @@ from typing import Final
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.by_chance import LISTED, ByChance
 from tests.effort import FULL
 
 # Of all processes that tests start. No certificates of the system are read: nobody outside is talked to, and each of
@@ -70,6 +71,7 @@ class SharedClusters:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(SharedClusters())
+    config.pluginmanager.register(ByChance(LISTED, config.rootpath))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,4 +1,4 @@
-"""Runs tests in several processes, shows what runs and what fails, and runs files that failed once more by themselves.
+"""Runs tests in several processes, and shows what runs and what fails. Each test runs once.
 
     python -m tests.run [options of pytest]        what `make test` runs: what tells soon whether all is well
     python -m tests.run rest [options of pytest]   all others, for `.ci/run`
@@ -9,10 +9,8 @@ nodes they run there if PROMISES names them.
 All tests are read once, by the process that is then forked. Its copies take file after file, in the order of
 tests/conftest.py: the long ones first.
 
-Tests wait for events, but each has a limit of time that ends a hang, and nodes have time-outs of their own. Several
-clusters at once on a small machine that does other things too may use these up, which says nothing of the product. So
-where a test with real nodes ran out of time, its file runs again when nothing else does, and has to pass as a whole.
-The last lines name such tests. Every other failure counts at once: a race may show itself only once.
+Only some of the processes take files with real nodes, because each cluster makes the nodes of the others slower. The
+remaining one runs the other files meanwhile, so that no processor is idle while tests wait for their nodes.
 """
 
 from __future__ import annotations
@@ -20,12 +18,11 @@ from __future__ import annotations
 import gc
 import os
 import signal
-import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Iterator, Sequence
-from itertools import groupby
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, groupby
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 from typing import Any, Final
@@ -108,14 +105,8 @@ LATER: Final = (
     "test_stream.py::test_a_client_that_does_not_read_is_not_read_either",
 )
 REAL: Final = ("tests/system", "tests/install", "tests/root")  # folders of tests that `make test` runs by name only
-CHANCES: Final = 4  # files; more than that are no accident
-OUT_OF_TIME: Final = (
-    "TimeoutError",
-    "subprocess.TimeoutExpired",
-    "lastgood_server.tools.local.NotReady",
-    "Failed: Timeout (>",
-)
 PROCESSES: Final = 4  # tests of real nodes wait for a good part of their time: these keep two processors busy
+CLUSTERS: Final = 3  # of these processes take files with real nodes
 # For the nodes of each process: two that draw from the same might take the port of a node that is not up yet, or that a
 # test has killed. Commands that tests start draw from others (tools/local.py).
 PORTS: Final = [range(start, start + 1_000) for start in range(8_000, 12_000, 1_000)]
@@ -129,7 +120,6 @@ class Choice:
     def __init__(self, *, rest: bool) -> None:
         self._rest = rest
         self._named = tuple(name for names in PROMISES.values() for name in names)
-        self.chosen: dict[str, list[str]] = {}  # by file
 
     def pytest_ignore_collect(self, collection_path: Path, config: pytest.Config) -> bool | None:
         """With real nodes PROMISES names the files. To read the others takes longer than many a test."""
@@ -145,43 +135,12 @@ class Choice:
         config.hook.pytest_deselected(items=[item for item in items if self._is_soon(item) is self._rest])
         items[:] = [item for item in items if self._is_soon(item) is not self._rest]
 
-    def pytest_collection_finish(self, session: pytest.Session) -> None:
-        for item in session.items:
-            self.chosen.setdefault(item.nodeid.partition("::")[0], []).append(item.nodeid)
-
     def _is_soon(self, item: pytest.Item) -> bool:
         if item.get_closest_marker("full") or item.get_closest_marker("install"):
             return False
         file, _, test = item.nodeid.partition("::")
         name = f"{file.rpartition('/')[2]}::{test}"
         return name.startswith(self._named) or not (name.startswith(LATER) or item.get_closest_marker("cluster"))
-
-
-class Failures:
-    """Tells tests with real nodes that ran out of time from failures that no second run can excuse."""
-
-    def __init__(self) -> None:
-        self.late: dict[str, str] = {}  # reasons by test, in order
-        self.lasting = False
-        self._real: set[str] = set()
-
-    def pytest_collection_finish(self, session: pytest.Session) -> None:
-        self._real = {item.nodeid for item in session.items if with_real_nodes(item)}
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if not report.failed:
-            return
-        reason = reason_of(report)
-        if report.nodeid in self._real and reason.startswith(OUT_OF_TIME):
-            self.late.setdefault(report.nodeid, reason)
-        else:
-            self.lasting = True
-
-    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
-        self.lasting |= report.failed
-
-    def files(self) -> list[str]:
-        return list(dict.fromkeys(test.partition("::")[0] for test in self.late))
 
 
 def with_real_nodes(item: pytest.Item) -> bool:
@@ -259,10 +218,9 @@ class Processes:
         session.config._tmp_path_factory.getbasetemp()  # theirs are below it
         self._files = [list(items) for _, items in groupby(session.items, key=lambda item: item.path)]
         self._screen.total = len(session.items)
-        self._queue, numbers = os.pipe()
-        for number in range(len(self._files)):
-            os.write(numbers, number.to_bytes(NUMBER, "big"))
-        os.close(numbers)
+        real = [any(map(with_real_nodes, items)) for items in self._files]
+        self._real = queue(number for number, is_real in enumerate(real) if is_real)
+        self._plain = queue(number for number, is_real in enumerate(real) if not is_real)
         try:
             for _ in range(min(PROCESSES, len(self._files))):
                 self._fork(session)
@@ -319,7 +277,8 @@ class Processes:
         ended = ""
         try:
             try:
-                self._work(session, tell)
+                takes_real = self._ports[told] in PORTS[:CLUSTERS]
+                self._work(session, tell, [self._real, self._plain] if takes_real else [self._plain])
             finally:
                 session._setupstate.teardown_exact(None)
         except BaseException:
@@ -329,7 +288,7 @@ class Processes:
         finally:
             os._exit(0)
 
-    def _work(self, session: pytest.Session, tell: Connection) -> None:
+    def _work(self, session: pytest.Session, tell: Connection, queues: list[int]) -> None:
         config = session.config
         plugins = config.pluginmanager
         plugins.unregister(self._screen)
@@ -342,8 +301,8 @@ class Processes:
         capture.start_global_capturing()
         factory = config._tmp_path_factory
         factory._basetemp = factory.mktemp(f"process{os.getpid()}", numbered=False)
-        while number := os.read(self._queue, NUMBER):
-            items = self._files[int.from_bytes(number, "big")]
+        for number in chain.from_iterable(map(taken, queues)):
+            items = self._files[number]
             # What lives now lives on. Tests of storage let the collector look at all objects hundreds of times, which
             # took far longer than the tests themselves after some thousand others.
             gc.collect()
@@ -354,6 +313,20 @@ class Processes:
             for item, following in zip(items, [*items[1:], other], strict=True):
                 tell.send(("begins", item.nodeid))
                 config.hook.pytest_runtest_protocol(item=item, nextitem=following)
+
+
+def queue(numbers: Iterable[int]) -> int:
+    """Returns a pipe from which several processes take these numbers, each number once."""
+    out, into = os.pipe()
+    for number in numbers:
+        os.write(into, number.to_bytes(NUMBER, "big"))
+    os.close(into)
+    return out
+
+
+def taken(pipe: int) -> Iterator[int]:
+    while number := os.read(pipe, NUMBER):
+        yield int.from_bytes(number, "big")
 
 
 def own_ports(ports: range) -> None:
@@ -378,19 +351,8 @@ def main(arguments: Sequence[str]) -> int:
     rest = arguments[:1] == ["rest"]
     if rest:
         os.environ["TESTS"], arguments = "full", arguments[1:]  # for tests/effort.py
-    failures, screen = Failures(), Screen()
-    choice = Choice(rest=rest)
-    plugins = [failures, choice, screen, Processes(screen)]
-    status = int(pytest.main(["-q", *arguments], plugins=plugins))
-    files = failures.files()
-    if status != pytest.ExitCode.TESTS_FAILED or failures.lasting or not 0 < len(files) <= CHANCES:
-        return status
-    print(f"\nout of time beside others, so once more alone: {' '.join(files)}", flush=True)
-    tests = [test for file in files for test in choice.chosen.get(file, [file])]
-    status = subprocess.run([sys.executable, "-m", "pytest", "-q", *arguments, *tests], check=False).returncode
-    for test, reason in failures.late.items():
-        print(f"ran out of time beside others{'' if status else ', passed alone'}: {test}: {reason[:300]}")
-    return status
+    screen = Screen()
+    return int(pytest.main(["-q", *arguments], plugins=[Choice(rest=rest), screen, Processes(screen)]))
 
 
 if __name__ == "__main__":

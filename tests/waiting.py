@@ -1,4 +1,4 @@
-"""Waits for real nodes. When time runs out it raises TimeoutError, which tests/run.py tells from a broken promise."""
+"""Waits for real nodes. The limit only ends a hang: when it is over, the test fails with TimeoutError."""
 
 from __future__ import annotations
 

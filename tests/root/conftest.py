@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.chaos.machines.namespaces import MARK, way_in
-from tests.run import OUT_OF_TIME
 
 ROOT = Path(__file__).resolve().parents[2]
 ASK = "import json; from lastgood_server.chaos.machines.namespaces import furnish; "
@@ -47,12 +46,10 @@ def possible():
 def inside(possible):
     """Runs a module's function in namespaces of its own; fails with what it printed."""
 
-    def run(module: str, name: str, *capabilities: str, timeout_s: float = 120) -> None:
+    def run(module: str, name: str, *capabilities: str, timeout_s: float = 400) -> None:
         possible(*capabilities)
         command = [*way_in()[0], "env", f"{MARK}=1", sys.executable, "-m", module, name]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout_s, cwd=ROOT)
-        if done.returncode and done.stderr.rstrip().rpartition("\n")[2].startswith(OUT_OF_TIME):
-            raise TimeoutError(done.stdout + done.stderr)
         assert done.returncode == 0, done.stdout + done.stderr
 
     return run

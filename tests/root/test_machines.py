@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.chaos.run import OF_TIME
 from lastgood_server.chaos.scenarios import SCENARIOS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -28,7 +27,7 @@ def run(tmp_path, monkeypatch):
         command = [sys.executable, "-c", "from lastgood_server.chaos.cli import chaos; chaos()", "run", name, "--json"]
         command += ["--seconds", str(seconds), "--seed", str(seed), "--nodes", str(nodes)]
         command += ["--result", str(tmp_path / "result"), *more]
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=280, cwd=ROOT)
+        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=450, cwd=ROOT)
         if done.returncode == 5:
             why = json.loads(done.stdout)["skipped"] if done.stdout else done.stderr.strip()
             pytest.skip(f"not possible here: {why}")
@@ -40,13 +39,7 @@ def run(tmp_path, monkeypatch):
     return scenario
 
 
-def in_time(broken, document):
-    if broken and set(broken) <= OF_TIME:
-        raise TimeoutError(document)  # a machine that was too slow for this run, not a promise that was broken
-
-
 def holds(status, broken, document):
-    in_time(broken, document)
     assert (status, broken) == (0, {}), document
 
 
@@ -64,7 +57,6 @@ def test_a_slice_of_the_nemesis_holds(run, tmp_path):
 @pytest.mark.full
 def test_a_power_cut_finds_who_acknowledges_too_early(run):
     _, broken, document = run("power-cut-all", 4, "--plant", "no-barrier")
-    in_time(broken, document)
     assert {"linearizable", "acknowledged writes are there"} & set(broken), document
 
 
@@ -76,11 +68,9 @@ def test_a_power_cut_of_all_nodes_loses_nothing(run):
 @pytest.mark.faults
 @pytest.mark.parametrize("name", MACHINES)
 def test_every_scenario_holds(name, run):
-    status, broken, document = run(name, 15)
-    assert (status, broken) == (0, {}), document
+    holds(*run(name, 15))
 
 
 @pytest.mark.faults
 def test_the_nemesis_holds_on_five_nodes(run):
-    status, broken, document = run("nemesis", 60, seed=7, nodes=5)
-    assert (status, broken) == (0, {}), document
+    holds(*run("nemesis", 60, seed=7, nodes=5))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from lastgood_server.chaos.run import OF_TIME, run_scenario
+from lastgood_server.chaos.run import run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.tools.local import LocalCluster
 
@@ -30,23 +30,15 @@ def hurt(name, seconds, tmp_path, seed=3, plant=None, **env):
     return report, {row.name for row in report.findings if not row.holds}, told
 
 
-def check(broken, told):
-    """A promise that was broken is one thing, a machine that was too slow for this run another."""
-    if broken and broken <= OF_TIME:
-        raise TimeoutError(told)
-    assert not broken, told
-
-
 def test_holds(tmp_path):
     report, broken, told = hurt("mixed", 5, tmp_path)
-    check(broken, told)
-    assert report.holds
+    assert report.holds and not broken, told
 
 
 @pytest.mark.full
 def test_all_is_there_when_all_are_killed_on_a_slow_disk(tmp_path):
     _, broken, told = hurt("kill-all", 4, tmp_path, **slow_disk())
-    check(broken, told)
+    assert not broken, told
 
 
 @pytest.mark.parametrize(
@@ -81,13 +73,12 @@ def test_the_command_says_it_by_its_exit_status(tmp_path, monkeypatch):
         [*call, "partition-leader", "--seconds", "3", "--json"],
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=400,
         check=False,
     )
     assert good.stdout, good.stderr
     document = json.loads(good.stdout)
-    check({row["name"] for row in document["findings"] if not row["holds"]}, good.stdout + good.stderr)
-    assert (good.returncode, document["holds"]) == (0, True), good.stderr
+    assert (good.returncode, document["holds"]) == (0, True), good.stdout + good.stderr
     assert {row["name"] for row in document["findings"]} >= {"linearizable", "exactly once", "nodes are equal"}
     assert list(tmp_path.glob("lastgood-chaos-*")) == []
     wrong = subprocess.run([*call, "no-such-thing"], capture_output=True, text=True, timeout=60, check=False)

@@ -1,4 +1,4 @@
-"""`make test` runs a file once more by itself where real nodes ran out of time, and forgives nothing else."""
+"""`make test` runs each test once, tells of each, and has few clusters at a time."""
 
 from __future__ import annotations
 
@@ -18,57 +18,44 @@ from tests import run
 
 ROOT = Path(__file__).resolve().parents[2]
 
+ENV = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # they take most of the time
+LATE_ONCE = """import pathlib, pytest
+@pytest.mark.cluster
+def test_recovers():
+    with open("runs", "a") as runs:
+        runs.write("x")
+    if pathlib.Path("runs").read_text() == "x":
+        raise TimeoutError("no leader")
+"""
+# Those with real nodes end only when all others have run, and the others only when enough of these have begun.
+BESIDE = """import os, pathlib, pytest, time
+%s
+def test_it():
+    pathlib.Path(f"%s-{os.getpid()}-{__name__}").touch()
+    while len([*pathlib.Path().glob("%s-*")]) < %d:
+        time.sleep(0.01)
+"""
 
-OUT_OF_TIME = "TimeoutError: no leader"
-REAL, SIMULATED = "tests/system/test_a.py", "tests/unit/test_a.py"
+
+def run_in(folder, *options):
+    command = [sys.executable, "-m", "tests.run", "-p", "pytest_timeout", *options, str(folder)]
+    return subprocess.run(command, capture_output=True, text=True, cwd=folder, env=ENV)
 
 
-def report(message="assert 1 == 2", *, file=REAL, failed=True):
-    """As much of a pytest.TestReport as is looked at."""
-    longrepr = SimpleNamespace(reprcrash=SimpleNamespace(message=message))
-    return SimpleNamespace(failed=failed, nodeid=f"{file}::test_it", longrepr=longrepr)
+def test_a_cluster_that_does_not_recover_fails_the_run(tmp_path):
+    (tmp_path / "test_a.py").write_text(LATE_ONCE)
+    made = run_in(tmp_path)
+    assert made.returncode == 1 and "FAILED test_a.py::test_recovers: TimeoutError: no leader" in made.stdout
+    assert (tmp_path / "runs").read_text() == "x"
 
 
-@pytest.mark.parametrize(
-    ("reports", "first", "second", "status", "files"),
-    [
-        ([report(failed=False)], 0, None, 0, []),
-        ([report(OUT_OF_TIME), report(OUT_OF_TIME)], 1, 0, 0, [REAL]),
-        ([report(OUT_OF_TIME)], 1, 1, 1, [REAL]),
-        ([report("Failed: Timeout (>240.0s) from pytest-timeout.")], 1, 0, 0, [REAL]),
-        ([report(OUT_OF_TIME, file=SIMULATED)], 1, None, 1, []),
-        ([report(OUT_OF_TIME), report("AssertionError: a write is lost")], 1, None, 1, []),
-        ([report("the process of this test has ended")], 1, None, 1, []),
-        ([report(OUT_OF_TIME)], 2, None, 2, []),
-        ([report(OUT_OF_TIME, file=f"tests/system/test_{n}.py") for n in range(run.CHANCES + 1)], 1, None, 1, []),
-    ],
-    ids=["well", "alone", "again", "hangs", "simulated", "a broken promise", "crashed", "interrupted", "too many"],
-)
-def test_only_time_that_ran_out_with_real_nodes_is_forgiven(monkeypatch, capsys, reports, first, second, status, files):
-    ran = []
-
-    def first_run(arguments, plugins):
-        config = SimpleNamespace(rootpath=ROOT)
-        paths = {one.nodeid: ROOT / one.nodeid.partition("::")[0] for one in reports}
-        items = [
-            SimpleNamespace(nodeid=i, path=p, config=config, get_closest_marker=lambda _: None)
-            for i, p in paths.items()
-        ]
-        plugins[0].pytest_collection_finish(SimpleNamespace(items=items))
-        for one in reports:
-            plugins[0].pytest_runtest_logreport(one)
-        return first
-
-    def second_run(command, check):
-        ran.extend(command[4:])
-        return SimpleNamespace(returncode=second)
-
-    monkeypatch.setattr(run.pytest, "main", first_run)
-    monkeypatch.setattr(run.subprocess, "run", second_run)
-    assert run.main([]) == status
-    assert ran == files
-    last = capsys.readouterr().out.splitlines()[-1:]
-    assert bool(files) == any(f"{REAL}::test_it" in line for line in last)
+def test_few_processes_have_real_nodes_and_other_tests_run_meanwhile(tmp_path):
+    for number in range(run.PROCESSES + 1):
+        (tmp_path / f"test_a{number}.py").write_text(BESIDE % ("@pytest.mark.cluster", "real", "plain", 2))
+    for number in range(2):
+        (tmp_path / f"test_b{number}.py").write_text(BESIDE % ("", "plain", "real", run.CLUSTERS))
+    assert run_in(tmp_path, "--timeout", "120").returncode == 0
+    assert len({path.name.split("-")[1] for path in tmp_path.glob("real-*")}) == run.CLUSTERS < run.PROCESSES
 
 
 def test_several_processes_tell_of_every_test(tmp_path):
@@ -82,9 +69,7 @@ def test_several_processes_tell_of_every_test(tmp_path):
     (tmp_path / "test_d.py").write_text(
         "import pytest, time\n@pytest.mark.timeout(0.1, func_only=True)\ndef test_hangs(): time.sleep(99)\n"
     )
-    command = [sys.executable, "-m", "tests.run", "-p", "pytest_timeout", str(tmp_path)]
-    env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # they take most of the time
-    made = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=env)
+    made = run_in(tmp_path)
     assert made.returncode != 0 and "FAILED test_d.py::test_hangs: Failed: Timeout (>" in made.stdout
     died = [f"FAILED test_{name}.py::test_dies: the process of this test has ended" for name in "ab"]
     for line in (*died, "FAILED test_c.py::test_wrong: assert 1 == 2", f"4 failed, {1 + 2 * run.PROCESSES} passed"):
@@ -116,9 +101,8 @@ def test_second():
 
 def test_the_processes_of_a_killed_run_end(tmp_path):
     (tmp_path / "test_a.py").write_text(WAITS)
-    env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "tests.run", str(tmp_path)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=tmp_path, env=env) as made:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=tmp_path, env=ENV) as made:
         while not (tmp_path / "begun").exists():
             assert made.poll() is None
             time.sleep(0.01)
