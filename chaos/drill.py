@@ -25,7 +25,9 @@ from lastgood_server.cluster.storage.folder_lock import HALTED
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import ask, cluster_view
 
-LEADER_WAIT_S = 15.0
+# For a leader, a write, or a node that catches up. It tells a cluster that does not recover from a busy machine.
+# A run reports how long each took.
+RECOVERY_S_MAX = 60.0
 CUTS = ("cut-off", "cut", "deaf", "mute", "chain", "ring", "flapping")  # faults that a heal ends
 FILL_SPACE = "chaos-fill"
 FILL_CHUNK = 256 * 1024
@@ -92,6 +94,10 @@ class ArenaDrill:
     def time_left(self) -> float:
         return self._deadline - time.monotonic()
 
+    def wants_a_fault(self) -> bool:
+        """Until the time is over, but at least one: on a busy machine the time may be over before the first."""
+        return self.time_left() > 0 or not self.faults
+
     async def pause_between(self, low_s: float, high_s: float) -> float:
         """Sleeps a random while, less when the run is over. Returns the seconds."""
         wanted = max(0.0, min(self.rng.uniform(low_s, high_s), self.time_left()))
@@ -105,16 +111,16 @@ class ArenaDrill:
         return self.cluster.ids
 
     async def leader(self) -> str:
-        """The leader of the highest term. Raises NoLeader after `LEADER_WAIT_S`."""
+        """The leader of the highest term. Raises NoLeader after `RECOVERY_S_MAX`."""
         found = await self.new_leader(besides=())
         if found is None:
-            raise NobodyLeads(f"no leader for {LEADER_WAIT_S:g} s")
+            raise NobodyLeads(f"no leader for {RECOVERY_S_MAX:g} s")
         return found
 
     async def new_leader(self, *, besides: tuple[str, ...]) -> str | None:
         """Waits for a leader other than those, asking only nodes other than those."""
         asked = [self.cluster.node(node_id).http for node_id in self.ids if node_id not in besides]
-        deadline = time.monotonic() + LEADER_WAIT_S
+        deadline = time.monotonic() + RECOVERY_S_MAX
         while time.monotonic() < deadline:
             views = await asyncio.gather(*(asyncio.to_thread(cluster_view, url, timeout_s=0.5) for url in asked))
             known = [view for view in views if view and view.get("leader") and view["leader"] not in besides]
@@ -224,10 +230,10 @@ class ArenaDrill:
 
     # ------------------------------------------------------------------ progress
 
-    async def acknowledged_within(self, seconds: float) -> float | None:
-        """Seconds until the next acknowledged write, None if there is none in time."""
+    async def next_write(self) -> float | None:
+        """Waits for the next acknowledged write. Returns the seconds, None if there is none in `RECOVERY_S_MAX`."""
         started = time.monotonic()
-        while time.monotonic() - started < seconds:
+        while time.monotonic() - started < RECOVERY_S_MAX:
             if self.workload.acknowledged_at > started:
                 return self.workload.acknowledged_at - started
             await asyncio.sleep(0.01)
@@ -263,7 +269,7 @@ class ArenaDrill:
     async def _settled(self, method: str, path: str, body: Any) -> None:
         """Asks one node after the other until one says that it is done. Raises NoLeader."""
         key = f"fill-{self.rng.getrandbits(64):x}"
-        deadline = time.monotonic() + LEADER_WAIT_S
+        deadline = time.monotonic() + RECOVERY_S_MAX
         while time.monotonic() < deadline:
             for node_id in self.ids:
                 if method == "POST":
@@ -272,7 +278,7 @@ class ArenaDrill:
                     reply = await self.door.put(node_id, path, body)
                 if reply.outcome == "ok":
                     return
-        raise NobodyLeads(f"{method} {path} was not done in {LEADER_WAIT_S:g} s: {reply.status} {reply.code}")
+        raise NobodyLeads(f"{method} {path} was not done in {RECOVERY_S_MAX:g} s: {reply.status} {reply.code}")
 
     async def make_whole(self) -> None:
         """Ends every fault: heals, wakes, mounts, starts what was killed."""

@@ -18,8 +18,8 @@ from pathlib import Path
 from lastgood_server.chaos import capabilities
 from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.clients.sampler import Sampler
-from lastgood_server.chaos.clients.workload import Workload
-from lastgood_server.chaos.drill import ArenaDrill, NobodyLeads
+from lastgood_server.chaos.clients.workload import MIX, Workload
+from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill, NobodyLeads
 from lastgood_server.chaos.machines.namespaces import NamespaceError, furnish, inside
 from lastgood_server.chaos.machines.setup import Machines
 from lastgood_server.chaos.machines.shim import ShimError
@@ -33,11 +33,8 @@ from lastgood_server.tools.local import NODE_COMMAND, LocalCluster, LocalCluster
 
 PLANTED_COMMAND = (*NODE_COMMAND[:-1], "lastgood_server.chaos.planted")  # and the bug that the node is to have
 CALM_START_S = 1.0
-RECOVERY_S_MAX = 15.0
 CALM_END_S = 1.0
-CATCH_UP_S_MAX = 30.0
 NETWORK_NEEDS = frozenset({"cuts"})  # of every run on machines of their own: `netns` loads its rules as it starts
-MACHINES_CATCH_UP_S_MAX = 60.0  # several nodes start, recover and install at once
 EQUAL_EVERY = 3  # windows
 
 
@@ -216,8 +213,8 @@ async def _hurt_and_judge(stage: _Stage) -> None:
             sampler.cancel()
             append(stage.history, workload.history.ops, origin=timeline.started)
         with suppress(LocalClusterError):  # a node that is not ready is reported below, when it does not answer
-            await asyncio.to_thread(cluster.wait_ready, timeout_s=30.0)
-        silent = await workload.read_everywhere(within_s=_catch_up(stage))
+            await asyncio.to_thread(cluster.wait_ready, timeout_s=RECOVERY_S_MAX)
+        silent = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
         report.findings.append(_come_back(silent, urls))
         arena.say("clients stopped; judging")
         await judge.cut(workload.history.ops)
@@ -237,7 +234,7 @@ async def _cut(stage: _Stage, arena: ArenaDrill, judge: Judge) -> HistoryPiece:
     """At a quiet point: every node is read, and the piece of the history since the last one is judged."""
     workload = arena.workload
     await workload.pause()
-    silent = await workload.read_everywhere(within_s=_catch_up(stage))
+    silent = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
     ops = workload.history.take()
     append(stage.history, ops, origin=stage.timeline.started)
     piece = await judge.cut(ops)
@@ -254,10 +251,6 @@ async def _cut(stage: _Stage, arena: ArenaDrill, judge: Judge) -> HistoryPiece:
     return piece
 
 
-def _catch_up(stage: _Stage) -> float:
-    return CATCH_UP_S_MAX if stage.machines is None else MACHINES_CATCH_UP_S_MAX
-
-
 def _come_back(silent: list[str], every: object) -> Finding:
     count = len(list(every))  # type: ignore[call-overload]
     detail = f"no answer from {', '.join(silent)}" if silent else f"{count} of {count} answer linearizable reads"
@@ -268,16 +261,18 @@ async def _recover(arena: ArenaDrill, report: Report) -> None:
     """Ends the faults and measures how long it takes until writes are acknowledged again."""
     healed = time.monotonic()
     await arena.make_whole()
-    wait = await arena.acknowledged_within(RECOVERY_S_MAX)
+    wait = await arena.next_write()
     took = time.monotonic() - healed
     arena.say(f"every fault ended; writes acknowledged {'after ' + format(took, '.2f') + ' s' if wait else 'NEVER'}")
     detail = f"a write was acknowledged {took:.2f} s after the last heal"
     report.findings.append(Finding("recovers by itself", wait is not None, detail if wait else "no write acknowledged"))
+    if wait is not None:
+        await arena.workload.each_kind_succeeds(within_s=RECOVERY_S_MAX)
 
 
 def _progress(scenario: Scenario, arena: ArenaDrill, report: Report, judge: Judge) -> None:
     """Counts of what happened in the run, which show that something did."""
-    counts, kinds = judge.counts, ("write", "read", "snapshot", "snapread", "rollback")
+    counts, kinds = judge.counts, list(MIX)
     told = ", ".join(f"{counts[kind, 'ok']} {kind}s" for kind in kinds)
     unclear = ", ".join(
         f"{sum(counts[kind, outcome] for kind in kinds)} {text}"

@@ -81,6 +81,7 @@ class Workload:
         self._keys = 0
         self._stopping = False
         self._busy = 0
+        self._succeeded: set[Kind] = set()
         self._gate = asyncio.Event()
         self._gate.set()
         self.acknowledged_at = clock()  # of the newest acknowledged write
@@ -114,6 +115,12 @@ class Workload:
 
     def go_on(self) -> None:
         self._gate.set()
+
+    async def each_kind_succeeds(self, *, within_s: float) -> None:
+        """Waits until each kind of operation has succeeded once. In a short run on a busy machine, some have not."""
+        deadline = self._clock() + within_s
+        while len(self._succeeded) < len(MIX) and self._clock() < deadline:
+            await asyncio.sleep(0.05)
 
     async def read_everywhere(self, *, within_s: float) -> list[str]:
         """One linearizable read of every space through every node, as part of the history; patient with nodes that
@@ -149,6 +156,8 @@ class Workload:
                     op = await self._change(process, home, space, kind, rng)
             if op is not None and op.outcome == "info":
                 process = self._process()
+            elif op is not None and op.outcome == "ok":
+                self._succeeded.add(kind)
 
     async def _reader(self, node: str, number: int) -> None:
         """Reads from one node all the time. Clients that write are soon stuck at a leader that is cut off; these are

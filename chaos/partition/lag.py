@@ -20,7 +20,6 @@ from lastgood_server.chaos.network.proxied import Fabric
 MIB: Final = 1 << 20
 LOOK_S: Final = 0.02
 WAIT_S: Final = 90.0
-GOES_ON_S: Final = 15.0  # from the end of a cut to the next byte
 CUT_S: Final = (1.6, 2.4)  # longer than the silence after which a receiver dials again
 ENDED: Final = ("done", "failed")
 RAMP_S: Final = 0.15  # until a rate is steady
@@ -96,15 +95,15 @@ class Install:
         before = (await self.row() or row)["done_bytes"]
         await self.arena.heal()
         healed = time.monotonic()
-        await self._wait_for(lambda done, total: done > before, "more", GOES_ON_S)
+        await self._wait_for(lambda done, total: done > before, "more")
         self.arena.say(f"connected again; after {time.monotonic() - healed:.2f} s the copy resumes at byte {before:,}")
 
-    async def _wait_for(self, enough: Callable[..., bool], what: str, within_s: float = WAIT_S) -> dict[str, Any]:
+    async def _wait_for(self, enough: Callable[..., bool], what: str) -> dict[str, Any]:
         async def there() -> dict[str, Any] | None:
             row = await self.row()
             return row if row and (row["state"] in ENDED or enough(row["done_bytes"], row["total_bytes"])) else None
 
-        return dict(await _true(there, f"no {what} of an install of {self.victim}", within_s))
+        return dict(await _true(there, f"no {what} of an install of {self.victim}"))
 
 
 class Lag(Install):
@@ -224,11 +223,11 @@ class Lag(Install):
         return float(last - first) / (stop - start)
 
 
-async def _true(ask: Callable[[], Awaitable[Any]], otherwise: str, within_s: float = WAIT_S) -> Any:
-    deadline = time.monotonic() + within_s
+async def _true(ask: Callable[[], Awaitable[Any]], otherwise: str) -> Any:
+    deadline = time.monotonic() + WAIT_S
     while time.monotonic() < deadline:
         reply = await ask()
         if reply is not None:
             return reply
         await asyncio.sleep(LOOK_S)
-    raise TooLate(f"{otherwise} after {within_s:g} s")
+    raise TooLate(f"{otherwise} after {WAIT_S:g} s")

@@ -7,13 +7,12 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
 from lastgood_server.chaos.faults import FAULTS, Fault
 from lastgood_server.chaos.faults.base import victims_of
 from lastgood_server.chaos.scenarios.base import ON_DISKS, PADDED, Scenario
 
 CALM_S: Final = (0.8, 1.5)
-RECOVERY_S_MAX: Final = 20.0
 # These take the majority away, or make links so bad that writes may wait for all of a fault.
 NO_PROGRESS: Final = frozenset(
     {
@@ -51,10 +50,13 @@ def again_and_again(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
 
     async def run(arena: ArenaDrill) -> None:
         waits: list[float] = []
-        while arena.time_left() > 0:
+        while arena.wants_a_fault():
             fault = faults[arena.faults % len(faults)]
             victims = await victims_of(arena, fault, besides=[], leader=await arena.leader())
             arena.say(f"{fault.name} {' '.join(victims)}: {fault.about}")
+            if await arena.next_write() is None:  # the fault meets a fresh write, however slow the machine is
+                arena.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s before {fault.name}")
+                return
             undo = await fault.start(arena, victims)
             arena.faults += 1
             if fault.who == "leader":
@@ -62,12 +64,14 @@ def again_and_again(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
                     arena.fail(f"no new leader after {fault.name} {victims[0]}")
                 else:
                     arena.say(f"{leader} leads now")
+                    if await arena.next_write() is None:
+                        arena.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s while {leader} leads")
             await asyncio.sleep(arena.rng.uniform(*fault.hold_s))
             for node_id in arena.ended():
                 arena.fail(f"{node_id} has ended by itself:\n{arena.cluster.log_tail(node_id)}")
             await undo()
             ended = time.monotonic()
-            wait = await arena.acknowledged_within(RECOVERY_S_MAX)
+            wait = await arena.next_write()
             if wait is None:
                 arena.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s after {fault.name}")
                 return

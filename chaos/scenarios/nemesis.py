@@ -13,15 +13,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from lastgood_server.chaos.clients.workload import Shape
-from lastgood_server.chaos.drill import ArenaDrill
+from lastgood_server.chaos.drill import RECOVERY_S_MAX, ArenaDrill
 from lastgood_server.chaos.faults import FAULTS, Fault, Undo
 from lastgood_server.chaos.faults.base import victims_of
 from lastgood_server.chaos.scenarios.base import ON_DISKS, Scenario
 from lastgood_server.chaos.scenarios.machines import GAPS_S_MAX
 
 WINDOW_S: Final = 10.0
-LEADER_S_MAX: Final = 20.0
-WRITES_S_MAX: Final = 20.0
 SINGLE: Final = 0.15  # share of windows with one fault only
 SHAPE: Final = Shape(pad_bytes=6_144, big_bytes=1_500_000, think_s=0.06)
 
@@ -65,11 +63,11 @@ async def _recover(arena: ArenaDrill) -> str | None:
     started = time.monotonic()
     leader = await arena.new_leader(besides=())
     led = time.monotonic() - started
-    if leader is None or led > LEADER_S_MAX:
+    if leader is None:
         arena.fail(f"no leader {led:.1f} s after all faults have ended")
         return None
-    if await arena.acknowledged_within(WRITES_S_MAX) is None:
-        arena.fail(f"no write acknowledged {WRITES_S_MAX:g} s after all faults have ended")
+    if await arena.next_write() is None:
+        arena.fail(f"no write acknowledged {RECOVERY_S_MAX:g} s after all faults have ended")
         return None
     return f"{leader} leads after {led:.2f} s, writes after {time.monotonic() - started:.2f} s"
 
@@ -77,7 +75,7 @@ async def _recover(arena: ArenaDrill) -> str | None:
 async def nemesis(arena: ArenaDrill) -> None:
     """Windows until the time is over, or until one does not hold."""
     number, drawn = 0, Counter[str]()
-    while arena.time_left() > 0 and not arena.failures:
+    while arena.wants_a_fault() and not arena.failures:
         number += 1
         began = time.monotonic()
         faults = draw(arena, [fault for fault in FAULTS.values() if not fault.needs & arena.missing])

@@ -29,7 +29,7 @@ def _fault(name: str, who: Who | None = None, hold_s: tuple[float, float] = CUT_
 
 async def mixed(arena: ArenaDrill) -> None:
     """One or two faults at a time; the next ones may come before all has recovered."""
-    while arena.time_left() > 0:
+    while arena.wants_a_fault():
         faults = draw(arena, [FAULTS[name] for name in MIXED])
         undo, told = await start(arena, faults, await arena.leader())
         arena.say(told)

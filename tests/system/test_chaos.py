@@ -17,7 +17,6 @@ from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.tools.local import LocalCluster
 
 pytestmark = pytest.mark.cluster
-FULL = pytest.mark.full
 SLOW_DISK = Path(__file__).with_name("slow_disk")
 
 
@@ -41,23 +40,17 @@ def test_all_is_there_when_all_are_killed_on_a_slow_disk(tmp_path):
     assert not broken, told
 
 
-@pytest.mark.parametrize(
-    ("plant", "scenario", "seconds", "found_by"),
-    [
-        ("stale-read", "partition-leader", 4, {"linearizable"}),
-        pytest.param("no-barrier", "kill-all", 4, {"linearizable", "acknowledged writes are there"}, marks=FULL),
-    ],
-)
-def test_a_planted_bug_is_found(plant, scenario, seconds, found_by, tmp_path):
-    told = ""
-    # Whether a fault meets the bug is chance. One seed is mostly enough; on a busy machine, where little is written in
-    # so many seconds, three were not once.
-    for seed in range(3, 11):
-        more = slow_disk(150) if plant == "no-barrier" else {}  # so much is lost if nobody waits for the disk
-        _, broken, told = hurt(scenario, seconds, tmp_path / str(seed), seed=seed, plant=plant, **more)
-        if broken & found_by:
-            return
-    pytest.fail(f"{plant} was not found:\n{told}")
+def test_a_leader_that_reads_without_asking_is_found(tmp_path):
+    """It is cut off until the next leader has acknowledged writes, and does not step down by itself meanwhile."""
+    _, broken, told = hurt("partition-leader", 4, tmp_path, plant="stale-read", LASTGOOD_LEADER_FALLBACK_MS="60s")
+    assert "linearizable" in broken, told
+
+
+@pytest.mark.full
+def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path):
+    """All are killed right after an acknowledgement, for which their disks need another 200 ms."""
+    _, broken, told = hurt("kill-all", 4, tmp_path, plant="no-barrier", **slow_disk(200))
+    assert broken & {"linearizable", "acknowledged writes are there"}, told
 
 
 def slow_disk(ms=30):
