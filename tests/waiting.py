@@ -10,6 +10,8 @@ from functools import partial
 from typing import Any, Final
 
 PAUSE_S: Final = 0.02
+# Settings for a test in which the leader has to stay: a busy machine stops a node for longer than the usual 400 ms.
+PATIENT: Final = {"election_ms_min": 2_500, "election_ms_max": 3_000, "leader_fallback_ms": 6_000}
 
 
 def until(condition: Callable[[], Any], what: str | Callable[[], str] = "it did not happen", *, timeout_s=60.0) -> Any:

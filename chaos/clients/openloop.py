@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from math import inf
 from time import perf_counter
@@ -19,7 +20,7 @@ VALUE = bytes(range(64))
 TICK_S = 0.01
 MESSAGE_OPS_MAX = 128
 OPEN_MAX = 1024  # the limit of a stream; further requests are not sent, and count as `late`
-DRAIN_S = 15.0
+DRAIN_S = 60.0
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[int, int, msgspec.Raw]]).decode
@@ -61,11 +62,12 @@ class _Stream:
     def open(self) -> int:
         return len(self._sent_at)
 
-    async def send_at(self, rate: float, seconds: float, catch_up_s: float) -> None:
-        """`rate` requests a second for so long, but never more than OPEN_MAX open."""
-        started = last = perf_counter()
+    async def send_at(self, rate: float, over: asyncio.Future[None], catch_up_s: float) -> None:
+        """`rate` requests a second until it is over, but never more than OPEN_MAX open."""
+        last = perf_counter()
         due = 0.0
-        while (now := perf_counter()) - started < seconds:
+        while not over.done():
+            now = perf_counter()
             due += rate * min(now - last, catch_up_s)
             last = now
             while due >= 1:
@@ -88,10 +90,9 @@ class _Stream:
         self._load.sent += count
         await self._socket.send_bytes(_encode(rows))
 
-    async def closed_loop(self, depth: int, seconds: float) -> None:
+    async def closed_loop(self, depth: int, over: asyncio.Future[None]) -> None:
         """Measures the server's capacity: sends `depth` requests, and the next ones when all are answered."""
-        ends = perf_counter() + seconds
-        while perf_counter() < ends:
+        while not over.done():
             await self._send(depth)
             while self._sent_at:
                 await asyncio.sleep(0.001)
@@ -106,27 +107,41 @@ class _Stream:
 
 
 async def run(
-    url: str, *, streams: int, seconds: float, rate: float | None, depth: int = 64, catch_up_s: float = inf
+    url: str,
+    *,
+    streams: int,
+    seconds: float,
+    rate: float | None,
+    depth: int = 64,
+    catch_up_s: float = inf,
+    until: Callable[[Load], Awaitable[object]] | None = None,
 ) -> Load:
     """`rate` writes a second in all, in an open loop; None: as many as a closed loop of `depth` a stream gets.
 
     Each stream writes into a space of its own, `load-<number>`, which must be there. After this process has stood still
-    it sends at once what became due meanwhile, but of `catch_up_s` at most.
+    it sends at once what became due meanwhile, but of `catch_up_s` at most. With `until`, the load goes on after
+    `seconds` until that returns.
     """
     load = Load()
+
+    async def lasts() -> None:
+        await asyncio.sleep(seconds)
+        if until is not None:
+            await until(load)
+
     async with aiohttp.ClientSession() as session:
         sockets = [await session.ws_connect(f"{url}/v1/stream", max_msg_size=0) for _ in range(streams)]
         made = [_Stream(socket, f"load-{number}", load) for number, socket in enumerate(sockets)]
         readers = [asyncio.create_task(stream.read()) for stream in made]
-        started = perf_counter()
+        started, over = perf_counter(), asyncio.ensure_future(lasts())
         if rate is None:
-            await asyncio.gather(*(stream.closed_loop(depth, seconds) for stream in made))
+            await asyncio.gather(*(stream.closed_loop(depth, over) for stream in made))
         else:
-            await asyncio.gather(*(stream.send_at(rate / streams, seconds, catch_up_s) for stream in made))
+            await asyncio.gather(*(stream.send_at(rate / streams, over, catch_up_s) for stream in made))
         load.seconds = perf_counter() - started
         ends = perf_counter() + DRAIN_S
         while any(stream.open for stream in made) and perf_counter() < ends:
             await asyncio.sleep(0.01)
         await asyncio.gather(*(socket.close() for socket in sockets))
-        await asyncio.gather(*readers)
+        await asyncio.gather(*readers, over)
     return load

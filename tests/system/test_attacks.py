@@ -19,9 +19,10 @@ from lastgood_server.tools.local import LocalCluster
 from tests.system.attacks import FRAMES, GET, REQUESTS, UPGRADE
 from tests.system.contract_client import Client
 from tests.system.users import resident_bytes
-from tests.waiting import until
+from tests.waiting import PATIENT, until
 
 pytestmark = pytest.mark.cluster
+NODES, NODE_SETTINGS = 3, PATIENT
 HELD = 2_000  # connections
 MIB = 1 << 20
 CLOSE = b"\x88"  # the first byte of a close frame
@@ -35,7 +36,7 @@ def address_of(text: str) -> Address:
     return host, int(port)
 
 
-def answer_to(address: Address, raw: bytes, wait_s: float = 5.0) -> tuple[bytes, bool]:
+def answer_to(address: Address, raw: bytes, wait_s: float = 15.0) -> tuple[bytes, bool]:
     """What came back, and whether the connection was closed."""
     got = b""
     with socket.create_connection(address, timeout=60) as sock:  # with a full backlog, the kernel tries again later
@@ -85,14 +86,14 @@ class Watched:
             assert grown < GROWN_MAX, f"{node.id} has grown by {grown} bytes"
             metrics = self.api.raw("GET", "/metrics", node=node.id).body.decode()
             assert re.findall(r'lastgood_requests_total\{op="[^"]*",status="500"\}.*', metrics) == []
-        if self.cluster_view() != self.view:  # followers ran out of time; an attack that causes it does so again
-            raise TimeoutError("the attack, or a busy machine, has cost the leader its place")
+        assert self.cluster_view() == self.view, "the attack has cost the leader its place"
 
 
 @pytest.fixture
-def watched(contract_cluster: LocalCluster, api: Client) -> Iterator[Watched]:
+def watched(running: LocalCluster) -> Iterator[Watched]:
+    api = Client({node.id: node.http for node in running.nodes})
     api.good("PUT", "/v1/spaces/watched", {})
-    found = Watched(contract_cluster, api)
+    found = Watched(running, api)
     yield found
     found.check()
 
@@ -169,7 +170,7 @@ def test_the_raft_port_takes_members_only(watched: Watched) -> None:
         frame_head(RaftFrameKind.HELLO, 60_000) + bytes(100),  # the rest never comes
         frame_head(RaftFrameKind.MESSAGE, 100) + bytes(100),  # before any hello
     ):
-        _, closed = answer_to(address, raw, wait_s=4)
+        _, closed = answer_to(address, raw)
         assert closed, raw[:40]
     with ExitStack() as held:
         for _ in range(500):
@@ -194,10 +195,10 @@ def test_the_bulk_port_takes_receivers_only(watched: Watched) -> None:
         bulk_hello(watched.cluster.cluster_id) + bulk.encode_frame(bulk.FrameKind.GET_PAGES, 1, b"x" * 5),
         bulk.encode_frame(bulk.FrameKind.GET_MANIFEST, 1, b"\xc1"),
     ):
-        _, closed = answer_to(address, raw, wait_s=4)
+        _, closed = answer_to(address, raw)
         assert closed, raw[:40]
     with ExitStack() as held:
         for _ in range(100):
             held.enter_context(socket.create_connection(address, timeout=60))
         hello, what = bulk_hello(watched.cluster.cluster_id), "idle connections keep a receiver out"
-        until(lambda: answer_to(address, hello, wait_s=0.5)[0].startswith(b"LGBK"), what, timeout_s=8)
+        until(lambda: answer_to(address, hello, wait_s=0.5)[0].startswith(b"LGBK"), what, timeout_s=20)

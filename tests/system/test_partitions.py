@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import time
+from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
@@ -11,6 +12,7 @@ import pytest_asyncio
 from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.probe import cluster_view, leader_of
+from tests.waiting import PATIENT, eventually
 
 pytestmark = pytest.mark.cluster
 SPACE = "/v1/spaces/room"
@@ -31,14 +33,20 @@ async def settled(ask):
     return reply
 
 
+@asynccontextmanager
+async def reached(cluster, fabric):
+    async with JudgeClient({node.id: node.http for node in cluster.nodes}, timeout_s=3) as door:
+        assert (await settled(lambda: door.put("n1", SPACE, {}))).outcome == "ok"
+        yield Net(cluster, fabric, door)
+
+
 @pytest_asyncio.fixture
 async def net(world):
     """A whole cluster before and after each test, and a door to it."""
     cluster, fabric = world
-    async with JudgeClient({node.id: node.http for node in cluster.nodes}, timeout_s=3) as door:
-        assert (await settled(lambda: door.put("n1", SPACE, {}))).outcome == "ok"
+    async with reached(cluster, fabric) as made:
         try:
-            yield Net(cluster, fabric, door)
+            yield made
         finally:
             fabric.clear()
             for node_id in cluster.ids:
@@ -63,8 +71,11 @@ class Net:
     def others(self, *ids):
         return [node_id for node_id in self.cluster.ids if node_id not in ids]
 
+    def view(self, node_id):
+        return cluster_view(self.cluster.node(node_id).http, timeout_s=60)
+
     def term(self, node_id):
-        return cluster_view(self.cluster.node(node_id).http)["term"]
+        return self.view(node_id)["term"]
 
     async def write(self, node, timeout_s=3, **more):
         """(value, reply) of a write of a number that nobody else writes."""
@@ -108,22 +119,20 @@ async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_shows_nothing_s
     assert await net.read_through(old) == newest, "what a lost leader had alone must go"
 
 
-async def test_a_follower_that_is_cut_off_deposes_nobody_when_it_returns(net):
-    for _ in range(3):
-        leader = net.leader()
-        victim = net.others(leader)[0]
-        term = net.term(leader)
-        net.fabric.isolate(victim)
-        await net.write_through(leader)
-        assert await net.read(victim, timeout_s=1) is None
-        await asyncio.sleep(2)  # several election timeouts: the time itself is what is tested
-        newest = await net.write_through(net.leader(besides=(victim,)))
-        net.fabric.heal()
-        assert await net.read_through(victim) == newest
-        if (net.leader(), net.term(leader)) == (leader, term):
-            return
-        # On a machine that is too busy an election can happen for other reasons; not three times.
-    pytest.fail("leadership moved in each of three attempts")
+async def test_a_follower_that_is_cut_off_deposes_nobody_when_it_returns(tmp_path):
+    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=PATIENT).up() as cluster:
+        async with reached(cluster, fabric) as net:
+            leader = net.leader()
+            victim, term = net.others(leader)[0], net.term(leader)
+            await net.read_through(victim)
+            fabric.isolate(victim)
+            await net.write_through(leader)
+            assert await net.read(victim, timeout_s=1) is None
+            await eventually(lambda: net.view(victim)["leader"] is None, "it never missed the leader")
+            newest = await net.write_through(leader)
+            fabric.heal()
+            assert await net.read_through(victim) == newest
+            assert (net.leader(), net.term(victim)) == (leader, term)
 
 
 @pytest.mark.parametrize("deaf", [True, False], ids=["hears nobody", "is heard by nobody"])
@@ -145,10 +154,11 @@ async def test_a_chain_still_has_a_majority(net):
     ends = net.others("n2")
     net.fabric.partition(ends[:1], ends[1:])
     await net.write_through("n2", within_s=60)
-    terms = net.term("n2")
+    terms = {net.term("n2")}  # they follow the clock, so their difference does not count elections
     for _ in range(20):
         await net.write_through("n2", within_s=60)
-    assert net.term("n2") - terms <= 3
+        terms.add(net.term("n2"))
+    assert len(terms) <= 4
 
 
 async def test_without_a_majority_everything_is_refused_or_unknown(net):

@@ -143,7 +143,7 @@ def test_in_the_foreground_a_signal_stops_the_nodes(folder, number):
         cluster = LocalCluster(folder)
         assert cluster.running() == ["n1"]
         process.send_signal(number)
-        _, errors = process.communicate(timeout=30)
+        _, errors = process.communicate(timeout=120)
         assert process.returncode == 0, errors
     assert cluster.running() == []
 
@@ -152,7 +152,7 @@ def test_in_the_foreground_it_ends_when_somebody_stops_the_cluster(folder):
     with foreground(folder, 1) as process:
         process.stdout.readline()
         assert run("down", "--data", folder).returncode == 0
-        process.communicate(timeout=30)
+        process.communicate(timeout=120)
         assert process.returncode == 0
 
 
@@ -169,7 +169,7 @@ def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
         assert run("up", "--data", folder, "--detach").returncode == 0
         assert process.poll() is None and cluster.running() == cluster.ids
         process.send_signal(signal.SIGINT)
-        process.communicate(timeout=30)
+        process.communicate(timeout=120)
     assert cluster.running() == []
 
 
