@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from lastgood_server.chaos.sim.cluster import members, nemesis, run
-from lastgood_server.chaos.sim.cluster.scenario import Scenario, draw, draw_history
+from lastgood_server.chaos.sim.cluster.scenario import FEW_WRITES, Scenario, draw, draw_history
+from tests.effort import first
 
 FULL = {"full_disk": 3.0, "power": 0.5, "kill": 0.7, "lag": 0.5, "mend": 0.5, "isolate_leader": 0.3}
 SHOWN_BY = {"hurry": "changes refused", "replace": "replaced", "renew": "replaced", "lead": "moved"}
@@ -16,7 +17,7 @@ SHOWN_BY = {"hurry": "changes refused", "replace": "replaced", "renew": "replace
 
 def history(seed: int, monkeypatch: pytest.MonkeyPatch, plan: str, **sizes: Any) -> run.Verdict:
     def drawn(*arguments: Any) -> Scenario:
-        return replace(draw_history(*arguments), plans={plan: 1.0}, load_s=1.0, trials=(), **sizes)
+        return replace(draw_history(*arguments), plans={plan: 1.0}, load_s=1.0, trials=(), **FEW_WRITES, **sizes)
 
     monkeypatch.setattr(run, "draw_history", drawn)
     return run.run_seed(seed, 3, history=True)
@@ -38,9 +39,16 @@ def test_a_change_that_never_ends_is_a_violation(monkeypatch: pytest.MonkeyPatch
     assert "the operator is not done: add" in next(found.violations for found in verdicts if found.violations)[0][2]
 
 
-@pytest.mark.parametrize("founders", range(1, 6))
+@pytest.mark.parametrize("founders", first(2, range(1, 6)))
 def test_a_history_of_any_plans_holds(founders: int) -> None:
-    assert not run.run_seed(founders, founders, history=True).violations
+    verdict = run.run_seed(founders, founders, history=True)
+    assert not verdict.violations and verdict.counts["writes"] >= 200
+
+
+def test_a_history_with_too_few_writes_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    idle = {"client_count": 0, "load_s": 0.1, "settle_s": 1.0, "operator": 0.0}
+    monkeypatch.setattr(run, "draw_history", lambda *arguments: replace(draw_history(*arguments), **idle))
+    assert "only 0 writes were acknowledged" in run.run_seed(0, 1, history=True).violations[0][2]
 
 
 @pytest.mark.parametrize("start", [3, 16, 29])

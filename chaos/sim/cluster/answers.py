@@ -58,6 +58,7 @@ class Answers:
             self._bad("8 exactly once", f"{op} was answered {first.status} {said[0]}, again {second.status} {said[1]}")
 
     def wrote(self, name: str, tx_id: str, body: dict[str, Any]) -> None:
+        self._checker.counts["writes"] += 1
         place = self._truth.transactions.get(tx_id)
         if place is None or place[1] != body["lvc"]:
             self._bad(

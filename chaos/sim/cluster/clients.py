@@ -100,6 +100,8 @@ class SimClient:
             self.work.checker.counts[f"said {code or 'ok'}"] += 1
             if answer is not None and answer.status < 400:
                 self.work.answers.acknowledged(answer)
+                if world.scenario.history:  # members are away for long, and their clients would hardly write
+                    self._home = node
                 if identity and self.rng.random() < AGAIN:
                     again = yield SimRequest(self.rng.choice(world.names), op, args)
                     self.work.answers.again(op, answer, again)

@@ -23,7 +23,18 @@ from lastgood_server.chaos.sim.cluster.run import Verdict, run_seed
 from lastgood_server.chaos.sim.cluster.scenario import FOUNDERS
 from lastgood_server.chaos.sim.cluster.seeds import seed_range
 
-SHOWN: Final = ("acks", "reads", "checkpoints", "installs", "opened", "down crash", "down power", "changes", "moved")
+SHOWN: Final = (
+    "acks",
+    "writes",
+    "reads",
+    "checkpoints",
+    "installs",
+    "opened",
+    "down crash",
+    "down power",
+    "changes",
+    "moved",
+)
 SHOWN_BAD_MAX: Final = 5
 SIMULATOR: Final = "simulator"  # the rule that a fault of the simulator itself breaks
 SEEDS_A_PROCESS: Final = 100
@@ -139,7 +150,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--plant", choices=sorted(PLANTS), help="run with a planted bug, stop when it is found")
     parser.add_argument("--fleet", action="store_true", help="two clusters, and the SDK's steps over both")
     parser.add_argument(
-        "--history", action="store_true", help="many changes of members under a light load; default: 1 to 5 founders"
+        "--history", action="store_true", help="many changes of members while clients write; default: 1 to 5 founders"
     )
     arguments = parser.parse_args(argv)
 

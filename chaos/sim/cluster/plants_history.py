@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import planted
-from lastgood_server.chaos.sim.cluster.scenario import KEEPS_LOG, PATIENT
+from lastgood_server.chaos.sim.cluster.scenario import FEW_WRITES, KEEPS_LOG, PATIENT
 from lastgood_server.cluster.consensus.elections import PreVote
 from lastgood_server.cluster.consensus.engine import Engine, Progress
 from lastgood_server.cluster.consensus.frames import Hello
@@ -20,14 +20,15 @@ from lastgood_server.cluster.consensus.wire import Wire
 from lastgood_server.node.log.members import Configuration
 
 CALM: Final = {"mend": 1.0}
-UNCHANGED: Final[dict[str, Any]] = {"operator": 0.0, "load_s": 0.2}  # only the trial matters
+UNCHANGED: Final[dict[str, Any]] = {"operator": 0.0, "load_s": 0.2, "writes_min": 0}  # only the trial matters
+SLOW_COPY: Final[dict[str, Any]] = {**KEEPS_LOG, **FEW_WRITES, "message_bytes": 200}
 
 
 def _plans(**weights: float) -> dict[str, Any]:
     return {"plans": weights, "trials": ()}
 
 
-@planted("history", CALM, nodes=1, sizes={**_plans(add=1.0, renew=2.0), **KEEPS_LOG, "message_bytes": 200})
+@planted("history", CALM, nodes=1, sizes={**_plans(add=1.0, renew=2.0), **SLOW_COPY})
 def stands_by_name(patches: Patches) -> None:
     """A replaced member stands for election in an old configuration, which names the data folder that it had then."""
 

@@ -29,6 +29,7 @@ INSTALLS_SHARE = 0.2  # of the seeds are about installs that are hit
 EARLY_SHARE = 0.15  # of the histories have faults while the cluster is founded
 RESTART_SHARE = 0.25  # of the histories end with the restart of all, as every other run does
 LOAD_ON_S = (0.3, 1.0)  # load goes on after the heal: at least so long, and until no node is missing, but no longer
+WRITES_S = 4.0  # faults and changes of members go on for so much longer if a history lacks writes
 QUIET_S = 0.5  # of rest before everything is compared
 
 
@@ -117,6 +118,13 @@ class SimRun:
             self.nemesis.start()
         self.operator.start()
         self._run(world.scenario.load_s)
+        stop_s = world.time_s + WRITES_S
+        while self._lacks_writes and world.time_s < stop_s and self._run(LOOK_S):
+            pass
+
+    @property
+    def _lacks_writes(self) -> bool:
+        return self.checker.counts["writes"] < self.world.scenario.writes_min
 
     def _end_faults(self) -> None:
         """Where members change, a bare majority has to serve first, wherever the operator is in its plan."""
@@ -135,13 +143,28 @@ class SimRun:
             node.switched_off = False
         self.nemesis.revive()
         world.builds.last = True
-        least_s, most_s = (0.0, 0.0) if world.scenario.history else LOAD_ON_S
-        stop_s = world.time_s + most_s
-        self._run(least_s)
-        while incomplete(world, self.checker) and world.time_s < stop_s and self._run(LOOK_S):
-            pass
+        if world.scenario.history:
+            self._write_to_the_end()
+        else:
+            least_s, most_s = LOAD_ON_S
+            stop_s = world.time_s + most_s
+            self._run(least_s)
+            while incomplete(world, self.checker) and world.time_s < stop_s and self._run(LOOK_S):
+                pass
         self.workload.stopped = True
         self._settle("after the heal")
+
+    def _write_to_the_end(self) -> None:
+        """Clients write until the operator has finished its plan, and until the history has enough writes."""
+        world = self.world
+        stop_s = world.time_s + world.scenario.settle_s
+        while (self._lacks_writes or not self.operator.settled) and world.time_s < stop_s:
+            self.nemesis.revive()
+            if not self._run(LOOK_S):
+                return
+        if self._lacks_writes:
+            count, least = self.checker.counts["writes"], world.scenario.writes_min
+            self.checker.bad("10 recovery", f"only {count} writes were acknowledged, a history needs {least}")
 
     def _settle(self, when: str) -> None:
         world = self.world

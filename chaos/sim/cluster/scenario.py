@@ -16,15 +16,18 @@ LARGE_BYTES: Final = 256 * KIB  # more than the largest write of a client takes 
 BUILDS_SHARE: Final = 0.15  # of the seeds are about a rolling upgrade too
 OPERATOR_SHARE: Final = 0.35
 FOUNDERS: Final = (1, 3, 2, 1, 3, 5, 1, 3, 4)  # of the histories, by seed
+HISTORY_WRITES_MIN: Final = 200
 PATIENT_SHARE: Final = 0.02  # of the histories have long election times, which cost as much as several other runs
 PATIENT: Final[dict[str, Any]] = {"election_ms_min": 4_000, "election_ms_max": 5_000, "trials": ("paused_leader",)}
 # New members get the log from its first entry on, with all its configurations; or they get a checkpoint.
 KEEPS_LOG: Final[dict[str, Any]] = {
-    "journal_bytes_max": 256 * KIB, "checkpoint_bytes": 128 * KIB, "checkpoint_interval_ms": 60_000,
+    "journal_bytes_max": 2 * MIB, "checkpoint_bytes": MIB, "checkpoint_interval_ms": 60_000,
 }  # fmt: skip
 CUTS_LOG: Final[dict[str, Any]] = {
-    "journal_bytes_max": 32 * KIB, "segment_bytes": 8 * KIB, "checkpoint_bytes": 2 * KIB, "padding_bytes": 3 * KIB,
+    "journal_bytes_max": 32 * KIB, "segment_bytes": 8 * KIB, "checkpoint_bytes": 2 * KIB, "padding_bytes": 512,
 }  # fmt: skip
+# For a history that needs several changes of members soon: a long log takes long to copy.
+FEW_WRITES: Final[dict[str, Any]] = {"client_count": 2, "think_s": 0.1, "writes_min": 0}
 UPDATES: Final = (0.0, 0.0, 0.0, 3.0, 12.0)
 MANY: Final = (0.0, 0.0, 3.0, 8.0)
 PLANNED: Final = (0.0, 0.0, 8.0, 25.0)
@@ -86,7 +89,8 @@ class Scenario:
     operator: float = OPERATOR_SHARE  # share of the runs in which members change
     plans: dict[str, float] | None = None  # of the operator, in place of the usual mix
     between_plans_s: tuple[float, float] = (0.2, 1.5)
-    history: bool = False  # the run is about changes of members, and has a light load
+    history: bool = False  # the run is about changes of members, and clients mostly write
+    writes_min: int = 0  # a history with fewer acknowledged writes breaks a rule
     trials: tuple[str, ...] = ()  # in the cluster at rest, at the end (`trials.py`)
     builds: bool = False  # nodes restart as builds of two feature levels
 
@@ -152,11 +156,12 @@ def draw(seed: int, node_count: int, plant: str | None = None) -> Scenario:
 
 
 def draw_history(seed: int, node_count: int, plant: str | None = None) -> Scenario:
-    """The scenario of a seed that is about members: many changes, few clients, coarse timers."""
+    """The scenario of a seed that is about members: many changes, clients that write all the time, coarse timers."""
     rng = random.Random(f"history/{seed}/{node_count}")
     scenario = replace(
         draw(seed, node_count, plant),
         history=True,
+        writes_min=HISTORY_WRITES_MIN,
         operator=1.0,
         between_plans_s=(0.0, 0.1),
         load_s=rng.choice([1.5, 2.5, 4.0]),
@@ -169,8 +174,9 @@ def draw_history(seed: int, node_count: int, plant: str | None = None) -> Scenar
         hop_s=rng.choice([(0.0002, 0.001), (0.0005, 0.003), (0.002, 0.01)]),
         work_s=(0.0001, 0.004),
         space_count=1,
-        client_count=rng.choice([1, 2]),
-        think_s=rng.choice([0.15, 0.3]),
+        batch_operations_max=rng.choice([4, 32]),
+        client_count=rng.choice([8, 12]),
+        think_s=rng.choice([0.01, 0.02]),
         patience_s=(0.6, 1.2),
         updates=0.0,
         many=0.0,

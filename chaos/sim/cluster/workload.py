@@ -23,7 +23,7 @@ MIX: Final = {
     "write": 34, "read": 20, "snapshot": 7, "snapread": 7, "rollback": 6, "past": 4, "dry_run": 1, "pin": 3,
     "forget": 2, "cut": 2, "fork": 2, "drop": 1, "big": 2, "wal": 2, "look": 3,
 }  # fmt: skip
-LIGHT_MIX: Final = {"write": 10, "read": 10, "snapshot": 1, "rollback": 1}  # of runs about histories of members
+HISTORY_MIX: Final = {"write": 80, "read": 16, "snapshot": 2, "rollback": 1}  # of runs about histories of members
 
 
 class Workload:
@@ -51,7 +51,7 @@ class Workload:
         mix["update"], mix["many"], mix["keys"] = scenario.updates, scenario.many, scenario.keys
         mix["planned"] = scenario.planned
         self.keys_acked = 0  # index of the newest change of keys that any client knows
-        self._mix = LIGHT_MIX if scenario.history else mix
+        self._mix = HISTORY_MIX if scenario.history else mix
         self._probe: str | None = None  # what the write after the heal waits for; None: not begun
 
     def start(self) -> None:
