@@ -356,6 +356,9 @@ def main(arguments: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
+    if sys.flags.hash_randomization:  # the order of sets is part of a simulated run, which has to be the same each time
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    os.environ.pop("PYTHONHASHSEED", None)  # real nodes have to agree whatever their hashes are
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # a process with threads is not to be forked
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends the nodes too
     sys.exit(main(sys.argv[1:]))
