@@ -176,7 +176,6 @@ def test_those_of_alembic(running: LocalCluster, tmp_path: Path) -> None:
     assert unexplained(found, r"^(?:FAILED|ERROR) (\S+)", ALEMBIC) == []
 
 
-@pytest.mark.long
 def test_those_of_sqlite_utils(running: LocalCluster, tmp_path: Path) -> None:
     folder, needs = source("sqlite-utils", tmp_path, "4.4"), tmp_path / "needs"
     said = run("-m", "pip", "install", "--no-deps", "--target", needs, "sqlite-utils==4.4", *NEEDS, folder=tmp_path)
