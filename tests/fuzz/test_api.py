@@ -7,6 +7,7 @@ import asyncio
 import json
 
 import aiohttp
+import hypothesis
 import msgspec
 from aiohttp import WSMsgType
 from hypothesis import HealthCheck, given, settings
@@ -55,7 +56,9 @@ def run(story, *given_values):
 
 @QUICK
 @given(body=tree)
+@hypothesis.example(body={})
 def test_json_bodies_are_refused_or_well_typed(body):
+    accepted = 0
     for row in OPERATIONS:
         if row.body not in ("json", "tx"):
             continue
@@ -68,6 +71,8 @@ def test_json_bodies_are_refused_or_well_typed(body):
             check = CHECKS.get(row.id)
             refusal = check(asked) if check else None
             assert refusal is None or refusal.status in (400, 413)
+            accepted += refusal is None
+    assert accepted >= 3 or body != {}, "several operations need no member"
 
 
 def _encodable(value):
@@ -131,9 +136,11 @@ def test_messages_of_any_bytes_close_the_stream_or_are_answered():
         st.tuples(st.integers(-(2**40), 2**40), st.sampled_from(sorted(ENTRANCES)) | st.text(max_size=5), tree),
         max_size=5,
     )
+    good = [(1, "getCluster", {})]
 
     @QUICK
     @given(st.binary(max_size=50) | requests)
+    @hypothesis.example(good)
     def example(message):
         run(story, message)
 
@@ -151,6 +158,7 @@ def test_messages_of_any_bytes_close_the_stream_or_are_answered():
                 answer = await socket.receive(timeout=60)
                 if answer.type is not WSMsgType.BINARY:
                     assert (answer.type, answer.data) == (WSMsgType.CLOSE, aiohttp.WSCloseCode.INVALID_TEXT)
+                    assert message != good
                     return
                 for number, status, body in msgspec.msgpack.decode(answer.data):
                     assert status < 500, body

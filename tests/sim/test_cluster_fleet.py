@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
+import lastgood
+from lastgood import requests
+from lastgood_server.chaos.sim.cluster import fleet
 from lastgood_server.chaos.sim.cluster.fleet import run_fleet
 from tests.effort import first
 
@@ -14,6 +19,17 @@ def test_a_step_reaches_both_clusters_or_none(seed: int) -> None:
 
 
 def test_clusters_of_three_nodes() -> None:
-    verdict = run_fleet(0, 3)
-    assert not verdict.violations
-    assert verdict.counts["steps"]  # in some seeds nothing is up for long enough
+    assert not run_fleet(0, 3).violations
+
+
+def test_a_fleet_that_refuses_every_step_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    ask = fleet.Fleet.ask
+
+    async def only_spaces(self: fleet.Fleet, args: Any, *more: Any, **named: Any) -> Any:
+        if not isinstance(args, requests.PutSpace):
+            raise lastgood.LastgoodError("planted")
+        return await ask(self, args, *more, **named)
+
+    monkeypatch.setattr(fleet.Fleet, "ask", only_spaces)
+    monkeypatch.setattr(fleet, "SETTLE_S", 3.0)
+    assert "0 steps have reached both" in run_fleet(0).violations[0][2]

@@ -16,4 +16,5 @@ def test_three_nodes_hold(seed: int) -> None:
 
 def test_five_nodes_hold() -> None:
     """This seed rolls a prefix back to an update of named spaces, while another one of them is in an open update."""
-    assert not run_seed(1, 5).violations
+    verdict = run_seed(1, 5)
+    assert not verdict.violations and verdict.counts["acks"]

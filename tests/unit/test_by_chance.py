@@ -48,7 +48,7 @@ def test_only_the_failure_that_was_seen_is_excused_and_the_run_names_it(tmp_path
         "tests/system/test_members.py::test_three_five_three_under_load",
         "tests/system/test_updates.py::test_the_leader_dies_before_the_deadline",
         "tests/root/test_machines.py::test_a_slice_of_the_nemesis_holds",
-        "tests/sim/test_older_copy.py::test_a_lost_write_is_there_or_told_of[1]",
+        "tests/sim/test_older_copy.py::test_a_lost_write_is_there_or_told_of",
     ],
 )
 def test_a_check_that_a_cluster_recovers_can_not_be_listed(test):

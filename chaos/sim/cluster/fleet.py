@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 LOAD_S: Final = 12.0
 SETTLE_S: Final = 60.0
+STEPS_MIN: Final = 2  # that reach both clusters: a fleet that refuses everything keeps all other rules
 STEP_S: Final = 0.1
 TIMEOUT_S: Final = 3.0  # of a call
 CLIENTS: Final = 2
@@ -188,6 +189,10 @@ class FleetRun:
         if late := [later for later in order[order.index(name) + 1 :] if self.done[letter][later]]:
             self.bad("14 order", f"cluster {letter} does {name} after {late}")
 
+    @property
+    def steps_done(self) -> int:
+        return len(self.done["a"] & self.done["b"])
+
     def judge(self) -> None:
         """No task is left."""
         for name in self.decided:
@@ -283,6 +288,13 @@ class FleetRun:
             timeline.run_until(timeline.now + STEP_S)
         return False
 
+    def _require(self, done: Callable[[], bool], otherwise: Callable[[], str]) -> bool:
+        """Lets time pass until `done`. It is a violation if that does not come."""
+        reached = self._until(SETTLE_S, done)
+        if not reached and not any(world.violations for world in self.worlds.values()):
+            self.bad("10 recovery", f"after {SETTLE_S} s {otherwise()}")
+        return reached
+
     def _start_client(self, work: Callable[[SimClient], Awaitable[None]]) -> None:
         self.clients.append(SimClient(self, f"client{len(self.clients) + 1}", work))
 
@@ -338,23 +350,25 @@ class FleetRun:
             world.start()
         self._until(6.0, lambda: not any(unsettled(self.worlds[one], self.checkers[one]) for one in self.worlds))
         self._start_client(self.prepare)
-        if not self._until(6.0, lambda: self.settled):
+        if not self._require(lambda: self.settled, lambda: "no spaces are made"):
             return
         self._start_work()
         self._disturb()
         self._until(LOAD_S)
+        if not self._require(
+            lambda: self.steps_done >= STEPS_MIN, lambda: f"{self.steps_done} steps have reached both"
+        ):
+            return
         self.stopped, self.settled = True, False
         for world in self.worlds.values():
             for node in world.nodes.values():
                 node.start()
         self._end_clients()
         self._start_client(self.finish)
-        if self._until(SETTLE_S, lambda: self.settled):
+        if self._require(lambda: self.settled, lambda: f"there is still {self.left}"):
             self.judge()
             for letter, world in self.worlds.items():
                 judge_nodes(world, self.checkers[letter], "at the end")
-        elif not any(world.violations for world in self.worlds.values()):
-            self.bad("10 recovery", f"after {SETTLE_S} s there is still {self.left}")
 
 
 def run_fleet(seed: int, nodes: int = 1, *, plant: str | None = None, loud: bool = False) -> Verdict:
@@ -372,5 +386,5 @@ def run_fleet(seed: int, nodes: int = 1, *, plant: str | None = None, loud: bool
         trace = " ".join(world.fingerprint() for world in worlds)
     violations = sorted(found for world in worlds for found in world.violations)
     counts = sum((checker.counts for checker in run.checkers.values()), Counter[str]())
-    counts["steps"] = len(run.decided)
+    counts["steps"] = run.steps_done
     return Verdict(seed, violations, dict(counts), round(run.worlds["a"].time_s, 2), trace)

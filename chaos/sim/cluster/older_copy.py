@@ -18,10 +18,11 @@ from lastgood_server.chaos.sim.cluster.world import World
 SPACE = "s"
 ANSWER_S = 10.0
 BOOT_S = 10.0
+THERE, TOLD = "the write is there", "a node says that writes are lost"
 
 
-def run_older_copy(seed: int) -> str | None:
-    """Returns the violation; None if no write was lost silently."""
+def run_older_copy(seed: int) -> str:
+    """Returns THERE, TOLD, or the violation."""
     rng = random.Random(f"older/{seed}")
     with World(Scenario(), seed) as world:
         world.start()
@@ -58,10 +59,10 @@ def run_older_copy(seed: int) -> str | None:
         if world.violations:
             return str(world.violations[0])
         if any(node.replica.lost_disk is not None for node in world.nodes.values()):
-            return None
+            return TOLD
         found = _ask(world, behind, "getData", space=SPACE, offset=0, length=1)
         kept = None if found is None or found.status != 200 else bytes(found.body.data)[0]
-        return None if kept == last else f"{last} was acknowledged, {kept} is there, and nobody says anything"
+        return THERE if kept == last else f"{last} was acknowledged, {kept} is there, and nobody says anything"
 
 
 def _write(world: World, names: list[str], data: bytes, offset: int = 0) -> None:

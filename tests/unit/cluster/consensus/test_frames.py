@@ -10,7 +10,7 @@ from zlib import crc32
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.consensus import frames
@@ -92,14 +92,28 @@ def test_golden_bytes_of_brief_frames() -> None:
     assert end.events.messages == [BRIEF, ACK | {"inc": None}, PING, PONG]
 
 
-@pytest.mark.parametrize("read", [frames.read_append, frames.read_ack, partial(frames.read_ping, RaftFrameKind.ASK)])
+@pytest.mark.parametrize(
+    ("read", "frame"),
+    [
+        (frames.read_append, frames.brief_append(UNNUMBERED).frame(1)),
+        (frames.read_ack, frames.brief_ack(ACK)),
+        (partial(frames.read_ping, RaftFrameKind.ASK), frames.brief_ping(PING)),
+    ],
+    ids=["append", "ack", "ping"],
+)
 @given(body=st.binary(max_size=100), sealed=st.booleans())
+@example(body=None, sealed=True)  # the frame itself, which must not be refused
 @settings(max_examples=300)
-def test_any_bytes_are_a_brief_message_or_a_bad_frame(read: Any, body: bytes, sealed: bool) -> None:
-    try:
-        message = read(body + crc32(body).to_bytes(4, "big") if sealed else body)
-    except BadFrame:
-        return
+def test_any_bytes_are_a_brief_message_or_a_bad_frame(
+    read: Any, frame: bytes, body: bytes | None, sealed: bool
+) -> None:
+    if body is None:
+        message = read(frame[frames.HEAD.size :])
+    else:
+        try:
+            message = read(body + crc32(body).to_bytes(4, "big") if sealed else body)
+        except BadFrame:
+            return
     assert sealed
     assert [index for _, index, _ in message.get("entries", [])] == [
         message["prevLogIdx"] + number for number, _ in enumerate(message.get("entries", []), 1)
@@ -346,17 +360,24 @@ def test_signs_of_life() -> None:
     assert end.transport.closed
 
 
+GOOD_PAYLOAD = whole(APPEND)
+GOOD_HEADER = {"type": "ping", "term": 7, "round": 3}
+
+
 @given(st.binary(max_size=300))
+@example(GOOD_PAYLOAD)
 @settings(max_examples=300)
 def test_any_bytes_are_a_message_or_a_bad_frame(payload: bytes) -> None:
     try:
         message = frames.decode_message(payload)
     except BadFrame:
+        assert payload != GOOD_PAYLOAD
         return
     assert message["type"] in frames._INT_FIELDS
 
 
 @given(header=st.dictionaries(st.sampled_from(["type", *INTEGERS, *OTHERS]), st.none() | st.integers() | st.text()))
+@example(header=GOOD_HEADER)
 @settings(max_examples=300)
 def test_any_header_is_a_message_or_a_bad_frame(header: dict[str, Any]) -> None:
     try:
@@ -366,6 +387,7 @@ def test_any_header_is_a_message_or_a_bad_frame(header: dict[str, Any]) -> None:
     try:
         message = frames.decode_message(frames.MESSAGE_HEAD.pack(len(body), crc32(body)) + body)
     except BadFrame:
+        assert header != GOOD_HEADER
         return
     assert all(message[name] >= -1 for name in frames._INT_FIELDS[message["type"]])
 

@@ -41,6 +41,7 @@ from tests.unit.node.rig import Rig
 
 LATEST = RaiseLevel(Build(LEVEL, "new"))
 PREFIXES = ("", "a", "ab", "b")
+KINDS = {"label", "update", "one"}  # of rollbacks
 
 
 def limits(many: int) -> StateLimits:
@@ -81,6 +82,7 @@ class Life:
         self.now_ms = 1_000
         self.model = Model()
         self.epochs: dict[str, int] = {}
+        self.turned: set[str] = set()  # kinds of rollbacks that were not refused
         self.do(LATEST)
 
     def begin(self, log: list[bytes]) -> None:
@@ -248,6 +250,7 @@ class Life:
         if isinstance(done, Refusal):
             assert done.code in ("update_in_progress", "not_found"), done
             return
+        self.turned.add("update")
         then = model.ended[number]
         model.become(then, lambda name: name in then or info.covers(name))
 
@@ -259,6 +262,7 @@ class Life:
         if isinstance(done, Refusal):
             assert done.code in ("update_in_progress", "not_found"), done
             return
+        self.turned.add("one")
         model.now[name] = model.ended[number][name]
 
     def turn(self) -> None:
@@ -284,6 +288,7 @@ class Life:
             assert done.code == "not_found", done
             return
         assert isinstance(done, SpacesRolledBack)
+        self.turned.add("label")
         model.become({name: text for name, text in then.items() if name.startswith(prefix)},
                      lambda name: name.startswith(prefix))  # fmt: skip
         self.look()
@@ -321,6 +326,12 @@ def test_all_that_is_decided_at_once_is_what_a_copy_says(seed, many, tmp_path):
     life = Life(seed, many, tmp_path)
     for _ in range(250):
         life.step()
+    for _ in range(500):  # each kind of rollback may be refused, but not always
+        if life.turned != KINDS:
+            life.step()
+            life.turn()
+            life.look()
+    assert life.turned == KINDS
     again = DurableNode(str(tmp_path / "again"), life.node.log, limits=limits(many))
     assert everything(again) == everything(life.node), "whenever a node was started, its state is the same"
 
