@@ -82,6 +82,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True):
     build: Build = FIRST
     needed: Build = FIRST  # feature level that a member of its cluster needs
     serves: bool = False  # it has accepted a change since its start, see succession.py
+    hosts: dict[str, str] = {}  # member -> IP address at the other end of the sender's connection with it
 
 
 # Fields of each message besides `type`. Received messages are checked against these before the core sees them.

@@ -7,7 +7,8 @@ import socket
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from itertools import cycle
+from ipaddress import ip_address
+from itertools import count
 from typing import TYPE_CHECKING, Final
 
 from lastgood import linux
@@ -63,6 +64,7 @@ STEADY_S: Final = 1.0  # after a connection that lasted this long, the next atte
 WATCH_S: Final = 0.05
 OPENING_MAX: Final = 64  # connections without a hello; a further one replaces the oldest
 HELLO_LEAST_S: Final = 0.1  # minimum that every connection has for its hello, however many there are
+HOSTS_S: Final = 60.0  # for which the IP addresses in a hello are tried; twice the usual time to live in Kubernetes
 
 Address = tuple[str, int]
 
@@ -73,6 +75,15 @@ def address_of(text: str) -> Address | None:
     if not host or not port.isdecimal() or not port.isascii() or not 0 < int(port) < 65_536:
         return None
     return host.strip("[]"), int(port)
+
+
+def _ip_of(host: str) -> str | None:
+    """Returns an IP address in its plain form; None for a name."""
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return None
+    return str(getattr(address, "ipv4_mapped", None) or address)
 
 
 def addresses_of(own: Mapping[str, Address], contacts: Mapping[str, MemberRecord | None]) -> dict[str, list[Address]]:
@@ -183,8 +194,7 @@ class RaftNetwork:
 
     def _dial(self, peer: str) -> None:
         if peer not in self._dialling:
-            loop, addresses = asyncio.get_running_loop(), self._addresses[peer]
-            self._dialling[peer] = loop.create_task(self._keep_dialling(peer, addresses))
+            self._dialling[peer] = asyncio.get_running_loop().create_task(self._keep_dialling(peer))
 
     # ---------------------------------------------------------------- use
     def send(self, peer: str, cid: int, message: Message) -> None:
@@ -229,10 +239,23 @@ class RaftNetwork:
         return None if peer in self._links else "; ".join(self._complained.get(peer, ())) or None
 
     # ---------------------------------------------------------------- dialling
-    async def _keep_dialling(self, peer: str, addresses: list[Address]) -> None:
+    def _ways_to(self, peer: str) -> list[Address]:
+        """Returns the addresses of a member, and for a name also the IP addresses at which others have just met it.
+
+        A name service remembers for a while that a name did not exist, or what it meant before. Two new members would
+        stay apart for so long, and if one of them came to lead, the other would serve nobody.
+        """
+        known, now = self._addresses.get(peer, []), self._now()
+        told = [link.hosts.get(peer, "") for link in self._links.values() if now - link.opened_at < HOSTS_S]
+        ports = [port for host, port in known if _ip_of(host) is None]
+        return list(dict.fromkeys([*known, *((ip, port) for ip in map(_ip_of, told) if ip for port in ports)]))
+
+    async def _keep_dialling(self, peer: str) -> None:
         first = self._config.node_id > peer
         pause_s = 0.0 if first else REDIAL_S
-        for address in cycle(addresses):
+        for attempt in count():
+            addresses = self._ways_to(peer)
+            address = addresses[attempt % len(addresses)]
             await asyncio.sleep(pause_s * (0.25 + 0.75 * self._random()) / len(addresses))
             started, pause_s = self._now(), REDIAL_S if first else KNOCK_S
             try:
@@ -301,6 +324,7 @@ class RaftNetwork:
             config.levels.own,
             config.levels.needed,
             config.succession is not None and config.succession.goes_on,
+            {peer: host for peer, link in self._links.items() if peer != to and (host := link.host)},
         )
 
     def on_hello(self, link: PeerSession, hello: Hello) -> None:
@@ -334,6 +358,7 @@ class RaftNetwork:
         self._cid += 1
         link.limit_unacknowledged(max(UNACKNOWLEDGED_S, self._dead_s))
         link.peer, link.cid, link.reads_brief = peer, self._cid, hello.build.level >= BRIEF
+        link.hosts = hello.hosts
         self._heard[peer] = (hello.run, hello.epoch)
         self._links[peer] = link
         self._complained.pop(peer, None)
@@ -429,7 +454,7 @@ class RaftNetwork:
     def _complain(self, peer: str, reason: str) -> None:
         known = self._complained.get(peer, [])
         if reason not in known and not self._closing and peer not in self._links:
-            self._complained[peer] = [*known, reason][-len(self._addresses.get(peer, ())) or -1 :]
+            self._complained[peer] = [*known, reason][-len(self._ways_to(peer)) or -1 :]
             log.warning("raft.no_connection", peer=peer, reason=reason)
 
 
@@ -460,6 +485,7 @@ class PeerSession(asyncio.Protocol):
         self.peer: str | None = None
         self.cid = 0
         self.reads_brief = False
+        self.hosts: Mapping[str, str] = {}  # from its hello
         self.opened_at = now()
         self.heard_at = self.opened_at
         self._written_at = self.opened_at
@@ -573,6 +599,12 @@ class PeerSession(asyncio.Protocol):
         if self._transport is None or self._transport.get_extra_info("ssl_object") is None:
             return None
         return node_names(self._transport.get_extra_info("peercert") or {})
+
+    @property
+    def host(self) -> str | None:
+        """IP address of the other side; None once the connection is closed."""
+        name = self._transport.get_extra_info("peername") if self._transport is not None else None
+        return _ip_of(name[0]) if name else None
 
     def limit_unacknowledged(self, seconds: float) -> None:
         """Has the kernel close the connection if sent data is not acknowledged for so long."""

@@ -21,7 +21,7 @@ from lastgood_server.node.log.members import Configuration, MemberRecord
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "consensus" / "raft-frames.bin"
 MEMBERS = Configuration(3, (MemberRecord("a", "a-1"), MemberRecord("b", "", "h:1", "h:2", "http://h:3", False, 3)))
-HELLO = Hello(2, "test", "b", "a", "b-1", "0f", 3, MEMBERS, Build(2, "0.2.0"), Build(1, ""), True)
+HELLO = Hello(2, "test", "b", "a", "b-1", "0f", 3, MEMBERS, Build(2, "0.2.0"), Build(1, ""), True, {"c": "10.0.0.3"})
 APPEND: dict[str, Any] = {
     "type": "append_entries",
     "term": 7,
@@ -220,7 +220,11 @@ def test_golden_bytes() -> None:
 def test_releases_without_levels_and_with_them_understand_one_another() -> None:
     """Theirs ends before the levels, and what they read of ours is what they know."""
     theirs = (GOLDEN.parent / "raft-hello-without-levels.bin").read_bytes()[frames.HEAD.size :]
-    assert frames.decode_hello(theirs) == msgspec.structs.replace(HELLO, build=FIRST, needed=FIRST, serves=False)
+    assert frames.decode_hello(theirs) == msgspec.structs.replace(
+        HELLO, build=FIRST, needed=FIRST, serves=False, hosts={}
+    )
+    later = (GOLDEN.parent / "raft-hello-without-hosts.bin").read_bytes()[frames.HEAD.size :]
+    assert frames.decode_hello(later) == msgspec.structs.replace(HELLO, hosts={})
     ours = frames.encode_hello(HELLO)[frames.HEAD.size :]
     known = Hello.__struct_fields__.index("build")
     assert msgspec.msgpack.decode(ours[4:])[:known] == msgspec.msgpack.decode(theirs[4:])

@@ -143,3 +143,24 @@ async def test_either_member_dials_and_one_connection_stays(diallers: str) -> No
     finally:
         for member in members.values():
             await member.network.stop()
+
+
+@pytest.mark.parametrize("first", ["n2", "n3"])
+async def test_members_whose_names_are_out_of_date_meet_where_a_third_has_seen_them(first: str) -> None:
+    members = {name: Member(name) for name in ("n1", "n2", "n3")}
+    for member in members.values():
+        await member.network.start()
+    try:
+        async with asyncio.timeout(30):
+            for name, other in sorted([("n2", "n3"), ("n3", "n2")], reverse=first == "n3"):
+                # No IP address to Python, and to the resolver 127.0.0.2, where no member listens.
+                outdated = ("127.2", members[other].network.port)
+                members[name].network.set_contacts(
+                    {"n1": [("127.0.0.1", members["n1"].network.port)], other: [outdated]}
+                )
+                await members["n1"].connected.get()
+            while members["n2"].network.heard_at("n3") is None:
+                await members["n2"].connected.get()
+    finally:
+        for member in members.values():
+            await member.network.stop()
