@@ -5,24 +5,29 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import subprocess
 import sys
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import fields
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 import lastgood
-from lastgood_server.node.log.levels import LEVEL
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.node.log.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
 from tests.waiting import until
 
 WHEELS: Final = {path.name.split("-")[1]: path for path in Path(__file__).parent.glob("*/*.whl")}
+LAST: Final = max(WHEELS, key=lambda release: tuple(map(int, release.split("."))))
+MANUAL: Final = Path(__file__).parents[2] / "docs" / "operations.md"
 COMMAND: Final = (sys.executable, "-P", "-c", "import lastgood_server; lastgood_server.main()")
 WRITER: Final = """
 import itertools, sys, lastgood.sync
@@ -107,7 +112,7 @@ def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
 @pytest.mark.cluster
 @pytest.mark.full
 def test_nodes_of_the_last_release_and_of_this_one_copy_each_other(tmp_path: Path) -> None:
-    with zipfile.ZipFile(WHEELS["0.4.0"]) as wheel:
+    with zipfile.ZipFile(WHEELS[LAST]) as wheel:
         wheel.extractall(tmp_path / "old")
     settings = {"journal_bytes_max": 256 << 10, "checkpoint_bytes": 64 << 10, "checkpoint_interval_ms": 200}
     made = LocalCluster.create(tmp_path / "c", settings=settings, env={"PYTHONPATH": str(tmp_path / "old")})
@@ -125,3 +130,68 @@ def test_nodes_of_the_last_release_and_of_this_one_copy_each_other(tmp_path: Pat
                 assert [row.state for row in there.transfers() if row.direction == "in"][:1] == ["done"]
             api = Client({receiver: old.node(receiver).http})
             assert api.raw("GET", f"/v1/spaces/room-0/data?at_lvc={lvc}", node=receiver).body == content
+
+
+def downgrades() -> dict[str, tuple[int, set[str]]]:
+    """The manual's table: release -> its feature level, and the settings to remove."""
+    rows = re.findall(r"^\| (\d+\.\d+\.\d+) \| (\d+) \|(.*)\|$", MANUAL.read_text(), re.M)
+    return {release: (int(level), set(re.findall(r"`(\w+)`", names))) for release, level, names in rows}
+
+
+def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
+    assert downgrades()[LAST][0] == LEVEL - 1
+    for release, (_, named) in downgrades().items():
+        known = json.loads((WHEELS[release].parent / "settings.json").read_text())
+        assert named == {field.name for field in fields(NodeConfig)} - set(known), f"see Downgrade in {MANUAL}"
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+@pytest.mark.parametrize("release", [LAST, "0.4.0"])  # the second has settings to remove
+def test_an_upgrade_a_downgrade_and_a_recovery_by_the_manual(release: str, tmp_path: Path) -> None:
+    level, to_remove = downgrades()[release]
+    with zipfile.ZipFile(WHEELS[release]) as wheel:
+        wheel.extractall(tmp_path / "old")
+    made = LocalCluster.create(tmp_path / "c", env={"PYTHONPATH": str(tmp_path / "old")})
+    with made.up() as old, today(old) as new:
+        written: list[bytes] = []
+
+        def edit(node_id: str, add: str = "", remove: Collection[str] = ()) -> None:
+            path = old.folder / node_id / "node.toml"
+            kept = [line for line in path.read_text().splitlines(keepends=True) if line.split(" =")[0] not in remove]
+            path.write_text("".join([add, *kept]))
+
+        def goes_on(node_id: str, version: str) -> None:
+            """The node runs that release at the old level, has all writes, and takes another."""
+            url = old.node(node_id).http
+            with lastgood.sync.connect(url) as store:
+                until(lambda: store.cluster().cluster_version == level, "the level differs")
+                until(
+                    lambda: any((one.id, one.version) == (node_id, version) for one in store.cluster().nodes), version
+                )
+                room = store.space("room", create=True)
+                room.write(8 * len(written), block := os.urandom(8))
+                written.append(block)
+                store.snapshot_many(prefix="room", label=f"after-{len(written)}")
+            assert Client({node_id: url}).raw("GET", "/v1/spaces/room/data", node=node_id).body == b"".join(written)
+
+        goes_on("n1", release)
+        for node_id in old.ids:
+            edit(node_id, add=f"level_max = {level}\njoin = true\nfounding_wait_ms = 1000\n")
+            change(new, node_id)
+            goes_on(node_id, RELEASE)
+        for node_id in old.ids:
+            new.stop([node_id])
+            edit(node_id, remove=to_remove)
+            change(old, node_id)
+            goes_on(node_id, release)
+
+        old.stop()
+        words = [*COMMAND, "recover", old.node("n1").data, "--as", "second", "--yes"]
+        said = subprocess.run(words, capture_output=True, text=True, check=True).stderr
+        assert f"level_max = {level}" in said
+        edit("n1", add='cluster_id = "second"\n', remove={"cluster_id"})
+        for cluster, version in ((new, RELEASE), (old, release)):
+            change(cluster, "n1")
+            goes_on("n1", version)
+            cluster.stop(["n1"])

@@ -156,4 +156,4 @@ def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
         codes.append(again.exit_code)
         found = look(real_system(), str(copy))
         assert (found.cluster_id, found.members) == ("new", ("n1",))
-    assert codes[:6] == [0] * 6, "it was not finished, and the same command was refused"
+    assert codes[:5] == [0] * 5, "it was not finished, and the same command was refused"

@@ -28,8 +28,9 @@ from lastgood_server.node.log.commands import (
     configuration_of,
     decode_command,
     encode_command,
+    level_of,
 )
-from lastgood_server.node.log.levels import THIS
+from lastgood_server.node.log.levels import HOLDERS, LEVEL, Build
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.tools.cli.client import Failure, json_option, wrong_usage
 from lastgood_server.tools.cli.output import Output
@@ -91,6 +92,15 @@ def _warn(new: str, seen: Survivor) -> None:
         "empty; don't start\nthem before.",
         err=True,
     )
+    if seen.level < LEAST.level:
+        click.echo(
+            f"The feature level rises to {LEAST.level}: remove level_max = {seen.level}, if it is set.", err=True
+        )
+    elif seen.level < LEVEL:  # the node that has kept the level down may be among the lost ones
+        pin = f"level_max = {seen.level}"
+        click.echo(
+            f"The feature level stays at {seen.level} only if the settings of {seen.node_id} have {pin}.", err=True
+        )
 
 
 # ------------------------------------------------------------------
@@ -103,6 +113,7 @@ def _warn(new: str, seen: Survivor) -> None:
 
 READ_BYTES: Final = 1 << 20
 KEY_BYTES: Final = 8
+LEAST: Final = Build(HOLDERS, "0.2.0")  # the first level that knows recoveries
 
 
 @dataclass(frozen=True)
@@ -115,6 +126,7 @@ class Survivor:
     members: tuple[str, ...]
     last_term: int
     last_index: int
+    level: int  # the feature level, once all of its journal is applied
 
 
 def look(system: System, folder: str) -> Survivor:
@@ -136,32 +148,35 @@ def _open(system: System, folder: str, cluster_id: str | None) -> Survivor:
     with ThreadPoolExecutor(1) as pool:
         storage = NodeStorage(config, system, pool, lambda call: call(), owner=bytes.fromhex(who.incarnation))
         try:
-            journal, (name, found) = storage.journal, _cluster(storage)
+            journal, (name, found, level) = storage.journal, _cluster(storage)
             me = found.find(who.node_id)
             if me is None or not me.voter or me.incarnation != who.incarnation:
                 raise FolderDamaged(f"{who.node_id} does not vote in its cluster, so it may lack what others have")
             members = tuple(one.id for one in found.members)
-            seen = Survivor(who.node_id, name, members, journal.last_term, journal.last_index)
+            seen = Survivor(who.node_id, name, members, journal.last_term, journal.last_index, level)
             if cluster_id is not None:
                 identities.rename_cluster(system.disk, folder, who, cluster_id)
                 alone, key = Configuration(found.number + 1, (me,)), system.disk.entropy(KEY_BYTES).hex()
                 # The configuration comes last: after a power cut before it, the node has no majority and serves
                 # nothing.
-                _append(journal, [RaiseLevel(THIS), RefoundOp(cluster_id, key), Configure(alone)], system.wall_ms())
+                raising = [RaiseLevel(LEAST)] if level < LEAST.level else []
+                _append(journal, [*raising, RefoundOp(cluster_id, key), Configure(alone)], system.wall_ms())
         finally:
             storage.close()
     return seen
 
 
-def _cluster(storage: NodeStorage) -> tuple[str, Configuration]:
-    """Returns the newest configuration from state and journal, which applies as soon as it is in the log, and the id of
-    its cluster."""
+def _cluster(storage: NodeStorage) -> tuple[str, Configuration, int]:
+    """Returns the id of the cluster, the newest configuration from state and journal, which applies as soon as it is in
+    the log, and the feature level."""
     found, journal = storage.machine.members(), storage.journal
     name, before = storage.machine.registry.cluster_id or "", b""
-    index = journal.first_index
+    index, level = journal.first_index, storage.machine.registry.level
     while index <= journal.last_index:
         for command, at, _ in journal.entries(index, journal.last_index + 1, READ_BYTES):
             index = at + 1
+            if (raised := level_of(command)) is not None:
+                level = max(level, raised.level)
             later = configuration_of(command)
             if later is not None and (found is None or later.configuration.number > found.number):
                 found = later.configuration
@@ -174,7 +189,7 @@ def _cluster(storage: NodeStorage) -> tuple[str, Configuration]:
             before = command
     if found is None:
         raise FolderDamaged("the cluster was never opened: nothing was written, so there is nothing to recover")
-    return name, found
+    return name, found, level
 
 
 def _append(journal: RaftJournal, operations: list[LogOperation], wall_ms: int) -> None:
