@@ -31,6 +31,7 @@ from lastgood_server.cluster.service.feed import EventFeed
 from lastgood_server.cluster.service.forward import LARGE_SILENCE_S, Forwarder, PeerHistory, StreamSocket
 from lastgood_server.cluster.service.holders import HolderConnections, Holders
 from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.known_failures import KnownFailures
 from lastgood_server.cluster.service.pace import Outbox
 from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.service.reachability import Reachability
@@ -38,6 +39,7 @@ from lastgood_server.cluster.service.recent_writers import Writers
 from lastgood_server.cluster.service.relay import Relay
 from lastgood_server.cluster.service.service import NodeService
 from lastgood_server.cluster.service.write_leases import WriteLeases
+from lastgood_server.cluster.service.writes import below_level
 from lastgood_server.cluster.storage.archivist import ARCHIVE, Archivist
 from lastgood_server.cluster.storage.disk_space import DiskWatch
 from lastgood_server.cluster.storage.folder_lock import begin_run, end_run
@@ -318,6 +320,9 @@ class NodeRuntime:
             queue_age_ms_max=config.queue_age_ms_max,
         )
         self.stamper = Stamper(self.storage.monotonic_ms, stands=True)
+        failures = KnownFailures(
+            lambda: self.machine.registry, self.stamper.stamp, lambda level, what: below_level(self.host, level, what)
+        )
         pipeline = WritePipeline(
             batcher=Batcher(limits),
             stamper=self.stamper,
@@ -331,6 +336,7 @@ class NodeRuntime:
             on_answering=self._outbox.defer,
             on_answered=self._outbox.empty,
             number_of=lambda author: self.machine.registry.authors.numbers.get(author),
+            screen=failures.screen,
         )
         forwarder = self._make_forwarder()
 

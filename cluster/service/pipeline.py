@@ -118,10 +118,12 @@ class WritePipeline:
         on_answering: Callable[[], None] = lambda: None,
         on_answered: Callable[[], None] = lambda: None,
         number_of: Callable[[Author], int | None] = lambda author: None,
+        screen: Callable[[LogOperation, Reply], Reply | None] = lambda operation, reply: reply,
     ) -> None:
         """`on_batch` gets the number of operations of a committed batch and the seconds that this took; `on_wait` the
         seconds that its oldest operation had waited before. `on_answering` and `on_answered` run before and after the
-        replies of a batch. `number_of` returns an author's number in the replicated state, None for a new one."""
+        replies of a batch. `number_of` returns an author's number in the replicated state, None for a new one.
+        `screen`: see `KnownFailures`."""
         self.batcher = batcher
         self.stamper = stamper
         self._proposer = proposer
@@ -133,6 +135,7 @@ class WritePipeline:
         self._on_wait = on_wait
         self._on_answering, self._on_answered = on_answering, on_answered
         self._number_of = number_of
+        self._screen = screen
         self._scheduled = False
         self._last_had_one = False  # the last batch had only one operation
         self._deferred_spaces: Container[str] = ()
@@ -144,6 +147,10 @@ class WritePipeline:
         if self._deferred_spaces and getattr(operation, "space", None) in self._deferred_spaces:
             self._deferred.append((operation, data_bytes, reply))
             return
+        if type(operation) is not ops.Tx:
+            if (screened := self._screen(operation, reply)) is None:
+                return
+            reply = screened
         ident = getattr(operation, "ident", None)
         # A known author is stored as a number, and only a new one by its names.
         if type(ident) is ops.Authored and (number := self._number_of(ident.author)) is not None:  # type: ignore[arg-type]

@@ -12,7 +12,7 @@ from msgspec import UNSET
 
 from lastgood import answers, requests
 from lastgood.routes.rules import PARTS
-from lastgood_server.cluster.answer import About, Answer, ProblemError, Reply, ReportWriters, problem
+from lastgood_server.cluster.answer import About, Answer, Reply, ReportWriters, problem
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, operation_of
 from lastgood_server.cluster.service.host import NodeParts
@@ -364,14 +364,8 @@ class Writes:
     def need(self, level: int, what: str) -> None:
         """Raises ProblemError while the cluster is below the feature level `level`, because members of older releases
         would not understand the entry."""
-        host, now = self._host, self._host.machine.registry.level
-        if now >= level:
-            return
-        needs = f"{what} needs feature level {level}, and the cluster is at {now}"
-        members = (peer.id for peer in host.replica.peers())
-        if lacking := host.replica.config.levels.lacking(level, host.config.id, members):
-            raise ProblemError("conflict", f"{needs}: {', '.join(lacking)}")
-        raise ProblemError("no_leader", f"{needs}: it is raised when all members are there")
+        if self._host.machine.registry.level < level:
+            conditions.unwrap(below_level(self._host, level, what))
 
     def _submit(
         self, operation: ops.LogOperation, to_answer: Callable[[Any], Answer], reply: Reply, nbytes: int = 0
@@ -395,3 +389,12 @@ def _last_writer(registry: Registry, space: SpaceState) -> int:
     """Returns the author of the newest write to the space; 0 if it is not known."""
     records = (change(registry, space.window, space.lvc - back) for back in range(LAST_CHANGES))
     return next((record.author for record in records if record is not None and record.rollback is None), 0)
+
+
+def below_level(host: NodeParts, level: int, what: str) -> Refusal:
+    """Returns the refusal of something that needs a higher feature level, with the members that keep it down."""
+    needs = f"{what} needs feature level {level}, and the cluster is at {host.machine.registry.level}"
+    members = (peer.id for peer in host.replica.peers())
+    if lacking := host.replica.config.levels.lacking(level, host.config.id, members):
+        return Refusal("conflict", f"{needs}: {', '.join(lacking)}")
+    return Refusal("no_leader", f"{needs}: it is raised when all members are there")

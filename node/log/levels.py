@@ -11,6 +11,9 @@ change here, and checks the level where the behaviour differs:
 
 `registry.level` is the cluster's, at this entry. Apply can't see the build's own level. In `node/` only recovery can,
 to refuse the state of a newer cluster (tests/tidy/test_levels.py).
+
+If the change fixes a failure of apply, the leader must refuse such entries below the new level: see
+cluster/service/known_failures.py.
 """
 
 from __future__ import annotations

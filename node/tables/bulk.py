@@ -407,9 +407,22 @@ class BulkBook:
         for seq, operation in sorted(self.operations.items(), key=lambda one: one[0] in spared):
             if not self._full():
                 return
-            kept = isinstance(operation, BulkSnapshot) and (operation.pin is not None or operation.update in updates)
-            if not kept and seq not in needed and operation not in self._fences:
+            if seq not in needed and not self._is_kept(operation, updates):
                 self._drop(seq)
+
+    def _is_kept(self, operation: BulkOperation, updates: set[int]) -> bool:
+        held = isinstance(operation, BulkSnapshot) and (operation.pin is not None or operation.update in updates)
+        return held or operation in self._fences
+
+    def room(self, opened: Iterable[int], before: int | None = None) -> int:
+        """Returns how many operations can be added, below level WHOLE_ENTRIES, before `forget` may drop one of them, or
+        the one with the number `before`. Not for apply."""
+        needed, updates = {seq for work in self.pending for seq in (work.take, work.seq)}, set(opened)
+        older = (one for seq, one in self.operations.items() if (before is None or seq < before) and seq not in needed)
+        spare = {one.seq for one in older if not self._is_kept(one, updates)}
+        if self.touched(self.taken.keys() - spare) > TAKEN_MAX - TAKEN_MAX // 16:  # writes on their way add to these
+            return 0
+        return OPERATIONS_MAX - len(self.operations) + len(spare)
 
     def _newest_of_labels(self) -> set[int]:
         """Returns the bulk snapshots that labels mean now, up to a quarter of all operations, and of each prefix its

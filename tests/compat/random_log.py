@@ -54,10 +54,10 @@ POLICIES: Final[dict[str, tuple[float, ...]]] = {
 class RandomLog:
     """Writes a log. It applies each entry at once, so that later ones can name snapshots and updates that exist."""
 
-    def __init__(self, seed: int, level: int) -> None:
+    def __init__(self, seed: int, level: int, replay: Replay | None = None) -> None:
         self.rng = rng = Random(seed)
         self.level = level  # the highest that the log reaches
-        self.replay = Replay()
+        self.replay = replay or Replay()
         self.registry = self.replay.machine.registry
         self.moments = [(0, 0)]  # the counter and replicated time after each entry
         self.prepared = ("", ops.PastMoment(0, 0, 0))  # of the last `BulkSnapshotOp`, with its prefix

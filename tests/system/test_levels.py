@@ -11,7 +11,7 @@ import pytest
 
 import lastgood
 from lastgood_server.chaos.builds import CANARY, release_of
-from lastgood_server.node.log.levels import LEVEL, NAMES, RELEASE
+from lastgood_server.node.log.levels import LEVEL, NAMES, RELEASE, WHOLE_ENTRIES
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 from lastgood_server.tools.probe import cluster_view, why_not_ready
 from tests.system.contract_client import Client
@@ -158,3 +158,22 @@ def test_a_rollback_that_would_restore_two_spaces_of_one_name_waits_for_the_leve
         with pytest.raises(lastgood.Conflict, match=f"needs feature level {NAMES}.*n1 has level_max"):
             store.rollback(prefix="room", to=then.isoformat())
         assert list(store.spaces()) == []
+
+
+def test_a_rollback_that_would_halt_the_nodes_waits_for_the_level(started) -> None:
+    cluster = started(nodes=1, settings={"level_max": WHOLE_ENTRIES - 1})
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        until(lambda: store.cluster().cluster_version == WHOLE_ENTRIES - 1, "a new cluster stays at the first level")
+        room, _ = store.space("room-1", create=True), store.space("web-1", create=True)
+        room.write(0, b"good")
+        store.snapshot_many(prefix="room-", label="good")
+        for number in range(255):
+            store.snapshot_many(prefix="web-", label=f"deploy-{number}")
+        room.write(0, b"evil")
+        api = Client({"n1": cluster.endpoints[0]})
+        for dry_run in (True, False):
+            answer = api.ask("POST", "/v1/rollbacks", {"prefix": "room-", "to": "@good", "dry_run": dry_run})
+            assert answer.status == 409 and b"level 5, and the cluster is at 4: n1 has level_max" in answer.body
+        assert room.read() == b"evil"
+        store.rollback(prefix="room-", to="good", names=["room-1"])
+        assert store.space("room-1").read() == b"good"

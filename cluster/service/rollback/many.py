@@ -18,6 +18,7 @@ from lastgood.api.operation import FLEET_KEYS
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.known_failures import failure_of
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.ask import Ask, parse
 from lastgood_server.cluster.service.rollback.plan import Plan
@@ -29,7 +30,7 @@ from lastgood_server.cluster.service.staging import StageQueue
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import SELECTIVE
+from lastgood_server.node.log.levels import SELECTIVE, WHOLE_ENTRIES
 from lastgood_server.node.tables.bulk import BulkWayBack
 
 UNSETTLED_MAX: Final = 256  # most spaces whose state one entry may have to compute while other writes wait
@@ -120,6 +121,9 @@ class Rollbacks:
             await self._reads.caught_up()
             prepared = await ToTime(self._host, self._reads, self._writes, self._staging, ask, ask.at_ms).prepare()
         if args.dry_run:
+            registry = self._host.machine.registry
+            if (what := failure_of(registry, prepared.switch, registry.now_ms)) is not None:
+                self._writes.need(WHOLE_ENTRIES, what)
             answer = Answer(200, await self._reports.of_dry_run(prepared.switch, prepared.targets))
         else:
             answer = await self._switch(prepared.switch, args)

@@ -1,0 +1,106 @@
+"""Below the level that fixes a failure of apply, the leader lets no entry into the log that meets it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from lastgood_server.cluster.service.known_failures import CROWDED, KnownFailures
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.levels import NAMES, WHOLE_ENTRIES, WIDE, Build
+from lastgood_server.node.log.results import Refusal, Replayed, SpacesRolledBack
+from lastgood_server.node.tables import bulk
+from tests.compat.random_log import RandomLog
+from tests.compat.replay import Replay
+from tests.effort import FULL
+
+BACK = ops.RollbackSpacesOp("@good", "room-")
+
+
+class Screened(Replay):
+    """Applies only what a leader would submit. All operations of one call are on their way together."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.refused = 0
+        self.failures = KnownFailures(
+            lambda: self.machine.registry, lambda: self.now_ms, lambda level, what: Refusal("conflict", what)
+        )
+
+    def apply(self, *operations: ops.LogOperation) -> list[Any]:
+        outcomes: dict[int, Any] = {}
+        passed = [
+            (operation, reply)
+            for place, operation in enumerate(operations)
+            if (reply := self.failures.screen(operation, lambda one, place=place: outcomes.update({place: one})))
+        ]
+        self.refused += len(outcomes)
+        applied = super().apply(*[operation for operation, _ in passed] or [ops.Tick()])
+        for (_, reply), outcome in zip(passed, applied, strict=False):
+            reply(outcome)
+        return [outcomes[place] for place in range(len(operations))]
+
+
+def deploy(number: int) -> ops.LogOperation:
+    return ops.TakeSnapshotsOp(prefix="web-", label=f"deploy-{number}")
+
+
+def with_snapshots(node: Replay, level: int, later: int) -> Replay:
+    """`good` of the rooms, `later` snapshots of another service, and a bad write."""
+    node.apply(ops.RaiseLevel(Build(level, "")))
+    node.apply(ops.CreateSpaceOp("room-1"), ops.CreateSpaceOp("web-1"), ops.Tx("room-1", [(0, memoryview(b"good"))]))
+    node.apply(ops.TakeSnapshotsOp(prefix="room-", label="good"))
+    for number in range(later):
+        node.apply(deploy(number))
+    node.apply(ops.Tx("room-1", [(0, memoryview(b"evil"))]))
+    return node
+
+
+@pytest.mark.parametrize("level", [WIDE, NAMES])
+def test_a_rollback_to_the_oldest_snapshot_waits_for_the_level(level: int) -> None:
+    with pytest.raises(KeyError):
+        with_snapshots(Replay(), level, 255).one(BACK)
+    node = with_snapshots(Screened(), level, 255)
+    assert "one of the oldest snapshots" in node.one(BACK).detail and node.bytes_of("room-1") == b"evil"
+    node.apply(ops.RaiseLevel(Build(WHOLE_ENTRIES, "")))
+    assert isinstance(node.one(BACK), SpacesRolledBack) and node.bytes_of("room-1") == b"good"
+
+
+def test_entries_that_are_on_their_way_count() -> None:
+    node = with_snapshots(Screened(), NAMES, 245)
+    assert node.apply(*map(deploy, range(300, 310)), BACK)[-1] == CROWDED
+    node = with_snapshots(Screened(), NAMES, 245)
+    assert isinstance(node.apply(*map(deploy, range(300, 303)), BACK)[-1], SpacesRolledBack)
+
+
+def test_a_retry_gets_its_outcome() -> None:
+    node, back = with_snapshots(Screened(), NAMES, 251), ops.RollbackSpacesOp("@good", "room-")
+    back.ident = ops.Key("back", bytes(16))
+    done = node.one(back)
+    assert isinstance(done, SpacesRolledBack) and isinstance(node.one(BACK), Refusal)
+    assert node.one(back) == Replayed(done)
+
+
+def test_a_table_that_is_full_of_open_updates_takes_no_more() -> None:
+    def open_many(node: Replay) -> list[Any]:
+        node.apply(ops.RaiseLevel(Build(NAMES, "")))
+        node.apply(*(ops.CreateSpaceOp(f"s{number}-1") for number in range(257)))
+        return [node.one(ops.OpenUpdateOp("v2", 600_000, prefix=f"s{number}-")) for number in range(257)]
+
+    with pytest.raises(KeyError):
+        open_many(Replay())
+    node = Screened()
+    assert [isinstance(one, Refusal) for one in open_many(node)] == [False] * 255 + [True] * 2
+    assert [one.state for one in node.apply(ops.AbortUpdateOp(1), ops.ConfirmUpdateOp(2))] == ["aborted", "confirmed"]
+
+
+@pytest.mark.parametrize("level", [WIDE, NAMES])
+def test_random_logs_with_a_small_table_never_fail(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    refused = rolled_back = 0
+    for seed in range(150 if FULL else 8):
+        monkeypatch.setattr(bulk, "OPERATIONS_MAX", (6, 10, 16)[seed % 3])
+        node = RandomLog(seed, level, Screened()).fill(200)
+        refused += node.refused
+        rolled_back += str(node.effects).count("spaces.rolled_back")
+    assert refused >= 8 and rolled_back >= 8
