@@ -61,6 +61,7 @@ class RandomLog:
         self.registry = self.replay.machine.registry
         self.moments = [(0, 0)]  # the counter and replicated time after each entry
         self.prepared = ("", ops.PastMoment(0, 0, 0))  # of the last `BulkSnapshotOp`, with its prefix
+        self.packed: set[tuple[int, int]] = set()  # index of such an operation, and uid of a space prepared for it
         self.undos = ["@v1"]
         self.names = NAMES[: rng.choice((3, 8, 8, len(NAMES)))]
         self.kinds: list[Callable[[], ops.LogOperation]] = [
@@ -339,8 +340,10 @@ class RandomLog:
         return ops.DeleteCopyOp(self.name(), self.caller())
 
     def prepare_packed(self) -> ops.LogOperation:
-        made = [self.replacement(space) for space in self.spaces_then()]
-        return ops.PrepareSpacesOp(self.prepared[1].snapshot_index, made, self.room(made))
+        index = self.prepared[1].snapshot_index
+        made = [self.replacement(space) for space in self.spaces_then() if (index, space.uid) not in self.packed]
+        self.packed |= {(index, one.uid) for one in made}  # a leader prepares each space once
+        return ops.PrepareSpacesOp(index, made, self.room(made))
 
     def replace_spaces(self) -> ops.ReplaceSpacesOp:
         prefix = self.rng.choice(PREFIXES)

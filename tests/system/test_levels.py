@@ -173,7 +173,9 @@ def test_a_rollback_that_would_halt_the_nodes_waits_for_the_level(started) -> No
         api = Client({"n1": cluster.endpoints[0]})
         for dry_run in (True, False):
             answer = api.ask("POST", "/v1/rollbacks", {"prefix": "room-", "to": "@good", "dry_run": dry_run})
-            assert answer.status == 409 and b"level 5, and the cluster is at 4: n1 has level_max" in answer.body
+            assert (
+                answer.status == 409 and "level 5, and the cluster is at 4: n1 has level_max" in answer.body["detail"]
+            )
         assert room.read() == b"evil"
         store.rollback(prefix="room-", to="good", names=["room-1"])
         assert store.space("room-1").read() == b"good"

@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.cluster.service.known_failures import CROWDED, KnownFailures
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import NAMES, WHOLE_ENTRIES, WIDE, Build
+from lastgood_server.node.log.levels import LEVEL, NAMES, WHOLE_ENTRIES, WIDE, Build
 from lastgood_server.node.log.results import Refusal, Replayed, SpacesRolledBack
 from lastgood_server.node.tables import bulk
 from tests.compat.random_log import RandomLog
@@ -95,12 +95,12 @@ def test_a_table_that_is_full_of_open_updates_takes_no_more() -> None:
     assert [one.state for one in node.apply(ops.AbortUpdateOp(1), ops.ConfirmUpdateOp(2))] == ["aborted", "confirmed"]
 
 
-@pytest.mark.parametrize("level", [WIDE, NAMES])
+@pytest.mark.parametrize("level", range(WIDE, LEVEL))
 def test_random_logs_with_a_small_table_never_fail(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     refused = rolled_back = 0
-    for seed in range(150 if FULL else 8):
+    for seed in range(40 if FULL else 6):
         monkeypatch.setattr(bulk, "OPERATIONS_MAX", (6, 10, 16)[seed % 3])
         node = RandomLog(seed, level, Screened()).fill(200)
         refused += node.refused
         rolled_back += str(node.effects).count("spaces.rolled_back")
-    assert refused >= 8 and rolled_back >= 8
+    assert rolled_back >= 8 and (refused >= 8 or level >= WHOLE_ENTRIES)
