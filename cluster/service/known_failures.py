@@ -19,7 +19,7 @@ from lastgood_server.cluster.service.batcher import Reply
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import OWN_UPDATE, WHOLE_ENTRIES
 from lastgood_server.node.log.results import Outcome, Refusal
-from lastgood_server.node.rollback.resolve import UPDATE
+from lastgood_server.node.snapshots.take import UPDATE
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkSnapshot
 from lastgood_server.node.writes.keys import ROUTES
