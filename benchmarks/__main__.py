@@ -1,6 +1,6 @@
 """`python -m benchmarks [NAME …]`: runs benchmarks one after the other; `… rooms` the main job beside etcd,
 `… transfer` those of transfers, `… hotupdate` those of hot updates, `… memento` those of mementos, `… spaces` those of
-very many spaces, `… service` the same on three nodes, `… soak` an hour under load."""
+very many spaces, `… service` the same on three nodes, `… soak` an hour under load, `… repair` repairs."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ SUITES = (
 )
 ASKED_FOR = (
     "rooms",
+    "repair",
     "transfer",
     "hotupdate",
     "memento",

@@ -1,0 +1,18 @@
+"""Version 1.1 paid each quest tenfold. Takes back the nine tenths, and keeps all that was earned and spent since.
+
+lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 --steps --run 'python tenfold_reward.py'
+"""
+
+import json
+import sys
+
+for line in sys.stdin:
+    case = json.loads(line)
+    old = case["before"] or {"players": {}}
+    for step in case["steps"]:
+        if "game 1.1" in (step["program"] or ""):
+            for name, player in step["state"]["players"].items():
+                quests = range(old["players"].get(name, {}).get("quests", 0), player["quests"])
+                case["now"]["players"][name]["gold"] -= 9 * sum(10 + quest * 7 % 50 for quest in quests)
+        old = step["state"]
+    print(json.dumps({"space": case["space"], "now": case["now"]}), flush=True)
