@@ -47,6 +47,7 @@ PROMISES: Final = {
         "test_releases.py::test_users_meet_the_version_that_serves_their_space",
         "test_releases.py::test_a_release_is_taken_back_long_after_it_ended_well",
     ),
+    "a repair keeps all else, and happens at most once": ("test_repair_rules.py::test_a_run_that_",),
     "members can be replaced while it runs": (
         "test_members.py::test_three_five_three_under_load",
         "test_members.py::test_one_becomes_two_and_one_again",

@@ -120,6 +120,7 @@ class Client:
     local: bool = False  # the nodes are those that `lastgood up` started last
     token_file: str | None = None  # file with the token
     cluster: str | None = None  # the one cluster of a fleet to use
+    unreachable_s: float = UNREACHABLE_S
 
     @property
     def waiting(self) -> str:
@@ -130,7 +131,7 @@ class Client:
         return lastgood.connect(
             endpoints or self.endpoints,
             timeout_s=self.timeout_s,
-            unreachable_s=min(UNREACHABLE_S, self.timeout_s),
+            unreachable_s=min(self.unreachable_s, self.timeout_s),
             token=self.token,
             cafile=self.cacert,
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from typing import IO, Final
 
 import click
@@ -109,7 +110,8 @@ def repair(
             notes = "".join(f"\n{note}" for note in getattr(error, "__notes__", ()))
             raise Failure(failed.message + notes, exit_code=failed.exit_code, lines=True, **failed.document) from None
 
-    done = client.run(told, doing="checking spaces")
+    client.run(lambda store: store.cluster())  # fails soon if no node answers; the repair itself waits for a new leader
+    done = replace(client, unreachable_s=client.timeout_s).run(told, doing="checking spaces")
     client.out.document(done, lambda: _tell(client.out, name, done, undo=undo, dry_run=dry_run))
     if done.left:
         raise click.exceptions.Exit(1)

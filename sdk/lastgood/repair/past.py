@@ -9,23 +9,23 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import Raw, Struct
 
-from lastgood.answers import Then
 from lastgood.connection.calls import PAGE
 from lastgood.errors import BadRequest, NotFound, OutsideWindow
 from lastgood.repair.outcome import Leave
 from lastgood.repair.saved import Saved, check_size
-from lastgood.requests import GetMoment, LogState
+from lastgood.requests import GetData, LogState
 
 if TYPE_CHECKING:
     from lastgood.space import Space
     from lastgood.store import Store
 
 NULL: Final = b"null"
+START_BYTES: Final = 16 << 10
 JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
 Place: TypeAlias = tuple[int, int]  # offset and length in a `Spool`
 
@@ -63,11 +63,12 @@ class Moment:
         except ValueError:
             return cls(text, None)
 
-    async def version(self, space: Space, *, or_before: bool) -> Then | None:
+    async def version(self, space: Space, *, or_before: bool) -> Version | None:
         """Finds the version that the space had; None if it was made later. Raises Leave, Refused."""
-        text = self.text if self.time else await space.store.moment_text(self.text)  # a fleet's ids of updates
         try:
-            found: Then = await space.store.ask(GetMoment(space=space.name, at=text))
+            if self.time is not None:
+                return await Version.read(space, self.text)
+            found = await space.moment(self.text)
         except NotFound:
             if self.time is None:
                 raise
@@ -77,8 +78,30 @@ class Moment:
                 raise
             if not or_before:
                 raise Leave(f"{error.detail} (--or-before takes the one before)") from None
-            return await space.moment(f"lvc:{error.before_lvc}")
-        return found
+            return await Version.read(space, f"lvc:{error.before_lvc}")
+        return Version(found.lvc, found.size, snapshot=found.snapshot, made=found.at)
+
+
+class Version(NamedTuple):
+    """A version of a space. `start`: its first bytes, if they were read. `made`: when, if that was asked for."""
+
+    lvc: int
+    size: int
+    start: bytes = b""
+    snapshot: int | None = None
+    made: str | None = None
+
+    @classmethod
+    async def read(cls, space: Space, at: str) -> Version:
+        """Reads a small state along with its version, so that the node has to rebuild it only once."""
+        found = await space.store.ask(GetData(space=space.name, at=at, length=START_BYTES))
+        return cls(found.lvc, found.size, found.data)
+
+    async def content(self, space: Space) -> bytes:
+        if len(self.start) == self.size:
+            return self.start
+        check_size(self.size)
+        return await (space.read(at_lvc=self.lvc) if self.snapshot is None else space.read(snapshot=self.snapshot))
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,22 +131,15 @@ class Past:
         yield b"}"
 
 
-async def read_past(space: Space, spool: Spool, first: Then | None, last: Then, *, steps: bool) -> Past:
+async def read_past(space: Space, spool: Spool, first: Version | None, last: Version, *, steps: bool) -> Past:
     """Reads the states from version `first` to `last`. Raises Leave, Refused."""
-    before, after = [spool.put(await _content(space, then)) for then in (first, last)]
+    before, after = [spool.put(b"" if one is None else await one.content(space)) for one in (first, last)]
     past = Past(space.name, spool, before, after, [] if steps else None)
     past.states()  # refuses a database before its steps are read
     if past.steps is not None:
         async for some in _steps(space, 0 if first is None else first.lvc, last.lvc):
             past.steps.insert(0, spool.put(msgspec.json.encode(some[::-1])[1:-1]))
     return past
-
-
-async def _content(space: Space, then: Then | None) -> bytes:
-    if then is None or not then.size:
-        return b""
-    check_size(then.size)
-    return await (space.read(at_lvc=then.lvc) if then.snapshot is None else space.read(snapshot=then.snapshot))
 
 
 class Value(Struct, gc=False):

@@ -60,7 +60,7 @@ class Unchanged(_Line, frozen=True):
 
 
 Line: TypeAlias = Saving | Repaired | Undone | Unchanged
-_line_of: Final = msgspec.json.Decoder(Line).decode
+line_of: Final = msgspec.json.Decoder(Line).decode
 
 
 def check_name(name: str) -> None:
@@ -121,7 +121,7 @@ class Record:
         self._size = len(HEAD) if info.size else 0
         async for raw in _lines(self._space, self._size, info.size):
             try:
-                self._note(_line_of(raw), len(raw) + 1)
+                self._note(line_of(raw), len(raw) + 1)
             except msgspec.MsgspecError as error:
                 raise RepairFailed(f"space {self._name} has no line of a repair at {self._size}: {error}") from None
 

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from lastgood.answers import SpaceInfo, Then, Version
+from lastgood import answers
+from lastgood.answers import SpaceInfo
 from lastgood.connection.calls import PAGE, if_there
 from lastgood.errors import (
     BadRequest,
@@ -39,7 +40,7 @@ from lastgood.repair import record as lines
 from lastgood.repair.answers import state_of
 from lastgood.repair.menders import Mender
 from lastgood.repair.outcome import Leave, Progress, Repaired, RepairedSpace, RepairFailed
-from lastgood.repair.past import Moment, Past, Place, Spool, read_past, values_between
+from lastgood.repair.past import Moment, Past, Place, Spool, Version, read_past, values_between
 from lastgood.repair.record import Record, Saving
 from lastgood.repair.saved import Saved, check_size
 from lastgood.repair.undo import undone
@@ -123,9 +124,9 @@ async def repair(
 
     async def check(space: Space, info: SpaceInfo) -> _Plan | None:
         start = await first.version(space, or_before=or_before)
-        if first.time is None and start is not None and start.at:
-            began[:] = [max([*began, datetime.fromisoformat(start.at)])]
-        end: Then | None = Then(info.lvc, info.epoch, info.size, None)
+        if first.time is None and start is not None and start.made:
+            began[:] = [max([*began, datetime.fromisoformat(start.made)])]
+        end: Version | None = Version(info.lvc, info.size)
         if last is not None:
             end = await last.version(space, or_before=or_before)
         if start is not None and first.time and datetime.fromisoformat(info.created) > first.time:
@@ -233,7 +234,7 @@ async def _rollbacks(space: Space, lvc: int, time: datetime | None = None) -> li
     return found
 
 
-async def _versions(space: Space, after: int, upto: int) -> list[Version]:
+async def _versions(space: Space, after: int, upto: int) -> list[answers.Version]:
     """Lists some of the versions between two, newest first, as far as the undo log has them."""
     found = await space.store.ask(ListVersions(space=space.name, before=upto + 1, limit=min(PAGE, upto - after)))
     return [one for one in found if one.lvc > after]

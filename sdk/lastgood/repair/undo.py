@@ -22,7 +22,7 @@ def undone(old: Any, new: Any, now: Any, sums: Sequence[Path], path: Path = ()) 
         return old
     kind = type(now) if type(old) is type(new) is type(now) else None
     if kind is dict:
-        keys = old | now | new if now.keys() <= old.keys() else now | old | new  # restores the order too, if it can
+        keys = old | now | new if old.keys() - new.keys() else now | new  # members come back to their places
         members = {
             key: undone(old.get(key, ABSENT), new.get(key, ABSENT), now.get(key, ABSENT), sums, (*path, text_of(key)))
             for key in keys

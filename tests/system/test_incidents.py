@@ -1,0 +1,61 @@
+"""Five incidents happen to a game that never stops, and the scripts of examples/repairs mend them. Each player ends as
+the model says: as if nothing had happened. Three nodes that ask for tokens; the leader is killed during the saves."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from benchmarks.incidents import INCIDENTS, playing
+from tests.system.users import User
+
+pytestmark = pytest.mark.cluster
+ROOMS, PAUSE_S = 6, 0.2
+
+
+async def test_five_incidents(started, tmp_path):
+    cluster = started(secure=True)
+    trust = cluster.trust("write")
+    user = User(
+        cluster, tmp_path, LASTGOOD_TOKEN_FILE=f"{cluster.folder}/token.write", LASTGOOD_CACERT=str(trust.cafile)
+    )
+    all_suffered, killed = asyncio.Barrier(len(INCIDENTS)), []
+
+    async def command(*words):
+        process = user.start("repair", *words, "--json")
+        out, errors = await asyncio.to_thread(process.communicate, timeout=300)
+        assert process.returncode == 0, (out, errors)
+        return json.loads(out)
+
+    async def kill_the_leader(store):
+        async for _ in store.watch("repair."):  # the first save is announced
+            killed.append(await asyncio.to_thread(cluster.leader, timeout_s=30))
+            await asyncio.to_thread(cluster.kill, killed[0])
+            return
+
+    async def play(name):
+        incident, options = INCIDENTS[name], {"token": trust.token, "cafile": trust.cafile, "timeout_s": 120}
+        async with playing(cluster.endpoints, f"{name}-", ROOMS, PAUSE_S, unreachable_s=120, **options) as game:
+            hit = game.rooms[:1] if name == "lost_sword" else game.rooms[:4]
+            enough = 2 if name in ("tenfold_reward", "duplicated_items") else 1
+            await game.turns(1)
+            since, until = await game.suffer(name, hit, lambda: game.until(lambda room: room.damages >= enough, hit))
+            await game.turns(3)
+            if await all_suffered.wait() == 0:
+                tasks.create_task(kill_the_leader(game.store))
+            words = [name, "--prefix", game.prefix, "--since", since, "--until", until, "--run", incident.command]
+            words += ["--steps"] * incident.steps
+            assert (await command(*words))["changed"] == [room.name for room in hit]
+            again = await game.store.repair(name, lambda case: case["now"], prefix=game.prefix, since=since)
+            assert (again.changed, again.earlier) == ([], len(hit))
+            await game.turns(1)
+            await game.stop()
+            assert await game.wrong() == []
+            await all_suffered.wait()
+
+    async with asyncio.timeout(600), asyncio.TaskGroup() as tasks:
+        for name in INCIDENTS:
+            tasks.create_task(play(name))
+    assert killed

@@ -1,0 +1,386 @@
+"""The rules of `lastgood repair` and `store.repair` on a real node: at most once, no save is overwritten, what is left
+is named."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import itertools
+import shlex
+import shutil
+import sys
+import tracemalloc
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+
+import pytest
+
+import lastgood
+from lastgood.repair import run
+from lastgood.repair.menders import of_script
+from tests.system.users import User
+
+pytestmark = pytest.mark.cluster
+NUMBERS = itertools.count()
+SCRIPT = """import json, sys
+for case in map(json.loads, sys.stdin):
+    case["now"]["gold"] -= 10 * len(case["steps"])
+    print(json.dumps(case))
+"""
+COUNTING = shlex.join([sys.executable, "-S", "-c", SCRIPT])
+
+
+def less(case):
+    """Takes away what was gained between the moments. Twice would be wrong."""
+    return case["now"] | {"gold": case["now"]["gold"] - case["after"]["gold"] + case["before"]["gold"]}
+
+
+class Scene:
+    """Rooms with 10 gold, which got 90 too much. `how`: the arguments of their repair."""
+
+    def __init__(self, store):
+        self.store, self.name = store, f"r{next(NUMBERS)}"
+        self.prefix = f"{self.name}-"
+
+    async def begin(self, count, **more):
+        self.rooms = [await self.store.space(f"{self.prefix}{number}", create=True) for number in range(count)]
+        self.names = [room.name for room in self.rooms]
+        await asyncio.gather(*(room.save({"gold": 10, **more}) for room in self.rooms))
+        since = await self.moment()
+        await asyncio.gather(*(self.earn(room, 90) for room in self.rooms))
+        self.how = {"prefix": self.prefix, "since": since, "until": await self.moment()}
+        return self
+
+    async def moment(self):
+        now = await self.store.when(timedelta())
+        await asyncio.sleep(0.01)
+        return now
+
+    async def earn(self, room, gold):
+        state = await room.load()
+        await room.save(state | {"gold": state["gold"] + gold})
+
+    async def gold(self):
+        return [(await room.load())["gold"] for room in self.rooms]
+
+    def repair(self, function=less, **more):
+        return self.store.repair(self.name, function, **self.how | more)
+
+    def undo(self, **more):
+        return self.store.undo_repair(self.name, add=["gold"], **more)
+
+    @property
+    def words(self):
+        moments = [word for name in ("since", "until") for word in (f"--{name}", self.how[name].isoformat())]
+        return ["repair", self.name, "--prefix", self.prefix, *moments]
+
+
+@pytest.fixture
+async def store(running):
+    async with lastgood.connect(running.endpoints, program="game 1.0") as connected:
+        yield connected
+
+
+@pytest.fixture
+def around(monkeypatch):
+    """`around(hook)` lets `await hook(space name, tx_id, write)` make each transaction of a repair."""
+    tx = lastgood.Space.tx
+
+    def install(hook):
+        def hooked(space, *args, **rest):
+            name = rest.get("tx_id") or ""
+            if space.name.startswith("repair.") or name.startswith(("repair:", "undo:")):
+                return hook(space.name, name, lambda: tx(space, *args, **rest))
+            return tx(space, *args, **rest)
+
+        monkeypatch.setattr(lastgood.Space, "tx", tx if hook is None else hooked)
+
+    return install
+
+
+def cut_at(number, *, is_written):
+    """A hook after whose write of that number nothing more is done, as after SIGKILL."""
+    numbers = itertools.count()
+
+    async def hook(space, tx_id, write):
+        at = next(numbers)
+        if at < number:
+            return await write()
+        if at == number and is_written:
+            await write()
+        raise lastgood.UnknownOutcome("killed")
+
+    return hook
+
+
+# ------------------------------------------------------------ at most once
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.parametrize("number", range(3), ids=["announcement", "save", "record"])
+async def test_a_run_that_is_cut_off_at_any_write_is_repeated(store, around, number, is_written):
+    scene = await Scene(store).begin(1)
+    for work, right in ((scene.repair, 11), (scene.undo, 102), (scene.repair, 13)):
+        around(cut_at(number, is_written=is_written))
+        with pytest.raises(lastgood.UnknownOutcome):
+            await work()
+        around(None)
+        await scene.earn(scene.rooms[0], 1)
+        for _ in range(2):
+            assert (await work()).left == {}
+            assert await scene.gold() == [right]
+
+
+@pytest.mark.parametrize("second", ["repairs", "leaves"])
+async def test_a_run_that_stalls_before_its_save_and_one_that_overtakes_it(store, around, second):
+    scene, stalled, go_on = await Scene(store).begin(1), asyncio.Event(), asyncio.Event()
+
+    async def stall(space, tx_id, write):
+        if tx_id and not stalled.is_set():
+            stalled.set()
+            await go_on.wait()
+        return await write()
+
+    def leaves_later(case, calls=itertools.count()):  # noqa: B008
+        if next(calls):
+            raise lastgood.Leave("no")
+        asyncio.run_coroutine_threadsafe(scene.earn(scene.rooms[0], 1), loop).result()
+        return less(case)
+
+    around(stall)
+    loop, first = asyncio.get_running_loop(), asyncio.create_task(scene.repair())
+    await stalled.wait()
+    await scene.repair(less if second == "repairs" else leaves_later)
+    go_on.set()
+    with pytest.raises(lastgood.RepairFailed, match="another run"):
+        await first
+    assert (await scene.repair()).earlier == 1
+    assert await scene.gold() == [10 if second == "repairs" else 11]
+
+
+async def test_of_two_runs_at_once_one_is_refused(store):
+    scene, both = await Scene(store).begin(1), asyncio.Barrier(2)
+
+    async def together(case):
+        await both.wait()
+        return less(case)
+
+    done = await asyncio.gather(scene.repair(together), scene.repair(together), return_exceptions=True)
+    assert sorted(type(one).__name__ for one in done) == ["RepairFailed", "Repaired"]
+    assert await scene.gold() == [10]
+
+
+async def test_a_save_that_nothing_tells_of_any_more_is_not_made_again(started, around):
+    cluster = started(nodes=1, settings={"undo_records_max": 2, "archive_bytes": 0})
+    async with lastgood.connect(cluster.endpoints) as store:
+        scene = await Scene(store).begin(1)
+        scene.how |= {"since": "lvc:1", "until": None}
+        around(cut_at(1, is_written=True))
+        with pytest.raises(lastgood.UnknownOutcome):
+            await scene.repair()
+        around(None)
+        for _ in range(9):
+            await scene.earn(scene.rooms[0], 1)
+        assert "no longer known" in (await scene.repair()).left[scene.names[0]]
+        assert await scene.gold() == [19]
+
+
+# ------------------------------------------------------------ other writers
+
+
+async def test_no_space_changes_before_all_are_checked(store):
+    scene = await Scene(store).begin(20)
+
+    def fails_last(case):
+        if case["space"] == max(scene.names):
+            raise lastgood.NotFound("of the function itself")
+        return less(case)
+
+    with pytest.raises(lastgood.NotFound, match="itself"):
+        await scene.repair(fails_last)
+    assert (await scene.repair(dry_run=True)).changed == sorted(scene.names)
+    assert await scene.gold() == [100] * 20
+    assert [one async for one in store.spaces(f"repair.{scene.name}")] == []
+
+
+@pytest.mark.parametrize(("saves", "gold", "left"), [(3, 13, 0), (99, 151, 1)])
+async def test_a_save_that_the_function_has_not_seen_is_never_overwritten(store, saves, gold, left):
+    scene, calls = await Scene(store).begin(1), itertools.count()
+
+    async def overtaken(case):
+        if next(calls) < saves:
+            await scene.earn(scene.rooms[0], 1)
+        return less(case)
+
+    assert len((await scene.repair(overtaken)).left) == left
+    assert await scene.gold() == [gold]
+
+
+async def test_an_owner_stays_the_owner_and_loads_again(store):
+    scene = await Scene(store).begin(1)
+    (room,) = scene.rooms
+    await room.take_over()
+    state = await room.load()
+    assert (await scene.repair()).changed == scene.names
+    with pytest.raises(lastgood.Conflict):
+        await room.save(state)
+    await scene.earn(room, 1)
+    assert (await scene.gold(), (await room.info()).owner) == ([11], room.owner)
+
+
+async def test_what_is_left_is_named(store, monkeypatch):
+    monkeypatch.setattr(run, "UPDATE_WAITS_S", (0.01,))
+    scene = await Scene(store).begin(8)
+    fine, rolled_back, aborted, updating, deleted, anew, plain, meanwhile = scene.rooms
+    await rolled_back.rollback(lvc=1)
+    update = await store.updates.open([aborted.name], label="v2", deadline_s=600)
+    await scene.earn(aborted, 1)
+    await store.updates.abort(update.id)
+    await store.updates.open([updating.name], label="v3", deadline_s=600)
+    await deleted.delete(), await anew.delete(), await plain.write(0, b"plain bytes")
+    await (await store.space(anew.name, create=True)).save({"gold": 1})
+
+    async def mend(case):
+        if case["space"] == meanwhile.name and case["now"]["gold"] == 100:
+            await meanwhile.rollback(lvc=1)
+        return less(case)
+
+    done = await scene.repair(mend)
+    reasons = ["rolled back", "rolled back", "update", "deleted", "deleted", "plain bytes", "rolled back"]
+    assert (done.changed, done.seen, [*done.left]) == ([fine.name], 8, scene.names[1:])
+    assert all(reason in why for reason, why in zip(reasons, done.left.values(), strict=True)), done.left
+    done = await scene.repair(prefix=None, names=[aborted, "nowhere"], rolled_back_too=True)
+    assert (done.changed, [*done.left]) == ([aborted.name], ["nowhere"])
+    with pytest.raises(lastgood.NotFound, match="nowhere"):
+        await scene.repair(prefix="nowhere")
+
+
+async def test_the_undo_leaves_a_space_only_if_a_rollback_has_taken_the_repair_with_it(store):
+    scene = await Scene(store).begin(2)
+    await scene.repair()
+    for room, lvc in zip(scene.rooms, (1, 3), strict=True):
+        await scene.earn(room, 1)
+        await room.rollback(lvc=lvc)
+    assert (await scene.undo(dry_run=True)).changed == scene.names[1:]
+    assert await scene.gold() == [10, 10]
+    assert [*(await scene.undo()).left] == scene.names[:1]
+    assert await scene.gold() == [10, 100]
+
+
+# ------------------------------------------------------------ what the user's code gets
+
+
+async def test_steps_come_in_order_with_their_saves_and_programs(store, running):
+    room, cases = await store.space("steps", create=True), []
+    await room.save({"turn": 0})
+    await room.snapshot("good")
+    for turn in [*range(1, 1_100), 1_099, 1_100]:
+        await room.save({"turn": turn})
+    await store.repair("look", lambda case: cases.append(case) or case["now"], names=room, since="@good", steps=True)
+    (case,) = cases
+    assert [step["state"]["turn"] for step in case["steps"]] == [*range(1, 1_101)]
+    assert [step["saves"] for step in case["steps"]] == [1] * 1_099 + [2]
+    assert all("game 1.0" in step["program"] and step["at"] for step in case["steps"])
+    assert (case["before"], case["after"]) == ({"turn": 0}, {"turn": 1_100})
+
+
+async def test_memory_does_not_grow_with_the_steps_of_all_spaces(store):
+    scene = await Scene(store).begin(40, chat="x" * 3_000)
+
+    async def play(room):
+        for turn in range(100):
+            await room.save({"gold": turn, "chat": "x" * 3_000})
+
+    await asyncio.gather(*map(play, scene.rooms))
+    peaks = []
+    for count in (10, 40):
+        asked = run.Asked(None, scene.names[:count], scene.how["since"], steps=True)
+        async with of_script(COUNTING, answer_s=120) as script:
+            tracemalloc.start()
+            done = await run.repair(store, "memory", script, asked, dry_run=True, progress=None)
+            peaks.append(tracemalloc.get_traced_memory()[1])
+            tracemalloc.stop()
+        assert len(done.changed) == count
+    assert peaks[1] - peaks[0] < 30 * 100 * 3_000 / 2
+
+
+@dataclasses.dataclass
+class Shop:
+    gold: int
+    rate: float
+    owner: int
+    opened: datetime
+    prices: dict[int, Decimal]
+    logo: bytes
+
+
+@pytest.mark.parametrize("language", ["jq", "node"])
+async def test_an_object_keeps_its_types_through_a_script_with_one_kind_of_number(store, running, tmp_path, language):
+    if shutil.which(language) is None:
+        pytest.skip(f"{language} is not installed")
+    scene = await Scene(store).begin(1)
+    shop = Shop(100, 2.0, 2**60 + 1, datetime(2026, 12, 21, tzinfo=UTC), {7: Decimal("1.10")}, b"\xff" * 5_000)
+    (room,) = scene.rooms
+    await room.save(shop)
+    plain = await room.load()
+    in_node = """require("readline").createInterface(process.stdin).on("line", (line) => {
+        const one = JSON.parse(line); one.now.gold -= 90; console.log(JSON.stringify(one)) })"""
+    command = {"jq": "jq -c --unbuffered '.now.gold -= 90'", "node": f"node -e {shlex.quote(in_node)}"}[language]
+    user = User(running, tmp_path)
+    told = await asyncio.to_thread(user.run, *scene.words, "--run", command)
+    assert f"  gold: 100 → 10\nundo it: lastgood repair {scene.name} --undo" in told
+    assert repr(await room.load()) == repr(plain | {"gold": 10})
+    assert await room.load(Shop) == dataclasses.replace(shop, gold=10)
+    await asyncio.to_thread(user.run, "repair", scene.name, "--undo")
+    assert repr(await room.load()) == repr(plain)
+
+
+# ------------------------------------------------------------ threads, the command, fleets
+
+
+def test_for_threads(running):
+    with lastgood.sync.connect(running.endpoints) as store:
+        room, told = store.space("threads", create=True), []
+        room.save({"gold": 170})
+
+        def mend(case):
+            return {"gold": store.space(case["space"]).load()["gold"] // 10}  # it may block, and use the client
+
+        done = store.repair("threads", mend, names=[room], since="1h ago", progress=lambda *facts: told.append(facts))
+        assert (done.changed, room.load(), told) == (["threads"], {"gold": 17}, [("checked", 1, 1), ("saved", 1, 1)])
+        assert (store.undo_repair("threads").changed, room.load()) == (["threads"], {"gold": 170})
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "why"),
+    [
+        ("a/b --undo", 2, "no name of a repair"),
+        ("x --undo --prefix a", 2, "only --add and --dry-run"),
+        ("x --prefix a --since 1h", 2, "--run"),
+        ("x --prefix a --since never --run cat", 2, "no moment"),
+        ("x --prefix a --since 1m --until 1h --run cat", 1, "is before since"),
+        ("x --undo", 1, "there is no repair 'x'"),
+    ],
+)
+def test_wrong_commands(running, tmp_path, words, code, why):
+    assert why in User(running, tmp_path).run("repair", *words.split(), code=code)
+
+
+async def test_in_a_fleet(started, tmp_path):
+    clusters = {name: started(nodes=1) for name in "ab"}
+    user = User(clusters["b"], tmp_path)
+    await asyncio.to_thread(
+        user.run, "fleet", "create", *(f"{name}={one.endpoints[0]}" for name, one in clusters.items())
+    )
+    async with lastgood.connect(user.endpoints, unreachable_s=1) as store:
+        scene = await Scene(store).begin(12)
+        assert len({(await store.home(name)).name for name in scene.names}) == 2
+        told = await asyncio.to_thread(user.run, *scene.words, "--steps", "--run", COUNTING)
+        assert "12 of 12 spaces repaired" in told
+        assert await scene.gold() == [90] * 12
+        await scene.undo()
+        assert await scene.gold() == [100] * 12
+        down = "a" if (await store.home(f"repair.{scene.name}")).name == "b" else "b"
+        clusters[down].kill("n1")
+        with pytest.raises(lastgood.Unavailable, match=f"cluster {down} gave no answer"):
+            await scene.repair()

@@ -1,0 +1,133 @@
+"""What a script or function has not touched stays exactly as it was, whatever its language does to JSON."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lastgood import Leave
+from lastgood.memento.plain import pack_plain
+from lastgood.repair.answers import Answer, state_of
+from lastgood.repair.saved import Saved
+
+NOON = datetime(2026, 12, 21, 12, tzinfo=UTC)
+LONG = 2**60 + 1
+
+
+def saved(value):
+    return Saved(bytes(pack_plain(value, "value", exact=True)))
+
+
+def as_javascript(text):
+    """Reads JSON as a language with one kind of number does, and sorts keys as Go does."""
+
+    def number(digits):
+        found = float(digits)
+        return int(Decimal(repr(found))) if found.is_integer() and abs(found) < 1e21 else found
+
+    return json.loads(text, parse_int=number, parse_float=number, object_pairs_hook=lambda pairs: dict(sorted(pairs)))
+
+
+def answered(now, change, before=None, *, read=json.loads, step=None):
+    """Returns the state after a script has called `change(now, before, step)`."""
+    states = [saved(now), saved(now if before is None else before)]
+    sent = [state.json for state in (*states, saved(step))]
+    values = [*map(read, sent)]
+    change(*values)
+    answer = Answer(json.dumps(values[0]).encode(), [json.dumps(values[1]).encode()])
+    return state_of(answer, states, lambda: sent)
+
+
+def exactly(value):
+    """A text that differs for 1, 1.0 and True, and for another order of keys."""
+    if isinstance(value, dict):
+        return repr([(exactly(key), exactly(inner)) for key, inner in value.items()])
+    if isinstance(value, list | tuple | set):
+        texts = [*map(exactly, value)]
+        return f"{type(value).__name__}{sorted(texts) if isinstance(value, set) else texts}"
+    return repr(value)
+
+
+SCALARS = st.one_of(
+    st.none(),
+    st.booleans(),
+    st.integers(-3, 3),
+    st.integers(-(2**70), 2**70),
+    st.floats(),
+    st.sampled_from(
+        [1.0, -0.0, 1e17, "1.10", Decimal("1.10"), NOON, UUID(int=7), b"\xff\x00", "YWJj", {1, 2}, (1, b"x")]
+    ),
+    st.text(max_size=3),
+)
+VALUES = st.recursive(
+    SCALARS,
+    lambda inner: (
+        st.lists(inner, max_size=4)
+        | st.dictionaries(st.text(max_size=2), inner, max_size=4)
+        | st.dictionaries(st.integers(0, 9), inner, max_size=4)
+    ),
+    max_leaves=12,
+)
+
+
+@pytest.mark.parametrize("read", [json.loads, as_javascript])
+@given(rest=VALUES, items=st.lists(VALUES, max_size=3))
+def test_all_else_stays_when_a_field_changes_and_an_item_is_put_in_front(read, rest, items):
+    def change(now, *_):
+        now["gold"] -= 9
+        now["inv"].insert(0, {"id": "new"})
+
+    inv = [{"id": number, "of": item} for number, item in enumerate(items)]
+    found = answered({"rest": rest, "gold": 10, "inv": inv}, change, read=read)
+    assert exactly(found) == exactly({"rest": rest, "gold": 1, "inv": [{"id": "new"}, *inv]})
+
+
+@pytest.mark.parametrize("read", [json.loads, as_javascript])
+def test_what_comes_back_from_before_has_its_types_of_then(read):
+    sword = {"id": LONG, "won": NOON, "price": Decimal("1.10"), "weight": 2.0, "runes": {3: b"\xff"}, "at": (1, 2)}
+    before = {"ann": {"inv": [sword], "since": NOON}, "bob": {"inv": []}}
+
+    def change(now, before, _):
+        now["ann"]["since"] = before["ann"]["since"]
+        now["bob"]["inv"] += before["ann"]["inv"]
+
+    found = answered({"ann": {"inv": []}, "bob": {"inv": []}}, change, before, read=read)
+    assert exactly(found) == exactly({"ann": {"inv": [], "since": NOON}, "bob": {"inv": [sword]}})
+
+
+def test_an_item_of_a_step_keeps_its_long_id_and_gets_the_types_of_its_kind():
+    def change(now, _, step):
+        now["inv"] += step["inv"]
+
+    known, other = {"id": 7, "won": NOON, "weight": 2.0}, {"id": LONG, "won": NOON.replace(hour=1), "weight": 3.0}
+    found = answered({"inv": [known]}, change, read=as_javascript, step={"inv": [other]})
+    assert exactly(found) == exactly({"inv": [known, other]})
+    with pytest.raises(Leave, match=f"rounds numbers.*{LONG} or {LONG + 1}"):
+        answered({"inv": []}, change, read=as_javascript, step={"inv": [{"id": LONG}, {"id": LONG + 1}]})
+
+
+def test_changed_values_keep_their_types():
+    def change(now, *_):
+        now.update(speed=3, gold=4, price="2.50", at=[1, 5], seen=[1, 2, 3])
+        now["players"]["8"] = "bob"
+
+    old = {"speed": 2.5, "gold": 40, "price": Decimal(1), "at": (1.0, 2.0), "seen": {1}, "players": {7: "ann"}}
+    new = {"speed": 3.0, "gold": 4, "price": Decimal("2.50"), "at": (1.0, 5.0), "seen": {1, 2, 3}}
+    assert exactly(answered(old, change, read=as_javascript)) == exactly(new | {"players": {7: "ann", 8: "bob"}})
+
+
+@pytest.mark.parametrize(("old", "new"), [(5.0, 5), (5, 5.0), (10**18 + 9, 10**18), (1, True), (0, False), (2, None)])
+def test_a_language_that_tells_two_values_apart_can_change_one_into_the_other(old, new):
+    found = answered({"turn": 1, "gold": old}, lambda now, *_: now.update(gold=new))
+    assert exactly(found) == exactly({"turn": 1, "gold": new})
+
+
+def test_two_keys_with_one_text_are_not_merged():
+    with pytest.raises(Leave, match="same text"):
+        answered({1: "a", "1": "b", "gold": 1}, lambda now, *_: now.update(gold=2))

@@ -1,0 +1,64 @@
+"""A script that fails in any way ends the repair with the reason, and does not outlive it."""
+
+from __future__ import annotations
+
+import json
+import os
+
+import pytest
+
+from lastgood import Leave, RepairFailed
+from lastgood.repair.menders import of_script
+from tests.waiting import eventually
+
+LINE = [b'{"space":"a",', b'"now":1}']
+
+
+@pytest.mark.parametrize(
+    ("command", "why"),
+    [
+        ("exit 3", "a: the script has ended with status 3"),
+        ("read line; echo debug", "answered 'debug', not a line of JSON"),
+        ("""read line; echo '{"space":"b","now":1}'""", "is for 'b'"),
+        ("""read line; echo '{"now":1}'""", 'has no "space"'),
+        ("""read line; echo '{"space":"a","now":null}'""", 'neither "now" nor "leave"'),
+        ("""read line; printf '%s\\n%s\\n' "$line" "$line" | cat""", "a second line"),
+    ],
+)
+async def test_wrong_answers(command, why):
+    with pytest.raises(RepairFailed, match=why):
+        async with of_script(command, answer_s=60) as script:
+            await script("a", LINE)
+
+
+async def test_a_silent_script_is_ended_with_all_that_it_started(tmp_path):
+    pid_file = tmp_path / "pid"
+    with pytest.raises(RepairFailed, match=r"no answer.*flush"):
+        async with of_script(f"sleep 600 & echo $! > {pid_file}; wait", answer_s=0.1) as script:
+            await eventually(lambda: pid_file.exists() and pid_file.read_text().strip())
+            await script("a", LINE)
+
+    def has_ended():
+        try:
+            with open(f"/proc/{int(pid_file.read_text())}/stat") as stat:
+                return stat.read().rpartition(")")[2].split()[0] == "Z"
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+
+    await eventually(has_ended)
+
+
+async def test_output_of_windows_and_a_space_that_is_left():
+    first = r"""printf '\357\273\277{"space":"a","now":2,"leave":null}\r\n\r\n'"""
+    async with of_script(f"""read a; {first}; read b; printf '{{"space":"a","leave":"why"}}'""", answer_s=60) as script:
+        assert (await script("a", LINE)).now == b"2"
+        with pytest.raises(Leave, match="why"):
+            await script("a", LINE)
+
+
+async def test_a_long_line_that_is_answered_while_it_is_written():
+    text = os.urandom(1 << 20).hex() + "\u2028"
+    async with of_script("cat", answer_s=60) as script:
+        now = (await script("a", [b'{"space":"a","now":"', text.encode(), b'"}'])).now
+    assert now.isascii()
+    assert json.loads(now) == text

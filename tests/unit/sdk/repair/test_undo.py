@@ -1,0 +1,72 @@
+"""The undo of a repair restores what the repair changed, keeps all else, and leaves what it can't tell."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lastgood import Leave
+from lastgood.repair.undo import undone
+
+
+def items(ids, **more):
+    return [{"id": one, **more} for one in ids]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "now", "right"),
+    [
+        ({"a": 1, "b": 1}, {"a": 2, "b": 1}, {"a": 2, "b": 5, "c": 1}, {"a": 1, "b": 5, "c": 1}),
+        ({"a": 1, "b": 1}, {"b": 1, "c": 1}, {"b": 2, "c": 1}, {"a": 1, "b": 2}),
+        (items("a"), items("ab"), items("cb"), items("c")),
+        (items("abc"), items("ac"), items("xacy"), items("xabcy")),
+        (items("ab"), [], items("c"), items("abc")),
+        (items("aa"), items("a"), items("ab"), items("aab")),
+        (items("ba"), items("ab"), items("abc"), items("bac")),
+        (items("a", hp=1), items("a", hp=2), [None, *items("a", hp=2, x=1)], [None, *items("a", hp=1, x=1)]),
+        (["axe"], ["axe", "sword"], ["sword", "ring", "bow"], ["ring", "bow"]),
+        ([1, 2, 3], [1, 9, 3], [9, 9, 3], [9, 2, 3]),
+        ((1, 2), (1, 3), (5, 3), (5, 2)),
+        ({1, 2}, {2, 3}, {3, 4}, {1, 4}),
+    ],
+)
+def test_later_changes_stay(old, new, now, right):
+    assert repr(undone(old, new, now, [])) == repr(right)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "now", "why"),
+    [
+        ({"ann": {"gold": 9}}, {"ann": {"gold": 1}}, {"ann": {"gold": 2}}, "ann/gold has changed.*--add"),
+        ({"ann": {"gold": 9}}, {"ann": {"gold": 1}}, {}, "ann has changed"),
+        ({"a": False}, {"a": True}, {"a": 1}, "a has changed"),
+        (items("a"), items("ab"), items("ac"), "gone"),
+        (items("a"), items("ab", hp=1), items("ab", hp=2), "has changed"),
+        (items("ab"), items("a"), items("acb"), "is back"),
+        (items("abc"), items("cab"), items("bcad"), "another order"),
+    ],
+)
+def test_a_field_that_has_changed_again_is_not_guessed(old, new, now, why):
+    with pytest.raises(Leave, match=why):
+        undone(old, new, now, [("bob", "gold")])
+
+
+@pytest.mark.parametrize(("old", "new", "now", "right"), [(90, 9, 12, 93), (2**70, 1, 2, 2**70 + 1), (1.5, 1, 2, 2.5)])
+def test_a_sum_gets_the_difference_back(old, new, now, right):
+    for kind in (lambda one: one, Decimal):
+        states = [{"players": items("a", gold=kind(gold))} for gold in (old, new, now)]
+        assert undone(*states, [("players", "*", "gold")]) == {"players": items("a", gold=kind(right))}
+
+
+@given(st.lists(st.sampled_from(["stays", "added", "removed", "found", "used"]), max_size=9))
+def test_items_against_a_model(fates):
+    def having(*some):
+        return items(at for at, fate in enumerate(fates) if fate in some)
+
+    found = undone(
+        having("stays", "removed", "used"), having("stays", "added", "used"), having("stays", "added", "found"), []
+    )
+    assert sorted(found, key=lambda item: item["id"]) == having("stays", "removed", "found")
