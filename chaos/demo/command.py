@@ -30,8 +30,8 @@ This takes about half a minute. A line with "ok" is a claim that has just been c
 def demo(source: Path | None, keep: bool, as_json: bool) -> None:
     """Show what lastgood does, with a game room on three temporary nodes.
 
-    A good update, a bad one and the way back, a node that is killed, and one that loses its network. Each claim is
-    checked. Takes up to 90 seconds.
+    A good update, a bad one and the way back, a repair, a node that is killed, and one that loses its network. Each
+    claim is checked. Takes up to 90 seconds.
     """
     end_on_sigterm()
     say = voice(as_json=as_json)

@@ -18,7 +18,7 @@ AWAY_BYTES: Final = 24 * MIB  # three journals of the demo's settings
 CHUNK: Final = 256 * 1024
 MOVE: Final = Struct(">QQ")
 WRITERS: Final = 64
-WRITES_S: Final = 1.0
+WRITES_S: Final = 0.5
 
 
 async def killed_leader(stage: DemoStage, shown: Shown) -> None:

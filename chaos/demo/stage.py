@@ -99,10 +99,12 @@ class DemoStage:
     async def command(self, *words: str) -> str:
         """Runs `lastgood` as an operator would, and returns its output. Raises RuntimeError if it fails."""
         self.note(f"$ lastgood {shlex.join(words)}")
+        path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])  # for a script in Python
         process = await asyncio.create_subprocess_exec(
             *COMMAND,
             *words,
-            env={**os.environ, "LASTGOOD_ENDPOINTS": ",".join(self.cluster.endpoints)},
+            env={**os.environ, "LASTGOOD_ENDPOINTS": ",".join(self.cluster.endpoints), "PATH": path},
+            cwd=self.folder,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

@@ -8,8 +8,10 @@ import hashlib
 import random
 import re
 import statistics
+import sys
 import time
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +24,12 @@ BEFORE: Final = "before-v3"
 ARENAS: Final = 200
 FILE_SPACE: Final = "your-file"
 PAGE: Final = 4096
+MEND: Final = """\
+import json, sys
+for room in map(json.loads, sys.stdin):
+    room["now"]["gold"] -= (room["after"]["gold"] - room["before"]["gold"]) * 9 // 10
+    print(json.dumps(room))
+"""
 
 
 async def start(stage: DemoStage, shown: Shown) -> None:
@@ -104,9 +112,13 @@ async def roll_back(stage: DemoStage, shown: Shown) -> None:
     shown.claim("v3 still runs and tries to save: it is refused", refused)
 
 
+async def _arenas(stage: DemoStage) -> list[lastgood.Space]:
+    return await asyncio.gather(*(stage.store.space(f"arena-{number:03}", create=True) for number in range(ARENAS)))
+
+
 async def only_bad(stage: DemoStage, shown: Shown) -> None:
     """Takes back only bad values; good changes since then stay."""
-    rooms = [await stage.store.space(f"arena-{number:03}", create=True) for number in range(ARENAS)]
+    rooms = await _arenas(stage)
     good: list[dict[str, Any]] = [{"gold": 17 + number, "chat": []} for number in range(ARENAS)]
     await asyncio.gather(*(room.save(state) for room, state in zip(rooms, good, strict=True)))
     bad = [state | {"gold": -1} if number % 10 == 0 else state for number, state in enumerate(good)]
@@ -118,9 +130,36 @@ async def only_bad(stage: DemoStage, shown: Shown) -> None:
         await stage.command("rollback", "--prefix", "arena-", "--where", "gold < 0", "--only", "gold")
     ).splitlines()[:2]:
         stage.note(f"  {line}")
-    now = [await (await stage.store.space(room.name)).load() for room in rooms]
+    now = await asyncio.gather(*(room.load() for room in rooms))
     shown.claim("each room has its own last good gold", [one["gold"] for one in now] == [one["gold"] for one in good])
     shown.claim("nobody lost what was said since", all(one["chat"] == ["gg"] for one in now))
+
+
+async def repair(stage: DemoStage, shown: Shown) -> None:
+    """A rollback of the gold would lose what was spent since. A script takes back only the excess."""
+    rooms = (await _arenas(stage))[::10]
+    states = await asyncio.gather(*(room.load() for room in rooms))
+
+    async def earn(gold: int) -> str:
+        for state in states:
+            state["gold"] += gold
+        await asyncio.gather(*(room.save(state) for room, state in zip(rooms, states, strict=True)))
+        now = await stage.store.moment_text(timedelta())
+        await asyncio.sleep(0.01)  # moments are in milliseconds
+        return now
+
+    right = [state["gold"] + 5 + 8 - 7 for state in states]
+    since, until, _ = await earn(5), await earn(10 * 8), await earn(-7)
+    (stage.folder / "mend.py").write_text(MEND)
+    stage.note("Only the game knows what was due. Its script gets each room as it was before, after, and now:")
+    for line in MEND.splitlines():
+        stage.note(f"  {line}")
+    how = "--prefix", "arena-", "--since", since, "--until", until, "--run", f"{Path(sys.executable).name} mend.py"
+    told = (await stage.command("repair", "tenfold", *how)).splitlines()
+    for line in (*told[:3], "…", told[-1]):
+        stage.note(f"  {line}")
+    now = [state["gold"] for state in await asyncio.gather(*(room.load() for room in rooms))]
+    shown.claim("each room has the reward that was due, and has paid for what it bought since", now == right)
 
 
 def own_file(original: Path) -> Callable[[DemoStage, Shown], Awaitable[None]]:

@@ -100,6 +100,7 @@ async def _play(
             ("A bad update: v3 sells to players who can't pay.", steps.bad_update),
             ("The rollback: one command brings the room back.", steps.roll_back),
             ("Another bug: 20 of 200 rooms have lost their gold, and everybody plays on.", steps.only_bad),
+            ("A third bug: 20 rooms were paid a reward tenfold, and have spent gold since.", steps.repair),
             *file,
             ("The leading node is killed while 64 players make moves.", faults.killed_leader),
             ("A node loses its network for a while. Its way back is cut in the middle, too.", faults.cut_copy),
