@@ -144,7 +144,7 @@ def test_sessions_print_what_they_show(
     """All sessions of a page in one shell, so that later ones go on from what earlier ones did."""
     clear(lastgood_store)
     session = "".join(blocks(page, "console"))
-    for block in blocks(page, "yaml"):
+    for block in blocks(page, "yaml") + blocks(page, "python"):
         if name := FILE.match(block):
             (tmp_path / name[1]).write_text(block)
     for number, url in enumerate(lastgood_cluster.endpoints, 1):
