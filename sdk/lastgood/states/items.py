@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -13,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 IDS: Final[tuple[str, ...]] = ("id", "_id", "uid", "uuid", "key")  # the first of these decides alone
 _LIKE_AN_ID: Final = re.compile(r"(?:[_-](?i:u?u?id)|[a-z0-9](?:Id|ID|Uid|Uuid|UUID))$|^(?i:id|uid|uuid)$")
+_ID_TYPES: Final = (str, int)
 NAME_CHARS_MAX: Final = 64  # of an id by which differences name its item
 
 Places: TypeAlias = list[int | None]
@@ -49,7 +51,7 @@ def match(new: Sequence[Any], old: Sequence[Any], but: str = "") -> Matched | No
     """
     if not any(isinstance(item, dict) for item in new):
         return None
-    present = set[Any]().union(*(item for item in chain(new, old) if isinstance(item, dict)))
+    present = {*chain.from_iterable(item for item in (*new, *old) if isinstance(item, dict))}
     columns = [_Column(new, old, name) for name in IDS if name in present and name != but.lower()]
     ids = sorted((one for one in columns if any(one.sides)), key=lambda one: (not all(one.sides), one.repeats))
     found = _by_ids(new, old, ids, but.lower())
@@ -64,9 +66,11 @@ def match_unchanged(new: Sequence[Any], old: Sequence[Any]) -> Matched:
 
 
 def _with_unchanged(new: Sequence[Any], old: Sequence[Any], field: str, way: _Way) -> Matched:
+    unclear = frozenset[int]()
     if len(way) < len(new):
         way |= _unchanged(new, old, way)
-    return Matched([*map(way.get, range(len(new)))], field, frozenset(range(len(new)) - way.keys()))
+        unclear = frozenset(range(len(new)) - way.keys())
+    return Matched([*map(way.get, range(len(new)))], field, unclear)
 
 
 class _Column:
@@ -81,24 +85,26 @@ class _Column:
         here, there = _places(self.new), _places(self.old)
         self.sides = bool(here), bool(there or (here and not any(isinstance(item, dict) for item in old)))
         self.repeats = None in here.values()
-        alone = ((value, at) for value, at in here.items() if at is not None and there.get(value, 0) is not None)
-        self.way: _Way = {at: there.get(value) for value, at in alone}
-        self.is_whole = len(here) == sum(isinstance(item, dict) for item in new)
+        self.way: _Way = {
+            at: place
+            for value, at in here.items()
+            if at is not None and ((place := there.get(value)) is not None or value not in there)
+        }
+        self.is_whole = len(here) == len(new) or len(here) == sum(isinstance(item, dict) for item in new)
         self.is_clear = len(self.way) == len(here)
 
 
 def values_of(items: Sequence[Any], name: str) -> list[str | int | None]:
     """Returns that field of each item; None where it is missing, or can't be an id."""
-    found = (item.get(name) if isinstance(item, dict) else None for item in items)
-    return [value if type(value) in (str, int) else None for value in found]
+    return [value if isinstance(item, dict) and type(value := item.get(name)) in _ID_TYPES else None for item in items]
 
 
 def _places(values: Sequence[str | int | None]) -> dict[str | int, int | None]:
     """Maps each value to its index, or to None if it is repeated."""
-    places: dict[str | int, int | None] = {}
-    for at, value in enumerate(values):
-        if value is not None:
-            places[value] = None if value in places else at
+    places: dict[Any, int | None] = dict(zip(values, range(len(values)), strict=True))
+    if len(places) < len(values):
+        places |= {value: None for value, count in Counter(values).items() if count > 1}
+    places.pop(None, None)
     return places
 
 
@@ -120,9 +126,8 @@ def _by_ids(new: Sequence[Any], old: Sequence[Any], ids: list[_Column], but: str
 
 def _by_other_fields(new: Sequence[Any], old: Sequence[Any], but: str) -> tuple[str, _Way] | None:
     """Matches items by `name` and fields like `playerId`, else by texts. All that have a say must agree."""
-    kinds: dict[str, type] = {}
-    for item in (item for item in new if isinstance(item, dict)):
-        kinds |= {name: type(item[name]) for name in item if name not in kinds and type(item[name]) in (str, int)}
+    values = (pair for item in new if isinstance(item, dict) for pair in item.items())
+    kinds = {name: type(value) for name, value in values if type(value) in _ID_TYPES}
     names = [name for name in kinds if isinstance(name, str) and name.lower() != but and name not in IDS]
 
     def columns(some: Iterable[str]) -> list[_Column]:
@@ -142,7 +147,7 @@ def _by_other_fields(new: Sequence[Any], old: Sequence[Any], but: str) -> tuple[
     if not voters:
         return None
     way = {at: place for voter in voters[::-1] for at, place in voter.way.items()}
-    for other in voters + numbers:
+    for other in voters + numbers if len(voters + numbers) > 1 else ():
         way = _agreed(way, other.way)
     return voters[0].name, way
 

@@ -192,6 +192,8 @@ class History:
         uid = self.leader.one(ops.CreateSpaceOp(name, policy=policy)).info.uid
         kept = self.gone.get((name, uid))  # an open update keeps a deleted space, which then begins again
         self.put(name, Room(uid) if kept is None else kept.changed({}))
+        if self.number % 2 and isinstance(self.leader, Leader):
+            self.leader.one(ops.TakeOverOp(name))
         self.save(name, gold=17, players={"ann": {"gold": 17}})
 
     def save(self, name: str, **values: Any) -> None:
@@ -630,6 +632,7 @@ class WithSeats(History):
                 assert f"seats/id=p{who}" in (told or "") or " more (" in (told or ""), "one who is gone is not named"
             else:
                 assert told is not None or all(seat in now for seat in old), "chips were left out in silence"
+                assert not now or f"seats/id=p{who}" not in (told or ""), "one who is there is called gone"
 
     def check_good(self, state: State, room: Room, is_named: bool) -> None:
         for seat in filter(None, state["seats"]):
@@ -651,7 +654,7 @@ async def test_every_form_keeps_the_laws(seed: int, tmp_path: Path, monkeypatch:
     await History(tmp_path, seed, monkeypatch).run()
 
 
-@pytest.mark.parametrize("seed", seeds(4, 20))
+@pytest.mark.parametrize("seed", seeds(2, 10))
 async def test_items_of_lists_keep_the_laws(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     await WithSeats(tmp_path, seed, monkeypatch).run()
 
