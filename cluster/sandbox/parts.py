@@ -168,6 +168,7 @@ class _LeftOut:
         self._but = only.last
         self._gone: list[str] = []
         self._unclear: list[str] = []
+        self._named: dict[int, dict[Any, str | None]] = {}  # by list: thousands of groups may pass through one
 
     @property
     def text(self) -> str:
@@ -179,13 +180,15 @@ class _LeftOut:
         if not may_pass_lists(names) or not isinstance(old, dict | list):
             return
         name, rest = names[0], names[1:]
-        unclear = [key for key in sorted(getattr(old, "unclear", ())) if now[key] is not None]
+        maybe = getattr(old, "unclear", ())
+        some = group[:1] or sorted(maybe) if name is None else [key_in(now, name)]
+        unclear = [key for key in some if key in maybe and now[key] is not None]
         if name is not None:
             key = key_in(now, name)
-            self._unclear += [f"{at}{name}"] if key in unclear and not is_item_name(now, name) else []
+            self._unclear += [f"{at}{name}"] if unclear and not is_item_name(now, name) else []
             self.walk(member(now, key), member(old, key_in(old, name)), rest, group, f"{at}{escaped(name)}/")
             return
-        self._unclear += [f"{at}{key}" for key in unclear if group[:1] in ((), (key,))]
+        self._unclear += [f"{at}{key}" for key in unclear]
         keys = [key for key in group[:1] or keys_of(old) if may_pass_lists(rest) or member(now, key) is ABSENT]
         named = self._names(old) if keys and (isinstance(now, list) or isinstance(old, list)) else {}
         for key in keys:
@@ -200,9 +203,12 @@ class _LeftOut:
                 self._gone.append(path)
 
     def _names(self, holder: Any) -> dict[Any, str | None]:
-        items = items_of(holder)
-        found = match(items, (), self._but)
-        return {} if found is None else dict(zip(keys_of(holder), item_names(items, found.field), strict=True))
+        if id(holder) not in self._named:
+            items = items_of(holder)
+            found = match(items, (), self._but)
+            names = [] if found is None else item_names(items, found.field)
+            self._named[id(holder)] = dict(zip(keys_of(holder), names, strict=False))
+        return self._named[id(holder)]
 
 
 def _is_older(holder: Any, key: Any) -> bool:

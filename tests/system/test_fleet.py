@@ -220,6 +220,11 @@ async def test_an_undo_changes_what_its_rollback_changed_and_nothing_else(fleet)
             await inn.save({"gold": -1})
         bad = await golds()
         assert [(one.count, one.spaces) for one in (await store.changed("inn-", since="1m ago")).authors] == [(11, 9)]
+        (author,) = (await store.changed("inn-", since="1m ago")).authors
+        assert author.first < author.last
+        assert (await store.changed("inn-", since="1m ago", by="nobody")).other_authors == [author.program]
+        seen = await store.rollback_dry_run("inn-", where="gold < 0 or gld < 0", by="nobody")
+        assert (seen.other_authors, seen.unknown_paths) == ([author.program], ["gld"])
         with pytest.raises(lastgood.NotFound, match="inn-none"):
             await store.rollback(to="@open", names=[*inns, "inn-none"])
         for how in ({"where": "gold < 0", "only": "gold"}, {"to": "@open", "names": [other]}, {"to": "@open"}):

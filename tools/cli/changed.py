@@ -31,9 +31,8 @@ def changed(client: Client, prefix: str, since: str, until: str | None, by: str 
         out = client.out
         whose = f" by {by!r}" if by else ""
         deleted = f", {found.deleted:,} of them deleted" if found.deleted else ""
-        out.say(
-            f"{found.count:,} change{'' if found.count == 1 else 's'}{whose} in {found.changed:,} of {found.seen:,} spaces{deleted}"
-        )
+        changes = f"{found.count:,} change{'' if found.count == 1 else 's'}"
+        out.say(f"{changes}{whose} in {found.changed:,} of {found.seen:,} spaces{deleted}")
         if not found.changed:
             tell_other_authors(out, found.other_authors or [])
         if any(one.program or one.by or by for one in found.authors):
