@@ -181,7 +181,7 @@ class _LeftOut:
             return
         name, rest = names[0], names[1:]
         maybe = getattr(old, "unclear", ())
-        some = group[:1] or sorted(maybe) if name is None else [key_in(now, name)]
+        some = (group[:1] or sorted(maybe)) if name is None else [key_in(now, name)]
         unclear = [key for key in some if key in maybe and now[key] is not None]
         if name is not None:
             key = key_in(now, name)

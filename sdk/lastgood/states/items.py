@@ -11,10 +11,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
+from uuid import UUID
 
 IDS: Final[tuple[str, ...]] = ("id", "_id", "uid", "uuid", "key")  # the first of these decides alone
 _LIKE_AN_ID: Final = re.compile(r"(?:[_-](?i:u?u?id)|[a-z0-9](?:Id|ID|Uid|Uuid|UUID))$|^(?i:id|uid|uuid)$")
-_ID_TYPES: Final = (str, int)
+_ID_TYPES: Final = (str, int, float, bytes, UUID)
 NAME_CHARS_MAX: Final = 64  # of an id by which differences name its item
 
 Places: TypeAlias = list[int | None]
@@ -93,13 +94,17 @@ class _Column:
         self.is_whole = len(here) == len(new) or len(here) == sum(isinstance(item, dict) for item in new)
         self.is_clear = len(self.way) == len(here)
 
+    def confirmed(self, way: _Way) -> _Way:
+        """Leaves out pairs that differ in this field: a guest without an id is not the player who had one."""
+        return {at: place for at, place in way.items() if place is None or self.new[at] == self.old[place]}
 
-def values_of(items: Sequence[Any], name: str) -> list[str | int | None]:
+
+def values_of(items: Sequence[Any], name: str) -> list[Any]:
     """Returns that field of each item; None where it is missing, or can't be an id."""
     return [value if isinstance(item, dict) and type(value := item.get(name)) in _ID_TYPES else None for item in items]
 
 
-def _places(values: Sequence[str | int | None]) -> dict[str | int, int | None]:
+def _places(values: Sequence[Any]) -> dict[Any, int | None]:
     """Maps each value to its index, or to None if it is repeated."""
     places: dict[Any, int | None] = dict(zip(values, range(len(values)), strict=True))
     if len(places) < len(values):
@@ -118,7 +123,7 @@ def _by_ids(new: Sequence[Any], old: Sequence[Any], ids: list[_Column], but: str
     if first.is_whole and first.is_clear:
         return first.name, first.way
     field, rest = _by_ids(new, old, ids[1:], but) or ("", {})
-    way = {at: place for at, place in rest.items() if place is None or first.new[at] == first.old[place]}
+    way = first.confirmed(rest)
     if first.repeats and _is_id(field) and rest.keys() > first.way.keys():  # the first may name only a kind of item
         return field, way
     return first.name, way | first.way
@@ -149,6 +154,8 @@ def _by_other_fields(new: Sequence[Any], old: Sequence[Any], but: str) -> tuple[
     way = {at: place for voter in voters[::-1] for at, place in voter.way.items()}
     for other in voters + numbers if len(voters + numbers) > 1 else ():
         way = _agreed(way, other.way)
+    for partial in (voter for voter in voters if not voter.is_whole):
+        way = partial.confirmed(way)
     return voters[0].name, way
 
 

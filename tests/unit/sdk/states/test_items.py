@@ -45,6 +45,8 @@ def test_holes_and_items_without_an_id_of_their_own_do_not_affect_the_others(
         ([{"name": "ann"}, {"name": "bob"}], [{"id": 1, "name": "bob"}, {"id": 2, "name": "ann"}], [1, 0]),
         ([{"id": 1}, {"name": "bot", "n": 1}], [{"name": "bot", "n": 2}, {"id": 1}], [1, 0]),
         ([{"id": 1, "as": "x"}, {"id": 2, "as": "y"}], [{"as": "x"}, {"id": 2, "as": "y"}], [None, 1]),
+        ([{"aId": 1, "as": "x"}, {"aId": 2, "as": "y"}], [{"as": "x"}, {"aId": 2, "as": "y"}], [None, 1]),
+        ([{"id": b"a"}, {"id": 0.5}], [{"id": 0.5}, {"id": b"a"}], [1, 0]),
         ([{"id": 1}, {"n": 1}, {"n": 2}], [{"n": 2}, {"n": 3}, {"id": 1}], [2, None, 0]),  # one has not changed
     ],
 )
