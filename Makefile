@@ -30,7 +30,7 @@ help:
 	@echo "make chaos   SCENARIO=$(SCENARIO) SECONDS=$(SECONDS) SEED=$(SEED)"
 	@echo "make fuzz    SECONDS=$(SECONDS) for each decoder"
 	@echo "make faults  SECONDS=$(FAULT_SECONDS) SEED=$(SEED) of all real faults at random (root), then each of them alone"
-	@echo "make trust   the long evidence of docs/testing.md: about four hours (TRUST_SEEDS, TRUST_NEMESES, TRUST_SECONDS)"
+	@echo "make trust   the long evidence of docs/testing.md: about five hours (TRUST_SEEDS, TRUST_NEMESES, TRUST_SECONDS)"
 	@echo "make bench   figures of this machine;  make bench-transfer  transfers beside etcd, Redis and rsync (15 minutes)"
 	@echo "make bench-hotupdate  rollbacks, arenas, and what players feel of updates"
 	@echo "make example a game room with 1,000 players, updated five times: examples/arena_server (PLAYERS=n)"

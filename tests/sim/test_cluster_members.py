@@ -51,7 +51,7 @@ def test_a_history_with_too_few_writes_is_a_violation(monkeypatch: pytest.Monkey
     assert "only 0 writes were acknowledged" in run.run_seed(0, 1, history=True).violations[0][2]
 
 
-@pytest.mark.parametrize("start", [3, 16, 29])
+@pytest.mark.parametrize("start", first(1, [3, 16, 29]))
 def test_disks_without_a_byte_left_end_no_node(start: int, monkeypatch: pytest.MonkeyPatch) -> None:
     few = {"client_count": 2, "think_s": 0.1, "load_s": 3.0, "operator": 0.0}
     monkeypatch.setattr(nemesis, "FAULTS", FULL)
