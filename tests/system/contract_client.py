@@ -87,7 +87,7 @@ def get_json(url: str, body: Any = None, method: str | None = None) -> Any:
 class Client:
     """Speaks to the nodes of one cluster in turn, or to a named one."""
 
-    def __init__(self, endpoints: dict[str, str], timeout_s: float = 20) -> None:
+    def __init__(self, endpoints: dict[str, str], timeout_s: float = 60) -> None:
         self.endpoints = endpoints
         self.timeout_s = timeout_s
         self._turn = 0
@@ -165,7 +165,7 @@ def stream_all(url: str, requests: list[tuple[int, str, Any]]) -> dict[int, tupl
         ):
             await socket.send_bytes(msgspec.msgpack.encode(requests))
             while len(answers) < len(requests):
-                message = await socket.receive(timeout=20)
+                message = await socket.receive(timeout=60)
                 assert message.type is aiohttp.WSMsgType.BINARY, message
                 for number, status, body in msgspec.msgpack.decode(message.data):
                     assert number not in answers

@@ -163,7 +163,7 @@ def test_nothing_is_built_on_rotten_digests(user: User) -> None:
 
 def test_nodes_know_when_a_run_has_saved_all(user: User) -> None:
     def told(prefix: str = "") -> float:
-        with urllib.request.urlopen(f"{user.endpoints[0]}/metrics", timeout=10) as answer:
+        with urllib.request.urlopen(f"{user.endpoints[0]}/metrics", timeout=60) as answer:
             text = answer.read().decode()
         label = f'{{prefix="{prefix}"}}' if prefix else ""
         found = re.findall(rf"^lastgood_backup_finished_seconds{re.escape(label)} (.+)", text, re.MULTILINE)

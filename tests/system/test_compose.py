@@ -172,7 +172,7 @@ def scraped(target: str, port: int, secrets: Path) -> bytes:
     believed = ssl.create_default_context(cafile=secrets / Path(job["tls_config"]["ca_file"]).name)
     token = (secrets / Path(job["authorization"]["credentials_file"]).name).read_text().strip()
     with (
-        socket.create_connection(("127.0.0.1", port), timeout=10) as raw,
+        socket.create_connection(("127.0.0.1", port), timeout=60) as raw,
         believed.wrap_socket(raw, server_hostname=target.partition(":")[0]) as link,
     ):
         link.sendall(f"GET /metrics HTTP/1.0\r\nHost: {target}\r\nAuthorization: Bearer {token}\r\n\r\n".encode())

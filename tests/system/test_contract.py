@@ -433,7 +433,7 @@ def test_no_leader_without_a_majority(api, contract_cluster, room):
     api.catch_up(room)
     contract_cluster.stop(gone)
     try:
-        until(lambda: api.raw("GET", "/readyz", node=left).status == 503, "it stays ready", timeout_s=20)
+        until(lambda: api.raw("GET", "/readyz", node=left).status == 503, "it stays ready")
         assert api.ask("GET", "/livez", node=left).status == 200
         for reply in (
             api.ask_once("GET", f"/v1/spaces/{room}", node=left),

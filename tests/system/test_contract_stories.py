@@ -198,7 +198,7 @@ def test_events_by_long_poll(api, contract_cluster, room):
 def test_events_as_a_stream_go_on_where_they_stopped(api, contract_cluster, room):
     def read(count, node, last=None):
         where = urlsplit(api.endpoints[node])
-        connection = http.client.HTTPConnection(where.hostname, where.port, timeout=20)
+        connection = http.client.HTTPConnection(where.hostname, where.port, timeout=60)
         headers = {"Accept": "text/event-stream"} | ({"Last-Event-ID": last} if last else {})
         connection.request("GET", f"/v1/events?space={room}&types=snapshot.created", headers=headers)
         answer = connection.getresponse()

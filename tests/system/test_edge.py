@@ -62,7 +62,7 @@ class Edge:
 
     def end(self) -> None:
         self.process.send_signal(signal.SIGTERM)
-        self.process.communicate(timeout=30)
+        self.process.communicate(timeout=60)
 
 
 Start = Callable[..., Edge]

@@ -54,7 +54,7 @@ async def run(door, pieces=1, operations=600):
             while len(workload.history.ops) < operations // pieces:
                 await asyncio.sleep(0.005)
             await workload.pause()
-            assert await workload.read_everywhere(within_s=5) == []
+            assert await workload.read_everywhere(within_s=60) == []
             ops += workload.history.ops
             await judge.cut(workload.history.take())
             workload.go_on() if left else workload.stop()

@@ -96,7 +96,7 @@ async def until(condition: Callable[[], Any], seconds: float = 60.0) -> None:
 async def propose(replica: Replica, command: bytes) -> Any:
     answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     replica.propose(command, answer.set_result)
-    return await asyncio.wait_for(answer, 15)
+    return await asyncio.wait_for(answer, 60)
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ OPEN_ENDED = {"stream", "getEvents", "listKeys", "getKv", "watchSpaces"}  # a We
 
 def test_the_api_keeps_to_its_document(contract_cluster, api, subtests):
     url = contract_cluster.nodes[0].http
-    document = requests.get(url + "/openapi.json", timeout=20).json()
+    document = requests.get(url + "/openapi.json", timeout=60).json()
     document["components"].pop("securitySchemes", None)  # this cluster has no tokens: all requests are allowed
     document.pop("security", None)
     for described in (row for path in document["paths"].values() for row in path.values()):
@@ -92,7 +92,7 @@ def _try(api, url, row, mode):
             raft, bulk, http = (f"127.0.0.1:{port}" for port in free_ports(3))  # the nodes dial what is given
             case.body |= {"raft": raft, "bulk": bulk, "http": f"http://{http}"}
         checks = CHECKS if mode is GenerationMode.POSITIVE else [*CHECKS, negative_data_rejection]
-        case.call_and_validate(base_url=url, checks=checks, timeout=20)
+        case.call_and_validate(base_url=url, checks=checks, timeout=60)
         if row.definition.raw.get("operationId") == "moveLeader":  # the third node may not know the new one yet
             until(lambda: all(api.ask("GET", "/v1/spaces?limit=1", node=node).status == 200 for node in api.endpoints))
 

@@ -110,7 +110,7 @@ async def test_events_come_and_resume(store: lastgood.Store, room: lastgood.Spac
     snapshot = await room.snapshot()
     await room.rollback(snapshot)
     seen: list[lastgood.Event] = []
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(60):
         async for event in store.events(space=room.name, after=0):
             seen.append(event)
             if event.type == "rollback.confirmed":

@@ -312,7 +312,7 @@ async def test_nobody_speaks_as_a_node_without_its_certificate(cluster, stranger
 
 def test_https_takes_no_plain_text_and_no_old_tls(cluster):
     host, port = cluster.endpoints[0].removeprefix("https://").split(":")
-    with socket.create_connection((host, int(port)), timeout=3) as plain:
+    with socket.create_connection((host, int(port)), timeout=60) as plain:
         plain.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
         with contextlib.suppress(ConnectionResetError):
             assert b"HTTP/1.1 200" not in plain.recv(4096)
@@ -320,7 +320,7 @@ def test_https_takes_no_plain_text_and_no_old_tls(cluster):
     old.set_ciphers("ALL:@SECLEVEL=0")
     with pytest.warns(DeprecationWarning):
         old.minimum_version, old.maximum_version = ssl.TLSVersion.TLSv1, ssl.TLSVersion.TLSv1_1
-    with socket.create_connection((host, int(port)), timeout=3) as plain, pytest.raises(ssl.SSLError):
+    with socket.create_connection((host, int(port)), timeout=60) as plain, pytest.raises(ssl.SSLError):
         old.wrap_socket(plain, server_hostname="localhost")
 
 

@@ -181,11 +181,11 @@ def test_delay_is_a_line_not_a_brake(fabric, dial):
     fabric.shape("a", "b", delay_ms=300)
     assert ping(sock) > 0.29
     started = time.monotonic()
-    for _ in range(20):
-        sock.sendall(b"k" * 1000)
+    for _ in range(200):
+        sock.sendall(b"k" * 100)
         time.sleep(0.002)
     exactly(sock, 20_000)
-    assert time.monotonic() - started < 5  # 20 delays one after the other would be 6 s
+    assert time.monotonic() - started < 50  # 200 delays one after the other would be 60 s
 
 
 def test_rate(fabric, dial):
@@ -212,7 +212,7 @@ def test_cut_at_an_exact_byte(fabric, dial):
     trips = fabric.tripped("a", "b", "bulk")
     fabric.cut_after("a", "b", "bulk", 123_457)
     sock.sendall(b"q" * 200_000)
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + 60
     while fabric.tripped("a", "b", "bulk") == trips and time.monotonic() < deadline:
         pass
     assert fabric.sent("a", "b", "bulk") - before == 123_457

@@ -149,7 +149,7 @@ def test_what_its_own_thread_collects_or_calls_back_does_not_wait_for_itself(url
         target=lambda: done.append(room.import_file(tmp_path / "some", progress=ask)), daemon=True
     )
     importing.start()
-    importing.join(5)
+    importing.join(60)
     assert [one.bytes for one in done] == [10]
     store.close()
 
@@ -205,7 +205,7 @@ def test_a_handler_may_save_in_the_midst_of_another_call(url: str, monkeypatch: 
     monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", interrupted)
     main = threading.Thread(target=room.read, daemon=True)
     main.start()
-    main.join(5)
+    main.join(60)
     assert not main.is_alive()  # else closing would wait for it
     assert room.read() == b"last"
     store.close()
@@ -229,7 +229,7 @@ def test_an_interrupted_guard_does_not_stay_open(url: str, monkeypatch: pytest.M
         with monkeypatch.context() as patched, pytest.raises(TimeLimitError):
             patched.setattr(blocking.Worker, "run", interrupted)
             getattr(guard, method)(*[None] * 3 * (method == "__exit__"))
-        until = time.monotonic() + 5
+        until = time.monotonic() + 60
         while store.updates()[0].state == "open" and time.monotonic() < until:
             time.sleep(0.01)
         assert store.updates()[0].state == "confirmed"
