@@ -111,7 +111,12 @@ def repair(
             raise Failure(failed.message + notes, exit_code=failed.exit_code, lines=True, **failed.document) from None
 
     client.run(lambda store: store.cluster())  # fails soon if no node answers; the repair itself waits for a new leader
-    done = replace(client, unreachable_s=client.timeout_s).run(told, doing="checking spaces")
+    try:
+        done = replace(client, unreachable_s=client.timeout_s).run(told, doing="checking spaces")
+    except KeyboardInterrupt:
+        if not dry_run:
+            click.echo("spaces that were saved stay so; repeat the command to go on", err=True)
+        raise
     client.out.document(done, lambda: _tell(client.out, name, done, undo=undo, dry_run=dry_run))
     if done.left:
         raise click.exceptions.Exit(1)

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from lastgood.repair.answers import Answer
+from lastgood.repair.long_lines import Line
 from lastgood.repair.outcome import Leave, RepairFailed
 
 Mender: TypeAlias = Callable[[str, Iterable[bytes]], Awaitable[Answer]]
@@ -25,7 +26,7 @@ ANSWER_S: Final = 10.0  # for a line
 BYTES_PER_S: Final = 1 << 20  # a long line gets more time
 END_S: Final = 2.0  # for a script to end after its input has
 PIECE_BYTES: Final = 1 << 20
-SPARE_BYTES: Final = 256 << 20  # by which an answer may be longer than four times its question
+LINE_BYTES_MAX: Final = 512 << 20  # of an answer without its steps
 
 
 def of_function(function: Callable[[dict[str, Any]], Any]) -> Mender:
@@ -51,7 +52,7 @@ def of_function(function: Callable[[dict[str, Any]], Any]) -> Mender:
     return mend
 
 
-class _Line(Struct):
+class _Members(Struct):
     """The members of a script's answer that count."""
 
     space: Any = None
@@ -61,7 +62,7 @@ class _Line(Struct):
     after: Raw = Raw(b"null")
 
 
-_line_of: Final = msgspec.json.Decoder(_Line).decode
+_members_of: Final = msgspec.json.Decoder(_Members).decode
 
 
 @asynccontextmanager
@@ -91,7 +92,7 @@ class _Script:
         if process.stdin is None or process.stdout is None:
             raise RuntimeError("a script has both pipes")
         self._process, self.into, self.out, self._answer_s = process, process.stdin, process.stdout, answer_s
-        self._unread = bytearray()
+        self._unread = b""
         self._sent_bytes = 0  # of the present line
 
     async def end(self) -> None:
@@ -112,7 +113,7 @@ class _Script:
         except RepairFailed as error:
             raise RepairFailed(f"{space}: {error}") from None
         try:
-            line = _line_of(raw)
+            line = _members_of(raw)
         except (ValueError, RecursionError) as error:
             raise RepairFailed(f"{space}: the script answered {_start_of(raw)}, not a line of JSON ({error})") from None
         if line.space != space:
@@ -162,27 +163,25 @@ class _Script:
 
     async def _read_line(self) -> bytearray:
         """Returns the next line that is not empty."""
-        searched = 0
+        line = Line()
         while True:
-            if (end := self._unread.find(b"\n", searched)) >= 0:
-                line, self._unread, searched = self._unread, self._unread[end + 1 :], 0
-                del line[end:]
-                if line.startswith(codecs.BOM_UTF8):
-                    del line[: len(codecs.BOM_UTF8)]
-                if line and not line.isspace():
-                    return line
+            piece, end, self._unread = self._unread.partition(b"\n")
+            line.add(piece)
+            if end:
+                if whole := line.whole().removeprefix(codecs.BOM_UTF8).strip():
+                    return whole
+                line = Line()
                 continue
-            if (searched := len(self._unread)) > 4 * self._sent_bytes + SPARE_BYTES:
-                raise RepairFailed(f"the script has answered {searched:,} bytes without the end of a line")
-            piece = await self.out.read(PIECE_BYTES)
-            if not piece and not self._unread:
+            if len(line) > LINE_BYTES_MAX:
+                raise RepairFailed(f"the script has answered more than {LINE_BYTES_MAX:,} bytes besides the steps")
+            self._unread = await self.out.read(PIECE_BYTES) or b"\n" * bool(len(line))
+            if not self._unread:
                 status = await self._status()
                 ended = "closed its output" if status is None else f"ended with status {status}"
                 raise RepairFailed(f"the script has {ended}, and has not answered")
-            self._unread += piece or b"\n"
 
 
-def _start_of(output: bytearray) -> str:
+def _start_of(output: bytes | bytearray) -> str:
     return repr(output[:80].decode(errors="replace").strip())
 
 

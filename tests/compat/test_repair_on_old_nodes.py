@@ -1,0 +1,31 @@
+"""Today's client repairs states on a node of 0.5.0, whose log of a state can't end at a version."""
+
+from __future__ import annotations
+
+import zipfile
+from pathlib import Path
+
+import pytest
+
+import lastgood
+from lastgood_server.tools.local import LocalCluster
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+def test_a_repair_with_steps_and_its_undo(tmp_path: Path) -> None:
+    with zipfile.ZipFile(next(Path(__file__).parent.glob("*/lastgood-0.5.0-*.whl"))) as wheel:
+        wheel.extractall(tmp_path / "old")
+    made = LocalCluster.create(tmp_path / "c", nodes=1, env={"PYTHONPATH": str(tmp_path / "old")})
+    with made.up() as old, lastgood.sync.connect(old.endpoints) as store:
+        room = store.space("room", create=True)
+        for gold in (1, 2, 3, 3, 4, 5):
+            room.save({"gold": gold})
+
+        def mend(case):
+            return case["now"] | {"seen": [[step["state"]["gold"], step["saves"]] for step in case["steps"]]}
+
+        store.repair("old", mend, names=[room], since="lvc:2", until="lvc:5", steps=True)
+        assert room.load() == {"gold": 5, "seen": [[3, 1], [4, 2]]}
+        store.undo_repair("old")
+        assert room.load() == {"gold": 5}

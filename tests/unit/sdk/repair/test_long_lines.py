@@ -1,0 +1,25 @@
+"""A long answer loses its steps and nothing else, wherever its pieces end."""
+
+from __future__ import annotations
+
+import json
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lastgood.repair.long_lines import Line
+
+TEXTS = st.text('"\\[]{},:é', max_size=6) | st.sampled_from(["steps", '{"steps":['])
+VALUES = st.recursive(
+    st.integers() | TEXTS, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXTS, inner, max_size=3)
+)
+
+
+@given(st.data(), VALUES, st.lists(VALUES, max_size=3), st.integers(1, 40), st.sampled_from([(",", ":"), (", ", ": ")]))
+def test_only_the_steps_go(draws, now, steps, piece_bytes, separators):
+    members = {"space": "a", "now": now, "after": {"steps": [now]}, 'my "steps': [1], "steps": steps}
+    answer = dict(draws.draw(st.permutations([*members.items()])))
+    raw, line = json.dumps(answer, separators=separators, ensure_ascii=False).encode(), Line(whole_bytes_max=9)
+    for start in range(0, len(raw), piece_bytes):
+        line.add(raw[start : start + piece_bytes])
+    assert json.loads(line.whole()) == answer | {"steps": []}
