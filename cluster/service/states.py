@@ -305,7 +305,8 @@ class States:
         _check_size(anchor or pinned)
         nbytes = pinned.size + STEPS_BYTES + (0 if anchor is None else anchor.size)
         async with self._reads.memory.hold(nbytes):
-            backs = await self._reads.back_from(pinned, steps_max=min(STEPS_MAX, pinned.lvc - after))
+            likely = limit if strict and not path else STEPS_MAX  # most saves change the whole state's value
+            backs = await self._reads.back_from(pinned, steps_max=min(likely, pinned.lvc - after))
             backs = [back for back in backs if back.newer_lvc > after]
             content = await self._reads.content(pinned)
             items = None if anchor is None else await self._reads.content(anchor)

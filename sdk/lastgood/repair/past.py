@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 NULL: Final = b"null"
 START_BYTES: Final = 16 << 10
+PAGE_BYTES: Final = 2 << 20  # of the states in one answer
 JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
 Place: TypeAlias = tuple[int, int]  # offset and length in a `Spool`
 
@@ -137,7 +138,7 @@ async def read_past(space: Space, spool: Spool, first: Version | None, last: Ver
     past = Past(space.name, spool, before, after, [] if steps else None)
     past.states()  # refuses a database before its steps are read
     if past.steps is not None:
-        async for some in _steps(space, 0 if first is None else first.lvc, last.lvc):
+        async for some in _steps(space, 0 if first is None else first.lvc, last.lvc, last.size):
             past.steps.insert(0, spool.put(msgspec.json.encode(some[::-1])[1:-1]))
     return past
 
@@ -167,12 +168,13 @@ class _Step(Struct, gc=False):
 _log_of: Final = msgspec.json.Decoder(_Log).decode
 
 
-async def values_between(space: Space, after: int, upto: int) -> AsyncIterator[list[Value]]:
+async def values_between(space: Space, after: int, upto: int, state_bytes: int = 0) -> AsyncIterator[list[Value]]:
     """Yields the different states that are kept between two versions, newest first, some at a time."""
     at: int | None = upto
     bound: int | None = after
+    limit = min(PAGE, 1 + PAGE_BYTES // max(1, state_bytes))
     while at is not None and at > after:
-        asked = LogState(space=space.name, from_=f"lvc:{at}", limit=min(PAGE, at - after), after=bound)
+        asked = LogState(space=space.name, from_=f"lvc:{at}", limit=min(limit, at - after), after=bound)
         try:
             log = _log_of((await space.store.door.ask(asked)).body)
         except BadRequest:
@@ -186,14 +188,14 @@ async def values_between(space: Space, after: int, upto: int) -> AsyncIterator[l
         at = log.next if len(values) == len(log.values) else None
 
 
-async def _steps(space: Space, after: int, upto: int) -> AsyncIterator[list[_Step]]:
+async def _steps(space: Space, after: int, upto: int, state_bytes: int) -> AsyncIterator[list[_Step]]:
     """Yields steps, newest first, some at a time. The saves of a step are known only with the step before it."""
 
     def step(newer: Value, older_lvc: int) -> _Step:
         return _Step(newer.at, (newer.lvc - older_lvc) % JUMP or 1, newer.program, newer.value)
 
     waiting: list[Value] = []
-    async for values in values_between(space, after, upto):
+    async for values in values_between(space, after, upto, state_bytes):
         if len(waiting := waiting + values) > 1:
             yield [step(newer, older.lvc) for newer, older in pairwise(waiting)]
             del waiting[:-1]
