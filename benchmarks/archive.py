@@ -6,12 +6,12 @@ The first part simulates hours at high speed on a node's components, without con
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import sqlite3
 import tempfile
 import time
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -19,11 +19,15 @@ from typing import Any, Final
 import lastgood
 from benchmarks.harness import PAGE, Report, leader_of, local_cluster, processor_s, scratch
 from benchmarks.saves import game
+from lastgood.api.operation import Author
+from lastgood.memento import small as small_state
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place
 from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.node.archive.database import Database
+from lastgood_server.node.archive.shelves import DAY_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import Archive
-from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, Tx, encode_command
+from lastgood_server.node.log.commands import Authored, CreateSpaceOp, RaiseLevel, Tx, encode_command
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.heap import HeapSet
@@ -31,8 +35,9 @@ from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 HOUR_MS: Final = 3_600_000
-ROOM_SAVES: Final = 2_560  # a second, of all rooms together
-ENTRY_SAVES: Final = 64
+ROOM_SAVES: Final = 1_000  # a second, of all rooms together
+ENTRY_SAVES: Final = 4
+ITEMS: Final = count(1)
 Writes = list[tuple[int, bytes]]
 
 
@@ -104,7 +109,7 @@ def run(report: Report, folder: str | None, *, full: bool) -> None:
         for waits_s in ([1] * (many if full else max(180, many // 10)), LONGEST_WAY):
             with scratch(folder) as root:
                 asyncio.run(_play(report, root, name, saves(), waits_s))
-    for rooms in (5_000, 50_000) if full else (5_000,):
+    for rooms in (1_000, 5_000, 50_000) if full else (1_000,):
         with scratch(folder) as root:
             asyncio.run(_many_rooms(report, root, rooms))
     for archive_bytes in (0, 10 << 30):
@@ -117,14 +122,16 @@ class Node:
     def __init__(self, root: str) -> None:
         disk = RealDisk()
         disk.makedirs(f"{root}/undo")
+        undo = UndoLog.open(disk, f"{root}/undo", UndoConfig())
         self.now_ms = 497_000 * HOUR_MS
         self.machine = StateMachine(
-            heaps=HeapSet(disk, root), undo=UndoLog.open(disk, f"{root}/undo", UndoConfig()),
+            heaps=HeapSet(disk, root), undo=undo,
             submit=lambda task: task(), monotonic_ms=lambda: 0.0,
         )  # fmt: skip
         disks = SimpleNamespace(own=SimpleNamespace(total_bytes=1 << 50, needed_bytes=0, free_bytes=1 << 50))
+        self.archive = Archive(disk, root)
         self.archivist = Archivist(
-            member="n1", machine=self.machine, archive=Archive(disk, f"{root}/archive"), bytes_max=None, disks=disks,
+            member="n1", machine=self.machine, undo=undo, archive=self.archive, bytes_max=None, disks=disks,
             threads=Inline(), post=lambda work: work(), now=lambda: 0.0, wall_ms=lambda: self.now_ms,
             work_s=lambda: 0.0,
         )  # fmt: skip
@@ -134,6 +141,9 @@ class Node:
         self.machine.apply(self.machine.applied_index + 1, 1, command)
         self.machine.poll()
 
+    def used_bytes(self) -> int:
+        return sum(file.do(Database.sizes, (0, 0))[0] for file in (self.archive.changes, self.archive.samples))
+
     async def tick(self) -> float:
         """Returns the processor time that it took."""
         started = time.process_time()
@@ -141,29 +151,73 @@ class Node:
         return time.process_time() - started
 
 
-async def _many_rooms(report: Report, root: str, rooms: int) -> None:
-    """Rooms of 1 KB are saved at random, with one number changed: the second minute is measured."""
+def _room(rng: random.Random) -> dict[str, Any]:
+    """A game of 1 KB: four players with six items each."""
+    players = {
+        name: {
+            "gold": rng.randrange(500, 900), "quests": rng.randrange(20), "xp": 0, "x": rng.random(), "y": rng.random(),
+            "title": rng.choice(["knight", "mage", "thief"]), "inv": [_item(rng) for _ in range(6)],
+        }
+        for name in ("ann", "bob", "cy", "dee")
+    }  # fmt: skip
+    return {"zone": "forest", "tick": 0, "players": players}
+
+
+def _item(rng: random.Random) -> dict[str, Any]:
+    return {"id": f"i{next(ITEMS)}", "kind": rng.choice(["sword", "potion", "shield"]), "level": rng.randrange(1, 9)}
+
+
+def _one_move(room: dict[str, Any], rng: random.Random) -> None:
+    (one, other), price = rng.sample([*room["players"].values()], 2), rng.randrange(5, 60)
+    room["tick"] += 1
+    match rng.choice(["quest", "quest", "walk", "walk", "loot", "trade", "trade", "buy"]):
+        case "quest":
+            one.update(quests=one["quests"] + 1, gold=one["gold"] + price)
+        case "walk":
+            one.update(x=rng.random(), y=rng.random(), xp=one["xp"] + 1)
+        case "loot":
+            one["inv"] = [*one["inv"][-6:], _item(rng)]
+        case "buy":
+            one["gold"] -= price
+        case "trade" if other["inv"]:
+            one["gold"], other["gold"] = one["gold"] - price, other["gold"] + price
+            one["inv"].append(other["inv"].pop(rng.randrange(len(other["inv"]))))
+
+
+async def _many_rooms(report: Report, root: str, many: int) -> None:
+    """Games of 1 KB are saved at random. Measures two minutes, and their thinning a day later."""
     node, rng = Node(root), random.Random(1)
-    names, state = [f"room-{number}" for number in range(rooms)], rng.randbytes(1_000)
+    rooms = {f"room-{number}": _room(rng) for number in range(many)}
+    names, contents = [*rooms], dict[str, bytes]()
+
+    def save(name: str) -> Tx:
+        _one_move(rooms[name], rng)
+        content = small_state.content_of(rooms[name]) or b""
+        writes = [(at, memoryview(block)) for at, block in small_state.writes(content, contents.get(name))]
+        contents[name] = content
+        return Tx(name, writes, size=len(content), ident=Authored(Author(None, "game/2.3", "10.0.0.7")))
+
     node.apply(RaiseLevel(Build(LEVEL, "")))
     for name in names:
-        node.apply(CreateSpaceOp(name), Tx(name, [(0, memoryview(state))]))
-    node.now_ms += 50_000
-    applying = ticking = 0.0
-    for second in range(-15, 60):
-        if not second:
-            applying = ticking = 0.0
+        node.apply(CreateSpaceOp(name), save(name))
+    await node.tick()
+    node.now_ms += MINUTE_MS
+    await node.tick()
+    before_bytes, ticking, saves = node.used_bytes(), 0.0, 120 * ROOM_SAVES
+    for _ in range(120):
         for _ in range(ROOM_SAVES // ENTRY_SAVES):
             node.now_ms += 1_000 * ENTRY_SAVES // ROOM_SAVES
-            saved = memoryview(rng.randbytes(12) + state[12:])
-            saves = [Tx(name, [(0, saved)], size=len(saved)) for name in rng.sample(names, ENTRY_SAVES)]
-            started = time.process_time()
-            node.apply(*saves)
-            applying += time.process_time() - started
+            node.apply(*map(save, rng.sample(names, ENTRY_SAVES)))
         ticking += await node.tick()
+    changes_bytes = node.used_bytes() - before_bytes
+    node.now_ms += DAY_MS + MINUTE_MS
+    node.apply()
+    thinning = await node.tick()
+    report.add(f"archive_{many}_rooms_bytes_a_save", [changes_bytes / saves], "B")
+    report.add(f"archive_{many}_rooms_bytes_a_minute", [(node.used_bytes() - before_bytes) / many / 2], "B")
+    report.add(f"archive_{many}_rooms_us_a_save", [ticking / saves * 1e6], "µs")
+    report.add(f"archive_{many}_rooms_thinning_us_a_save", [thinning / saves * 1e6], "µs")
     node.archivist.stop()
-    report.add(f"archive_{rooms}_rooms_us_a_save", [ticking / 60 / ROOM_SAVES * 1e6], "µs")
-    report.add(f"apply_{rooms}_rooms_us_a_save", [applying / 60 / ROOM_SAVES * 1e6], "µs")
 
 
 async def _play(report: Report, root: str, name: str, saves: Iterator[Writes], waits_s: list[int]) -> None:
@@ -187,11 +241,14 @@ async def _play(report: Report, root: str, name: str, saves: Iterator[Writes], w
         pinned.read(0, pinned.size)
         times.append((time.process_time() - started) * 1e3)
         archivist.forget()
+    await archivist.finish()
     archivist.stop()
     if times:
         report.add(f"archive_{name}_a_day_back", times, "ms")
         return
-    report.add(f"archive_{name}_bytes_a_save", [os.path.getsize(f"{root}/archive") / many], "B")
+    report.add(
+        f"archive_{name}_bytes_a_save", [sum(file.stat().st_size for file in Path(root).glob("*.sqlite")) / many], "B"
+    )
     report.add(f"undo_{name}_bytes_a_save", [undo_bytes / many], "B")
     report.add(f"archive_{name}_us_a_save", [spent / many * 1e6], "µs")
 

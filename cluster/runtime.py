@@ -40,7 +40,7 @@ from lastgood_server.cluster.service.relay import Relay
 from lastgood_server.cluster.service.service import NodeService
 from lastgood_server.cluster.service.write_leases import WriteLeases
 from lastgood_server.cluster.service.writes import below_level
-from lastgood_server.cluster.storage.archivist import ARCHIVE, Archivist
+from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.storage.disk_space import DiskWatch
 from lastgood_server.cluster.storage.folder_lock import begin_run, end_run
 from lastgood_server.cluster.storage.lost_state import DAMAGED, LostState
@@ -211,7 +211,8 @@ class NodeRuntime:
         return Archivist(
             member=self.config.id,
             machine=self.machine,
-            archive=Archive(self.system.disk, f"{self._folder}/{ARCHIVE}"),
+            undo=self.storage.stored.undo,
+            archive=Archive(self.system.disk, self._folder),
             bytes_max=bytes_max,
             disks=self.disks,
             threads=self.system.threads,
@@ -587,6 +588,7 @@ class NodeRuntime:
             await in_thread(self._pool.submit, self._loop.call_soon_threadsafe, self.metrics.tracer.close)
         self._pool.shutdown(wait=True, cancel_futures=True)
         if self.archivist is not None:
+            await self.archivist.finish()
             self.archivist.stop()
         try:
             self.storage.close()

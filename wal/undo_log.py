@@ -411,7 +411,8 @@ class UndoLog:
 
     def unneeded(self, segment_ids: Iterable[int]) -> set[int]:
         """Returns those of these segments that no hold and no follower needs."""
-        followed = min((follower.position >> OFFSET_BITS for follower in self._followers), default=inf)
+        # Also the segment before one that is not begun yet, or its id would be used again.
+        followed = min(((follower.position - 1) >> OFFSET_BITS for follower in self._followers), default=inf)
         return {key for key in segment_ids if key < followed} - self.held_segments
 
     def dead_segments(self) -> list[int]:

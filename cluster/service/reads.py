@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from io import BytesIO
-from itertools import groupby, pairwise
-from operator import attrgetter
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from msgspec import UNSET, UnsetType
 
@@ -27,6 +25,7 @@ from lastgood_server.cluster.service.ranges import Span, live_etag, parse_page_r
 from lastgood_server.cluster.service.timeline import with_time
 from lastgood_server.cluster.threads import called_back, drained
 from lastgood_server.node.archive.deltas import changed_pages
+from lastgood_server.node.archive.runs import Authored, add_authors
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.log.commands import RollbackOp
 from lastgood_server.node.log.results import Refusal, VersionRow, WalRow
@@ -37,9 +36,13 @@ from lastgood_server.node.reads.pinned import PinnedVersion, pin_live, pin_snaps
 from lastgood_server.node.reads.queries import Glance, Order
 from lastgood_server.node.reads.small_spaces import read_small
 from lastgood_server.node.rollback.catch_up import find, pending_authors
+from lastgood_server.node.tables.lineage import JUMP
+from lastgood_server.node.tables.log_clock import EVER
 
 Found = TypeVar("Found")
 Versioned: TypeAlias = tuple[Found | Refusal, About | None]  # a result, and the version of the space
+Author: TypeAlias = tuple[str | None, str | None]  # token and program
+LISTED_CHANGES_MAX: Final = 1_024  # for the authors of more, the archive is faster than the undo log
 READ_WHOLE_BYTES_MAX: Final = 1024 * 1024  # longer answers are read in pieces from a pinned version
 PIECE_BYTES: Final = 256 * 1024
 # The sorted list of spaces is cached for this many times its computing time, so sorting takes at most 5 % of the time.
@@ -54,16 +57,6 @@ def retried_if_missing(read: Callable[[Any, Any], Answer]) -> Callable[[Any, Any
         reads._find(args.consistency, lambda: reply(read(reads, args)), reply)
 
     return handler
-
-
-class AuthorRun(NamedTuple):
-    """Changes in a row by one token and program: first and last LVC, and their times if the undo window has them."""
-
-    author: tuple[str | None, str | None]
-    first: int
-    last: int
-    first_ms: int | None
-    last_ms: int | None
 
 
 class Reads:
@@ -238,43 +231,45 @@ class Reads:
         archivist, space = self._host.archivist, self._host.machine.registry.by_name.get(name)
         if archivist is None or space is None:
             return None, None, *self.author(0, by)
-        made_ms, author = await archivist.made_ms(name, lvc), await archivist.author(space.uid, lvc)
+        for row in await archivist.versions(space.uid, range(lvc, lvc - 1, -1)):
+            return rfc3339(row.at_ms), row.tx_id, *self.author(row.author, by)
+        made_ms, author = await archivist.origin(space.uid, lvc)
         return rfc3339(made_ms), None, *self.author(author, by)
 
     def author(self, number: int, by: str | None = None) -> tuple[str | None, str | None, str | None]:
         """Author with this number; see `AuthorBook.facts`."""
         return self._host.machine.registry.authors.facts(number, by)
 
-    async def authors(self, name: str, after: int, upto: int) -> dict[tuple[str | None, str | None], tuple[int, int]]:
-        """Counts the changes of `author_runs` by author: (token, program) -> (count, newest LVC)."""
-        found: dict[tuple[str | None, str | None], tuple[int, int]] = {}
-        for run in await self.author_runs(name, after, upto):
-            found[run.author] = found.get(run.author, (0, 0))[0] + run.last + 1 - run.first, run.last
+    async def authors(self, spans: Sequence[tuple[str, int, int]]) -> list[dict[Author, Authored]]:
+        """Counts by token and program, for each (space, version, later version), the changes after the first version up
+        to the second. An unknown author is (None, None)."""
+        archivist, uid_of = self._host.archivist, self._host.machine.registry.spaces.uid_of
+        archived: list[dict[int, Authored]] = [{} for _ in spans]
+        if archivist is not None and sum(upto - after for _, after, upto in spans) > LISTED_CHANGES_MAX:
+            archived = await archivist.authors([(uid_of(name) or 0, after, upto) for name, after, upto in spans])
+        found: list[dict[Author, Authored]] = []
+        for (name, after, upto), known in zip(spans, archived, strict=True):
+            numbers = known if _unknown(known, after, upto) == 0 else await self._listed_authors(name, after, upto)
+            found.append({})
+            add_authors(found[-1], ((self.author(number)[:2], one) for number, one in numbers.items()))
+            if unknown := _unknown(numbers, after, upto):
+                add_authors(found[-1], [((None, None), Authored(unknown, after + 1, upto, 0, 0))])
         return found
 
-    async def author_runs(self, name: str, after: int, upto: int) -> list[AuthorRun]:
-        """Lists who made the changes of a space between two versions, oldest first.
-
-        The first version is excluded. For changes older than the undo window, the archive knows only the last author of
-        each second. An unknown author is (None, None).
-        """
+    async def _listed_authors(self, name: str, after: int, upto: int) -> dict[int, Authored]:
+        """Counts the changes of the undo window one by one, and asks the archive for older ones."""
         pending = self.pending_authors(name)
         slices = partial(self._host.machine.version_slices, name, before=upto + 1, limit=upto - after)
         listed = await self.sliced(slices)
         rows = [] if isinstance(listed, Refusal) else [row for row in listed if row.lvc > after]
-        starts = [(after + 1, 0)]  # first LVC of each run of changes by one author
-        older = rows[-1].lvc - 1 if rows else upto
-        archivist, uid = self._host.archivist, self._host.machine.registry.spaces.uid_of(name)
+        older, newest = (rows[-1].lvc - 1, rows[0].lvc) if rows else (upto, after)
+        archivist, uid, found = self._host.archivist, self._host.machine.registry.spaces.uid_of(name), {}
         if older > after and archivist is not None and uid is not None:
-            starts += await archivist.authors(uid, after, older)
-        starts += [(next(run).lvc, number) for number, run in groupby(reversed(rows), attrgetter("author"))]
-        starts += [one for one in pending.items() if (rows[0].lvc if rows else after) < one[0] <= upto]
-        times = {row.lvc: row.at_ms for row in rows}
-        return [
-            AuthorRun(self.author(number)[:2], first, stop - 1, times.get(first), times.get(stop - 1))
-            for (first, number), (stop, _) in pairwise([*starts, (upto + 1, 0)])
-            if first < stop
-        ]
+            (found,) = await archivist.authors([(uid, after, older)])
+        newest = max([newest, *(one.newest for one in found.values())])
+        add_authors(found, ((row.author, Authored(1, row.lvc, row.lvc, row.at_ms, row.at_ms)) for row in rows))
+        add_authors(found, ((who, Authored(1, lvc, lvc, 0, 0)) for lvc, who in pending.items() if newest < lvc <= upto))
+        return found
 
     def pending_authors(self, name: str) -> dict[int, int]:
         """Authors of the rollbacks that the undo window of the space does not show yet, by LVC."""
@@ -341,13 +336,14 @@ class Reads:
         archivist = self._host.archivist
         if found or archivist is None:
             return found
-        found = await archivist.steps_back(pinned)
+        found = await archivist.steps_back(pinned, steps_max)
         if not found:  # the next older version is not stored
             before, _ = await archivist.beside(pinned.space, pinned.lvc)
             if before is not None:
                 older = await self._pin_lvc(pinned.space, before.lvc)
                 pages = changed_pages(pinned.heap, pinned.leaves, older.leaves)
-                found = [Back(pinned.lvc, before.until_ms, None, older.lvc, older.size, pages)]
+                step = Back(pinned.lvc, before.until_ms, None, older.lvc, older.size, pages)
+                found = [await archivist.signed(pinned.uid, step)]
         return found
 
     def get_digests(self, args: requests.GetDigests, reply: Reply) -> None:
@@ -521,21 +517,26 @@ class Reads:
         about = about_space(self._host, args.space)
         return Answer(200, [_wal_answer(row, self.author(row.author)) for row in rows], about=about, next=following)
 
-    def list_versions(self, args: requests.ListVersions, reply: Reply) -> None:
-        machine = self._host.machine
+    async def list_versions(self, args: requests.ListVersions, reply: Reply) -> None:
+        machine, archivist = self._host.machine, self._host.archivist
+        if (refused := await self._barrier.passed(args.consistency)) is not None:
+            raise ProblemError.of(refused)
 
         def begin() -> Iterator[Versioned[list[VersionRow]] | None]:
             found = machine.version_slices(args.space, before=args.before, step=args.step, limit=args.limit)
             return self._with_version(args.space, found)
 
-        def finish(versioned: Versioned[list[VersionRow]], end: Reply) -> None:
-            rows = unwrap(versioned[0])
-            below = rows[-1].lvc - args.step if rows else 0
-            following = f"before={below + 1}" if below > unwrap(machine.space(args.space)).undo_from_lvc else None
-            found = [answer_of(answers.Version, row, **_author_members(self.author(row.author))) for row in rows]
-            end(Answer(200, found, about=versioned[1], next=following))
-
-        self._barrier.run(args.consistency, lambda: self._slicer.run(begin, finish, reply), reply)
+        listed, about = await self.sliced(begin)
+        rows: list[VersionRow] = unwrap(listed)
+        space = unwrap(machine.space(args.space))
+        below = rows[-1].lvc - args.step if rows else min(space.undo_from_lvc, (args.before or EVER) - 1)
+        has_more = below > space.undo_from_lvc
+        if not has_more and archivist is not None:
+            rows += await archivist.versions(space.uid, range(below, 0, -args.step)[: args.limit + 1 - len(rows)])
+            has_more, rows = len(rows) > args.limit, rows[: args.limit]
+        following = f"before={rows[-1].lvc - args.step + 1}" if has_more else None
+        found = [answer_of(answers.Version, row, **_author_members(self.author(row.author))) for row in rows]
+        reply(Answer(200, found, about=about, next=following))
 
     # ------------------------------------------------------------ snapshots
 
@@ -661,6 +662,11 @@ async def result_of(ask: Callable[[Callable[[Any], None]], object]) -> Any:
     if isinstance(found, Answer):
         raise ProblemError.of(found)
     return found
+
+
+def _unknown(authors: dict[int, Authored], after: int, upto: int) -> int:
+    """Counts the changes between two versions that these authors have not made."""
+    return (upto - after - sum(one.changes for one in authors.values())) % JUMP
 
 
 def _is_outside(refused: Answer) -> bool:

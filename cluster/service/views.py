@@ -131,7 +131,7 @@ class Views:
                     row["clock_ahead_s"] = round((ahead_ms[row["id"]] - median_ms) / 1000, 1)
                 row["safe_to_restart"] = restart_risk(host, row["id"]) is None
         refused_full, refused_busy = host.metrics.refused.sums()
-        archive_s, archive_space = (None, None) if host.archivist is None else host.archivist.shortest()
+        archive_s, archive_space = (None, None) if host.archivist is None else host.archivist.kept()[1]
         reply(
             Answer(
                 200,

@@ -18,8 +18,9 @@ from isal.isal_zlib import crc32
 
 from lastgood_server.node.pages.digest import LEAF_PAGES, Buffer
 from lastgood_server.node.pages.heap import VERIFIED, Heap
-from lastgood_server.node.pages.page_table import Leaves, read_leaves, slot_of
+from lastgood_server.node.pages.page_table import Leaves, slot_of
 from lastgood_server.node.state.roots import root_of_leaves
+from lastgood_server.node.undo.record import SMALL_BYTES
 from lastgood_server.wal.checks import invariant
 
 U64 = npt.NDArray[np.uint64]
@@ -29,11 +30,9 @@ U32 = npt.NDArray[np.uint32]
 WORD_BYTES: Final = 8
 DELTA: Final = Layout(">QQQQQQQII")  # newer_lvc newer_ms lvc epoch size made_ms until_ms pages words
 invariant(DELTA.size == 64, "docs/format.md, archive", delta=DELTA.size)
-ONE_PAGE: Final = Layout("<QII")  # the columns for pages, if there is one: number, CRC, words
 PADDING: Final = tuple(bytes(-2 * words % WORD_BYTES) for words in range(4))  # by the number of words, modulo 4
 NO_SLOTS: Final = np.zeros(LEAF_PAGES, np.uint32)
 
-SMALL_BYTES: Final = 4096  # the smallest page. To copy such a state is cheaper than to freeze its page table
 PAGES_MAX: Final = 16_384  # of the smallest pages in memory at once: a larger delta comes in pieces
 COMPARED_AT_ONCE: Final = 64  # pages: little enough for the processor's cache
 JOINED_BYTES: Final = 32 << 10  # smaller differences are merged together, because each call of NumPy costs more
@@ -46,7 +45,7 @@ class BrokenDelta(Exception):
 
 
 class StateRef(NamedTuple):
-    """A state of a space, as it was at `at_ms` by the log's wall clock: its frozen leaves, or a copy if it is small."""
+    """A state of a space, as it was at `at_ms` by the log's wall clock, by its frozen leaves."""
 
     uid: int
     name: str
@@ -55,15 +54,11 @@ class StateRef(NamedTuple):
     size: int
     at_ms: int
     heap: Heap
-    leaves: Leaves  # none if there is a copy
-    author: int = 0  # its author (node/tables/authors.py), 0 if unknown
-    copy: bytes | None = None
+    leaves: Leaves
 
     def page(self, number: int) -> Buffer:
         """Returns the bytes of a page. Raises RottenSlot."""
-        if self.copy is None or number:
-            return self.heap.page(slot_of(self.leaves, number))
-        return self.copy.ljust(self.heap.page_size, b"\0")
+        return self.heap.page(slot_of(self.leaves, number))
 
     def checksum(self) -> int:
         """Returns the checksum of the whole state. Raises RottenSlot."""
@@ -73,12 +68,7 @@ class StateRef(NamedTuple):
 
     def emptied(self) -> StateRef:
         """Returns the state without its pages. The delta from there has the whole state."""
-        return self._replace(leaves={}, copy=None)
-
-
-def copy_of(heap: Heap, leaves: Leaves, size: int) -> bytes:
-    """Returns the bytes of a small state. Raises RottenSlot."""
-    return read_leaves(heap, leaves, 0, size) if size else b""
+        return self._replace(leaves={})
 
 
 class Pair(NamedTuple):
@@ -136,12 +126,8 @@ def delta_of(newer: StateRef, older: StateRef, until_ms: int, differences: Diffe
 def differences_between(newer: StateRef, older: StateRef) -> Iterator[Differences]:
     """Yields the differences in pieces of about `pages_max`, at least one. Compares only pages in different slots.
     Raises RottenSlot."""
-    heap, found, many = newer.heap, [], 0
+    heap, found, many = newer.heap, list[Differences](), 0
     places, most = moved(newer.leaves, older.leaves), pages_max(heap.page_size)
-    if newer.copy is not None or older.copy is not None:
-        after, before = (np.frombuffer(state.page(0), np.uint64).reshape(1, -1) for state in (newer, older))
-        found.append(_differences(np.zeros(1, np.int64), after ^ before, before))
-        places = (place for place in places if place[0])
     while some := list(islice(places, min(COMPARED_AT_ONCE, most))):
         if many >= most:
             yield _joined(found)
@@ -288,32 +274,6 @@ def encode(delta: Delta) -> bytes:
     columns = delta.differences
     words = len(columns.words) // WORD_BYTES
     return b"".join((DELTA.pack(*delta[:7], columns.page_count, words), *columns, PADDING[words & 3]))
-
-
-def encode_small(pairs: Sequence[tuple[StateRef, StateRef, int]]) -> list[tuple[bytes, int]]:
-    """Returns bytes and checksum of the delta of each pair of copied states. Compares all of them in one pass."""
-    newer_copies = [newer.copy or b"" for newer, _, _ in pairs]
-    older_copies = [older.copy or b"" for _, older, _ in pairs]
-    width = max(map(len, newer_copies + older_copies), default=0) // WORD_BYTES + 1
-    after, before = (
-        np.frombuffer(b"".join([copy.ljust(width * WORD_BYTES, b"\0") for copy in copies]), np.uint64)
-        for copies in (newer_copies, older_copies)
-    )
-    at = (after != before).nonzero()[0]
-    words, places = (after[at] ^ before[at]).tobytes(), (at % width).astype(np.uint16).tobytes()
-    stops = at.searchsorted(np.arange(1, len(pairs) + 1) * width).tolist()
-    found, start = [], 0
-    for (newer, older, until_ms), copy, stop in zip(pairs, older_copies, stops, strict=True):
-        count, crc = stop - start, crc32(copy.ljust(older.heap.page_size, b"\0"))
-        raw = DELTA.pack(
-            newer.lvc, newer.at_ms, older.lvc, older.epoch, older.size, older.at_ms, until_ms, count > 0, count
-        )
-        if count:
-            page = ONE_PAGE.pack(0, crc, count)
-            raw = b"".join((raw, words[8 * start : 8 * stop], page, places[2 * start : 2 * stop], PADDING[count & 3]))
-        found.append((raw, older.size << 32 | crc))
-        start = stop
-    return found
 
 
 def decode(raw: bytes, checksums: Iterable[int] = ()) -> list[Delta]:

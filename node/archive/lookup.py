@@ -1,14 +1,16 @@
-"""Finds states in the archive's file: by time, by LVC, and the deltas that lead to them. Runs on the archive's thread,
+"""Finds sampled states: by time, by LVC, and the deltas that lead to them. Runs on the archive's thread,
 and raises what `Store` raises."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import chain
 from typing import Final, NamedTuple
 
 from lastgood_server.node.archive.deltas import Delta
-from lastgood_server.node.archive.store import ANCHOR, DAYS, LARGE, LEVELS, WHOLE, Head, Place, Store
+from lastgood_server.node.archive.shelves import DAYS, LEVELS
+from lastgood_server.node.archive.store import ANCHOR, LARGE, WHOLE, Head, Place, Store
 
 DELTA_LEVELS: Final = (*LEVELS, LARGE)
 
@@ -167,21 +169,23 @@ def steps_from(store: Store, uid: int, lvc: int) -> Iterator[Delta]:
 
 
 def author(store: Store, uid: int, lvc: int) -> int:
-    """Returns the author of that version, 0 if it is not known."""
-    asked = "SELECT author FROM author WHERE uid = ? AND lvc <= ? ORDER BY lvc DESC LIMIT 1"
-    row = store.ask(asked, (uid, lvc)).fetchone()
+    """Returns the author that a release before 0.6.0 recorded for a sampled version, else 0."""
+    newest = "? <= (SELECT lvc FROM space WHERE uid = author.uid)"
+    asked = f"SELECT author FROM author WHERE uid = ? AND lvc <= ? AND {newest} ORDER BY lvc DESC LIMIT 1"
+    row = store.ask(asked, (uid, lvc, lvc)).fetchone()
     return 0 if row is None else int(row[0])
 
 
-def authors(store: Store, uid: int, after: int, upto: int) -> list[tuple[int, int]]:
-    """Returns the authors of the changes after one version, up to another, as `Store.sign` takes them; 0 if unknown."""
-    (_, first), newest = beside(store, uid, after), store.newest(uid)
-    if first is None or newest is None:
+def authored(store: Store, uid: int, after: int, upto: int) -> list[tuple[int, int, int]]:
+    """Returns version, time and author of the sampled versions after one version, up to another, oldest first, as far
+    as a release before 0.6.0 recorded authors."""
+    rows = store.ask("SELECT lvc, author FROM author WHERE uid = ? AND lvc <= ? ORDER BY lvc", (uid, upto)).fetchall()
+    if not rows or (rows[-1][0] <= after and not rows[-1][1]):
         return []
-    # Changes that were not recorded count for the next one that was, unless a chain begins there.
-    start = first.lvc if _before(store, uid, first.lvc) is None else after + 1
-    rows = store.ask(
-        "SELECT lvc, author FROM author WHERE uid = ? AND lvc > ? AND lvc <= ? ORDER BY lvc", (uid, first.lvc, upto)
-    )
-    found = [(start, author(store, uid, first.lvc)), *rows, (newest.lvc + 1, 0)]
-    return [(lvc, number) for lvc, number in found if lvc <= upto]
+    made: dict[int, int] = {}
+    for level in DELTA_LEVELS:  # of coarser levels only what the finer ones no longer have
+        asked = "SELECT body FROM step WHERE uid = ? AND level = ? AND newer_lvc > ? AND lvc < ?"
+        for (body,) in store.ask(asked, (uid, level, after, min(made, default=upto + 1) - 1)):
+            made |= {delta.newer_lvc: delta.newer_ms for delta in store.deltas(body) if after < delta.newer_lvc <= upto}
+    starts = [lvc for lvc, _ in rows]
+    return [(lvc, made[lvc], rows[bisect_right(starts, lvc) - 1][1]) for lvc in sorted(made) if lvc >= starts[0]]

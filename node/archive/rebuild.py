@@ -73,7 +73,6 @@ class Rebuild:
             present.append(piece.pages)
             yield self._past({page: content for page, content in pages.items() if content != self.base.page(page)})
         had = np.fromiter((page for page, _, _ in moved(self.base.leaves, {})), np.int64)
-        had = had if self.base.copy is None else np.zeros(1, np.int64)
         absent = map(int, np.setdiff1d(had, np.frombuffer(b"".join(present), np.int64)))
         while pages := dict.fromkeys(islice(absent, pages_max(heap.page_size)), heap.zeros):
             yield self._past(pages)

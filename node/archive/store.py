@@ -1,4 +1,4 @@
-"""Storage of the archive: one SQLite file, which gives disk space back and survives a power cut. Used by one thread.
+"""The archive's file of sampled states: those of large spaces, and all that releases before 0.6.0 recorded.
 
 Deltas have four levels: those recorded each second or so, and merged ones for each minute, hour and day. Going back
 uses the longest ones that fit, so a day takes some forty. A level deletes rows only if the level above covers the same
@@ -9,37 +9,42 @@ Consecutive deltas form a chain, and its newest state is its head. Where changes
 delta leads from the present state to an older chain, so each chain has one of its states stored whole: its anchor.
 
 Older releases open the file too, after a downgrade. They ignore tables, columns and levels that they don't know.
-Nothing here may stop a node: callers treat any `sqlite3.Error` as the end of this file, and begin a new one.
 """
 
 from __future__ import annotations
 
 import sqlite3
 from array import array
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import count, groupby
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, count, groupby
 from typing import Final, NamedTuple
 
 import zstandard
 
+from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import Delta, Differences, StateRef, decode, encode, merged
+from lastgood_server.node.archive.shelves import (
+    BATCH_BYTES,
+    DAYS,
+    FOREVER_MS,
+    KEPT_MS,
+    LEVELS,
+    SPANS_MS,
+    Batch,
+    Cut,
+    Fate,
+    Shares,
+)
 
 FORMAT: Final = 2
-MINUTE_MS: Final = 60_000
-SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, 24 * 60 * MINUTE_MS)  # of one delta of each level
-KEPT_MS: Final = tuple(days * SPANS_MS[3] for days in (1, 7, 30, 365))
-FOREVER_MS: Final = 1 << 62
-LEVELS: Final = range(len(SPANS_MS))
-DAYS: Final = LEVELS[-1]
 WHOLE: Final = 4  # a whole state is stored at this plus the level of the deltas that it is deleted with
 LARGE: Final = 8  # level of a delta in pieces. It is never merged, and is kept as long as the days
 ANCHOR: Final = 9
 ROW_BYTES: Final = 64  # that a row takes beside its body
 GIVEN_ROWS_MAX: Final = 256  # rows deleted at a time
 GIVEN_BYTES: Final = 1 << 20  # and about so many bytes
-VACUUM_PAGES: Final = 1_024  # returned to the disk at a time
-PAGE_BYTES: Final = 4096
-WAL_BYTES: Final = 4 << 20
+BATCH_ROWS_MAX: Final = 32
 
 TABLES: Final = """
 CREATE TABLE step(id INTEGER PRIMARY KEY, uid INTEGER NOT NULL, level INTEGER NOT NULL, newer_lvc INTEGER NOT NULL,
@@ -61,6 +66,30 @@ CREATE TABLE IF NOT EXISTS gap(uid INTEGER NOT NULL, level INTEGER NOT NULL, end
     PRIMARY KEY(uid, level)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS recorded(id INTEGER PRIMARY KEY, until_ms INTEGER NOT NULL);
 """
+SHELF: Final = (
+    f"(CASE WHEN level >= {LARGE} THEN {DAYS} ELSE level END)"  # level with which a delta or anchor is thinned
+)
+# Triggers count the bytes of each space and level, so that they are also right after an older release had the file.
+_SHARED: Final = {
+    "step": (f"(CASE WHEN {{0}}level >= {LARGE} THEN {DAYS} ELSE {{0}}level % {WHOLE} END)", ROW_BYTES),
+    "piece": (str(DAYS), 0),
+}
+_ADD: Final = "ON CONFLICT(level, uid) DO UPDATE SET bytes = bytes + excluded.bytes"
+SHARES: Final = f"""
+CREATE INDEX step_by_age ON step({SHELF}, until_ms);
+CREATE TABLE share(level INTEGER NOT NULL, uid INTEGER NOT NULL, bytes INTEGER NOT NULL,
+    PRIMARY KEY(level, uid)) WITHOUT ROWID;
+""" + "".join(
+    f"""
+INSERT INTO share SELECT {level.format("")}, uid, length(body) + {more} FROM {table} WHERE true {_ADD};
+CREATE TRIGGER {table}_added AFTER INSERT ON {table} BEGIN
+    INSERT INTO share VALUES({level.format("new.")}, new.uid, length(new.body) + {more}) {_ADD}; END;
+CREATE TRIGGER {table}_deleted AFTER DELETE ON {table} BEGIN
+    UPDATE share SET bytes = bytes - length(old.body) - {more}
+    WHERE level = {level.format("old.")} AND uid = old.uid; END;
+"""
+    for table, (level, more) in _SHARED.items()
+)
 OF_DELTA: Final = "uid = ? AND newer_lvc = ? AND lvc = ?"
 
 
@@ -102,52 +131,28 @@ class Row(NamedTuple):
         return cls(delta.newer_lvc, delta.lvc, delta.until_ms, encode(delta), [delta.checksum])
 
 
-class Store:
-    """The archive's file. All calls on one thread. Each may raise sqlite3.Error, ZstdError or struct.error: the file is
-    useless then. node/archive/lookup.py finds states in it."""
+class Store(Database):
+    """`archive.sqlite`. node/archive/lookup.py finds states in it."""
 
-    def __init__(self, path: str) -> None:
-        """Opens or makes the file. Raises sqlite3.Error, also for a file of another format."""
-        self._sql = sqlite3.connect(path, cached_statements=128)  # a change begins a transaction
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        super().__init__(connection, TABLES, FORMAT)
         self._pack = zstandard.ZstdCompressor(level=1, write_checksum=True).compress
         self._unpack = zstandard.ZstdDecompressor().decompress
-        ask = self.ask = self._sql.execute
-        ask("PRAGMA locking_mode=EXCLUSIVE")  # so that there is no shared memory beside it
-        ask(f"PRAGMA page_size={PAGE_BYTES}")
-        ask("PRAGMA auto_vacuum=INCREMENTAL")
-        ask("PRAGMA journal_mode=WAL")
-        ask("PRAGMA synchronous=NORMAL")
-        ask(f"PRAGMA journal_size_limit={WAL_BYTES}")
-        (found,) = ask("PRAGMA user_version").fetchone()
-        if found not in (0, FORMAT):
-            raise sqlite3.DatabaseError(f"{path} is of format {found}, known is {FORMAT}")
-        first = "" if found else f"{TABLES}PRAGMA user_version={FORMAT};"
+        ask = self.ask
         has_checksums = ask("SELECT 1 FROM pragma_table_info('step') WHERE name = 'checksums'").fetchone()
         column = "" if has_checksums else "ALTER TABLE step ADD COLUMN checksums BLOB;"
-        self._sql.executescript(f"BEGIN;{first}{column}{LATER_TABLES}COMMIT")
+        shares = "" if ask("SELECT 1 FROM sqlite_master WHERE name = 'share'").fetchone() else SHARES
+        self._sql.executescript(f"BEGIN;{column}{LATER_TABLES}{shares}COMMIT")
         ask(  # what a crash has left of a large delta
             "DELETE FROM piece WHERE NOT EXISTS (SELECT 1 FROM step WHERE uid = piece.uid AND level IN (?, ?) "
             "AND newer_lvc = piece.newer_lvc AND lvc = piece.lvc)",
             (LARGE, ANCHOR),
         )
-        # uid -> time before which the space's per-second deltas were deleted to free disk space.
-        self.thinned_ms: dict[int, int] = dict(ask("SELECT uid, thinned_ms FROM space WHERE thinned_ms > 0"))
-        # The newest state of each space in the file was current until this time, at least.
+        # The newest state of each space in the file was current until this time, at least. It is never advanced: small
+        # spaces go on in the other file, and a release before 0.6.0 would take them for unchanged.
         (self.recorded_ms,) = ask("SELECT ifnull(max(until_ms), 0) FROM recorded").fetchone()
-
-    def commit(self, recorded_ms: int | None = None) -> None:
-        """Commits all writes, so that they survive a crash. Called seldom, because each commit writes whole pages to
-        the disk. `recorded_ms`: all changes up to this time are written."""
-        if recorded_ms not in (None, self.recorded_ms):
-            self.recorded_ms = recorded_ms
-            self.ask("INSERT OR REPLACE INTO recorded VALUES(1, ?)", (recorded_ms,))
-        self._sql.commit()
-
-    def close(self) -> None:
-        try:
-            self._sql.commit()
-        finally:
-            self._sql.close()
+        # (level, is for expiry) -> time and id of the last row that thinning has looked at
+        self._passed: dict[tuple[int, bool], tuple[int, int]] = {}
 
     # ------------------------------------------------------------ reading rows
 
@@ -179,11 +184,19 @@ class Store:
         row = self.ask(f"{asked} LIMIT 1", (uid, *values)).fetchone()
         return None if row is None else Head._make(row)
 
-    def spaces(self, after_uid: int, limit: int) -> list[tuple[int, int, bool]]:
-        """Returns uid and newest LVC of the next spaces, and whether an older release recorded that state."""
-        lacks_head = "NOT EXISTS (SELECT 1 FROM head WHERE uid = space.uid AND lvc = space.lvc)"
-        asked = f"SELECT uid, lvc, {lacks_head} FROM space WHERE uid > ? ORDER BY uid LIMIT ?"
+    def spaces(self, after_uid: int, limit: int) -> list[tuple[int, int, int | None, bool]]:
+        """Returns uid, newest LVC and its size of the next spaces, and whether that state has an anchor. The size is
+        None if a release before 0.5.0 recorded the state."""
+        heads = "space LEFT JOIN head USING(uid, lvc)"
+        asked = f"SELECT uid, lvc, size, anchor NOT NULL FROM {heads} WHERE uid > ? ORDER BY uid LIMIT ?"
         return self.ask(asked, (after_uid, limit)).fetchall()
+
+    def complete_since_ms(self, level: int) -> int:
+        """Returns since when an older release had each second (level 0) or minute (1) of all spaces."""
+        asked = f"SELECT min(until_ms) FROM step WHERE {SHELF} = ?"
+        times = [self.ask(asked, (finer,)).fetchone()[0] or self.recorded_ms for finer in range(level + 1)]
+        (thinned_ms,) = self.ask("SELECT ifnull(max(thinned_ms), 0) FROM space").fetchone()
+        return int(max(min(times), 0 if level else thinned_ms))
 
     # ------------------------------------------------------------ writing
 
@@ -202,15 +215,16 @@ class Store:
         self.ask("DELETE FROM head WHERE uid = ? AND anchor IS NULL", (uid,))
         return self.ask("UPDATE head SET until_ms = ? WHERE uid = ? AND lvc = ?", (until_ms, uid, lvc)).rowcount > 0
 
-    def note_gaps(self, uid: int, gaps: Iterable[tuple[int, int]]) -> None:
-        """Records times (from, to), oldest first, of which no state is known. Only the last one of each level
-        counts."""
-        ends = {level: stop for start, stop in gaps for level in LEVELS if stop - start > SPANS_MS[level]}
-        self._sql.executemany("INSERT OR REPLACE INTO gap VALUES(?, ?, ?)", [(uid, *row) for row in ends.items()])
+    def note_gap(self, uid: int, start_ms: int, stop_ms: int) -> None:
+        """Records a time of which no state is known. Only the last one of each level counts."""
+        rows = [(uid, level, stop_ms) for level in LEVELS if stop_ms - start_ms > SPANS_MS[level]]
+        self._sql.executemany("INSERT OR REPLACE INTO gap VALUES(?, ?, ?)", rows)
 
-    def sign(self, uid: int, authors: list[tuple[int, int]]) -> None:
-        """Records authors of versions: (LVC, author) pairs, each valid until the next one."""
-        self._sql.executemany("INSERT OR REPLACE INTO author VALUES(?, ?, ?)", [(uid, *row) for row in authors])
+    def end_authors(self, uid: int, lvc: int) -> None:
+        """Notes that the authors which an older release has recorded end with that version."""
+        asked = "SELECT author FROM author WHERE uid = ? ORDER BY lvc DESC LIMIT 1"
+        if any(self.ask(asked, (uid,)).fetchone() or ()):
+            self.ask("INSERT OR REPLACE INTO author VALUES(?, ?, 0)", (uid, lvc + 1))
 
     def add(self, newest: StateRef, checksum: int, row: Row, level: int = 0) -> None:
         """Adds deltas that lead from this state to the head, and makes it the head."""
@@ -274,17 +288,17 @@ class Store:
         if known is None:
             return
         (page_size, merged_ms), nbytes = known, 0
-        anchors = {lvc for (lvc,) in self.ask("SELECT anchor FROM head WHERE uid = ?", (uid,))}
         for level in LEVELS[1:]:
             if _unit(now_ms, level) == _unit(merged_ms, level):
                 break
-            nbytes += self._merge_level(uid, page_size, level, now_ms, anchors)
+            nbytes += self._merge_level(uid, page_size, level, now_ms)
             if level == DAYS:
                 self._forget_old(uid, now_ms)
         self.ask("UPDATE space SET merged_ms = ?, bytes = bytes + ? WHERE uid = ?", (now_ms, nbytes, uid))
 
-    def _merge_level(self, uid: int, page_size: int, level: int, now_ms: int, anchors: Collection[int]) -> int:
+    def _merge_level(self, uid: int, page_size: int, level: int, now_ms: int) -> int:
         """Merges one level and returns the bytes that this adds."""
+        anchors = {lvc for (lvc,) in self.ask("SELECT anchor FROM head WHERE uid = ?", (uid,))}
         since_lvc, nbytes, span_ms = self._covered(uid, level), 0, SPANS_MS[level]
         rows = self.ask(
             "SELECT body, checksums FROM step WHERE uid = ? AND level = ? AND newer_lvc > ? ORDER BY newer_lvc",
@@ -303,48 +317,94 @@ class Store:
         (found,) = self.ask("SELECT max(newer_lvc) FROM step WHERE uid = ? AND level = ?", (uid, level)).fetchone()
         return found or 0
 
-    # ------------------------------------------------------------ freeing disk space
+    # ------------------------------------------------------------ thinning: see `Shelves`
 
-    def sizes(self) -> tuple[int, int]:
-        """Returns the bytes in use, and those of the file. `give_back` can free the difference."""
-        pages, free = self.ask("SELECT * FROM pragma_page_count, pragma_freelist_count").fetchone()
-        return int(pages - free) * PAGE_BYTES, int(pages) * PAGE_BYTES
+    def shares(self, level: int) -> Shares:
+        asked = "SELECT total(bytes), count(*), ifnull(max(bytes), 0), uid FROM share WHERE level = ? AND bytes > 0"
+        nbytes, spaces, largest, uid = self.ask(asked, (level,)).fetchone()
+        asked = f"SELECT total(length(body)) FROM step WHERE {SHELF} = ? AND until_ms < ?"
+        (spared,) = self.ask(asked, (level, self._passed.get((level, False), (0, 0))[0])).fetchone()
+        return Shares(int(nbytes), spaces, int(spared), largest, uid or 0)
 
-    def thin(self, now_ms: int) -> tuple[int, int | None] | None:
-        """Deletes some rows of the largest space: a large anchor that is not needed yet, else its oldest seconds, then
-        minutes, hours and days. Returns its uid and the level that lost states; None if there is nothing to delete."""
-        found = self.ask("SELECT uid, lvc, bytes FROM space WHERE bytes > 0 ORDER BY bytes DESC LIMIT 1").fetchone()
-        if found is None:
+    def oldest(self, cut: Cut) -> Batch | None:
+        passed = self._passed.get((cut.level, bool(cut.expired_ms)), (-1, 0))
+        values: tuple[int, ...]
+        if cut.uid:
+            levels = (DAYS, LARGE, ANCHOR) if cut.level == DAYS else (cut.level, cut.level)
+            which, values = f"uid = ? AND level IN {levels} ORDER BY newer_lvc", (cut.uid,)
+        else:
+            side = (
+                "until_ms <= ?2 AND (until_ms, id) <= (?2, ?3)"
+                if cut.spared
+                else "until_ms >= ?2 AND (until_ms, id) > (?2, ?3)"
+            )
+            which = f"{SHELF} = ?1 AND {side} AND until_ms < ?4 ORDER BY until_ms, id"
+            values = cut.level, *passed, cut.expired_ms or FOREVER_MS
+        size = f"length(body) + {ROW_BYTES} + (level >= {LARGE}) * {BATCH_BYTES}"
+        rows = self.ask(
+            f"SELECT id, uid, until_ms, {size} FROM step WHERE {which} LIMIT {BATCH_ROWS_MAX}", values
+        ).fetchall()
+        rows = rows[: 1 + bisect_left([*accumulate(row[3] for row in rows)], BATCH_BYTES)]
+        if not rows:
             return None
-        uid, lvc, nbytes = found
-        if self._give_anchor(uid, lvc, max(GIVEN_BYTES, nbytes // 2)):
-            return uid, None
-        self.merge(uid, now_ms)  # still unmerged if the space has not changed since a crash
-        level = next((level for level in LEVELS if self._give(uid, level, FOREVER_MS)), None)
-        if level is None and (ended := self.head(uid, "lvc < ? ORDER BY lvc", lvc)) is not None:
-            self._delete(uid, "newer_lvc <= ?", ended.lvc)
-            self._drop_anchors(uid, "lvc = ?", ended.lvc)
-        elif level is None:
-            # Only rows that are not merged yet are left: the space writes more in an hour than the archive may take.
-            self._delete(uid, "true")
-            self._drop_anchors(uid, "true")
-            self.ask("UPDATE space SET bytes = 0 WHERE uid = ?", (uid,))
-        (first_ms,) = self.ask("SELECT min(until_ms) FROM step WHERE uid = ? AND level = 0", (uid,)).fetchone()
-        self.thinned_ms[uid] = now_ms if first_ms is None else first_ms
-        self.ask("UPDATE space SET thinned_ms = ? WHERE uid = ?", (self.thinned_ms[uid], uid))
-        return uid, DAYS if level is None else level
+        keys, uids, times, sizes = zip(*rows, strict=True)
+        return Batch(cut, times[0], sum(sizes), sorted(set(uids)), [*keys])
 
-    def _give_anchor(self, uid: int, lvc: int, bytes_min: int) -> bool:
-        """Deletes the anchor of the newest chain if it is so large. Returns whether it did."""
-        head = self.head(uid, "lvc = ?", lvc)
+    def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
+        cut, lost_ms = batch.cut, 0
+        asked = "SELECT id, uid, level, newer_lvc, until_ms FROM step WHERE id = ?"
+        rows = [row for key in batch.keys for row in self.ask(asked, (key,))]
+        for key, uid, level, newer_lvc, until_ms in rows:
+            if not cut.uid and not cut.spared:
+                self._passed[cut.level, bool(cut.expired_ms)] = until_ms, key
+            if fates[uid] is Fate.PURGED:
+                self.purge([uid])
+            elif fates[uid] is Fate.DELETED or not self._is_quiet(uid, cut):
+                self.merge(uid, now_ms)  # still unmerged if the space has not changed since a crash
+                if cut.expired_ms:
+                    self._forget_old(uid, now_ms)
+                elif self._give_early(uid, level, newer_lvc, until_ms) and fates[uid] is Fate.LIVING:
+                    lost_ms = max(lost_ms, until_ms)
+        return lost_ms
+
+    def _is_quiet(self, uid: int, cut: Cut) -> bool:
+        asked = "SELECT 1 FROM share WHERE level = ? AND uid = ? AND bytes <= ?"
+        return bool(cut.quiet_bytes and self.ask(asked, (cut.level, uid, cut.quiet_bytes)).fetchone())
+
+    def _give_early(self, uid: int, level: int, newer_lvc: int, until_ms: int) -> bool:
+        """Deletes a row before its time, and the older ones of its level. Returns whether states were lost."""
+        if level == ANCHOR:
+            ended = self.head(uid, "anchor = ? AND lvc < (SELECT lvc FROM space WHERE uid = head.uid)", newer_lvc)
+            self._delete(uid, "level = ? AND newer_lvc = ?", ANCHOR, newer_lvc)
+            self._drop_anchors(uid, "anchor = ?", newer_lvc)
+            return ended is not None
+        if level < DAYS and self._covered(uid, level + 1) < newer_lvc:  # its minute, hour or day is not over
+            (page_size,) = self.ask("SELECT page_size FROM space WHERE uid = ?", (uid,)).fetchone()
+            self._count(uid, self._merge_level(uid, page_size, level + 1, FOREVER_MS))
+        while self._give(uid, min(level, DAYS), until_ms + 1):
+            pass
+        return True
+
+    def give_anchor(self) -> bool:
+        """Deletes the anchor of the largest space's newest chain, if that takes half of its bytes: it is not needed
+        yet. Returns whether it did."""
+        found = self.ask("SELECT uid, lvc, bytes FROM space ORDER BY bytes DESC LIMIT 1").fetchone()
+        head = None if found is None else self.head(found[0], "lvc = ?", found[1])
         if head is None or head.anchor is None:
             return False
         asked = f"SELECT total(length(body)) FROM step WHERE {OF_DELTA} AND level = {ANCHOR}"
-        key = (uid, head.anchor, head.anchor)
-        if self.ask(asked, key).fetchone()[0] + self._bytes_of_pieces(*key) < bytes_min:
+        key = (found[0], head.anchor, head.anchor)
+        if self.ask(asked, key).fetchone()[0] + self._bytes_of_pieces(*key) < max(GIVEN_BYTES, found[2] // 2):
             return False
-        self._drop_anchors(uid, "lvc = ?", lvc)
+        self._drop_anchors(found[0], "lvc = ?", head.lvc)
         return True
+
+    def purge(self, uids: Sequence[int]) -> None:
+        """Deletes all of spaces that can't come back."""
+        keys = [(uid,) for uid in uids]
+        for table in ("step", "piece", "head", "author", "gap", "space"):
+            self._sql.executemany(f"DELETE FROM {table} WHERE uid = ?", keys)
+        self._sql.executemany(f"DELETE FROM share WHERE level IN {tuple(LEVELS)} AND uid = ?", keys)
 
     def _forget_old(self, uid: int, now_ms: int) -> None:
         """Deletes what has expired. A chain that has ended needs all days since its anchor, until its head expires."""
@@ -400,11 +460,6 @@ class Store:
         self.ask(f"UPDATE head SET anchor = NULL {heads}", (uid, *values))
         newest = "SELECT lvc FROM space WHERE uid = head.uid"
         self.ask(f"DELETE FROM head WHERE uid = ? AND anchor IS NULL AND lvc < ({newest})", (uid,))
-
-    def give_back(self) -> None:
-        """Returns some of the file's free space to the disk."""
-        self._sql.commit()
-        self.ask(f"PRAGMA incremental_vacuum({VACUUM_PAGES})").fetchall()
 
 
 def _unit(at_ms: int, level: int) -> int:

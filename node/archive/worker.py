@@ -1,58 +1,48 @@
-"""Work of the archive's thread: writes deltas, merges and thins them, and rebuilds older states from them.
+"""The archive as its thread has it: two files, which share one limit of disk space and answer together.
 
-The deltas of a space wait in memory until their minute is over, because many together take a third of the room. After a
-crash the undo window fills the gap, or a new chain begins: see node/archive/store.py.
+The file of changes (node/archive/runs.py) has each change of all spaces, and small states. The file of samples
+(node/archive/store.py) has large states, one of each second. Nothing here may stop a node: a file that fails starts
+empty again.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import struct
-from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from itertools import chain, islice
-from typing import Final, Literal, NamedTuple, TypeVar
+from functools import partial
+from itertools import islice
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar
 
 import zstandard
+from msgspec.structs import replace
 
-from lastgood_server.node.archive import lookup
-from lastgood_server.node.archive.deltas import (
-    BrokenDelta,
-    Chain,
-    Delta,
-    Pair,
-    StateRef,
-    delta_of,
-    differences_between,
-    encode,
-    encode_small,
-    pages_max,
-)
+from lastgood_server.node.archive import lookup, run_lookup
+from lastgood_server.node.archive.blocks import DamagedBlock
+from lastgood_server.node.archive.database import Database
+from lastgood_server.node.archive.deltas import BrokenDelta, Chain, Pair, StateRef
+from lastgood_server.node.archive.forgetting import Forgetting
 from lastgood_server.node.archive.rebuild import Past, Rebuild
+from lastgood_server.node.archive.runs import Authored, Gap, Runs, add_authors
+from lastgood_server.node.archive.sampling import GAP_MS, Room, Samples
+from lastgood_server.node.archive.shelves import DAYS, IMAGES, LEVELS, MINUTE_MS, Batch, Cut, Fate, Shares, Shelves
 from lastgood_server.node.archive.step import Back
-from lastgood_server.node.archive.store import DAYS, LARGE, MINUTE_MS, Place, Row, Store, TooLarge
+from lastgood_server.node.archive.store import Place
 from lastgood_server.node.pages.digest import Buffer
-from lastgood_server.node.pages.heap import RottenSlot
 from lastgood_server.wal.disk import Disk
 
-WAITING_BYTES_MAX: Final = 256 << 10  # of one space
-ALL_WAITING_BYTES_MAX: Final = 64 << 20
-SPACE_BYTES: Final = 600  # of memory for a space whose deltas wait, beside these
-DELTA_BYTES: Final = 80  # and for each delta, beside its encoding
-SLACK: Final = 8  # one part in this many of the file stays free for new deltas
-HEAVY_BYTES: Final = 64 << 10  # more bytes of deltas per minute make long chains slow
-WHOLE_EVERY: Final = 8  # a whole state is written when its deltas reach this multiple of its size
-FLUSHED: Final = 128  # spaces whose deltas are written in one go
-MERGED: Final = 32  # spaces whose deltas are merged in one go
+CHANGES_FILE: Final = "changes.sqlite"
+SAMPLES_FILE: Final = "archive.sqlite"
 LEAST_BYTES: Final = 4 << 20  # with less disk space the node keeps no archive
-GAP_MS: Final = 2_000  # between two states that are further apart, some second has none
-ANCHOR_BYTES_FEW: Final = 1 << 20  # a larger state becomes an anchor only while half of the room stays free
-ANCHOR_BYTES_MAX: Final = 1 << 30  # to write more would keep the thread from all other spaces for too long
-DAMAGE: Final = (sqlite3.Error, zstandard.ZstdError, struct.error, ValueError, OSError)
+SLACK: Final = 8  # one part in this many of a file may stay free for new rows
 NOWHERE: Final[tuple[Place | None, Place | None]] = (None, None)
+EACH_CHANGE, EACH_SECOND, EACH_MINUTE = FINENESS = range(3)  # see `Runs.reach`
+APART_MS_MAX: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)  # a longer gap ends that fineness
 
 T = TypeVar("T")
+D = TypeVar("D", bound=Database)
+Connect = Callable[[str], sqlite3.Connection]
 
 
 class Loss(NamedTuple):
@@ -65,73 +55,52 @@ class Loss(NamedTuple):
     until_ms: int = 0
 
 
-class Room(NamedTuple):
-    """Bytes that the archive may take in all, and that it may add on the disk for a short time."""
+class File(Generic[D]):
+    """One file of the archive, which may be closed."""
 
-    nbytes: int
-    free_bytes: int
+    def __init__(
+        self,
+        disk: Disk,
+        path: str,
+        make: Callable[[str], D],
+        lose: Callable[[Loss], None],
+        damage: tuple[type[Exception], ...],
+    ) -> None:
+        """`damage`: errors after which the file is useless."""
+        self.opened: D | None = None
+        self.nbytes = 0
+        self.beginnings = 0  # how often it has started empty again
+        self._disk, self._path, self._make, self._lose, self._damage = disk, path, make, lose, damage
 
+    def open(self) -> None:
+        if self.opened is None:
+            try:
+                self._disk.open(self._path, create=True).close()  # private to the node's user, like all its files
+                self.opened = self._make(self._path)
+            except self._damage:
+                self._lose(Loss("damaged"))
+                self.drop()
 
-class Waiting:
-    """Deltas of one space and one minute that are not written yet, oldest first. They lead from `newest` to `lvc`."""
-
-    __slots__ = ("authors", "checksums", "encoded", "gaps", "lvc", "minute", "nbytes", "newest", "until_ms")
-
-    def __init__(self, oldest: StateRef, until_ms: int) -> None:
-        self.newest, self.lvc, self.until_ms, self.minute = oldest, oldest.lvc, until_ms, until_ms // MINUTE_MS
-        self.encoded: list[bytes] = []
-        self.checksums: list[int] = []
-        self.authors: list[tuple[int, int]] = []  # see `Store.sign`
-        self.gaps: list[tuple[int, int]] = []  # see `Store.note_gaps`
-        self.nbytes = SPACE_BYTES
-
-
-def _checksum(state: StateRef) -> int:
-    """Returns the checksum of a state, 0 if a page of it is rotten."""
-    try:
-        return state.checksum()
-    except RottenSlot:
-        return 0
-
-
-class Archive:
-    """The archive of one node. All calls run on one thread. If the disk or the file fails, no call raises: the archive
-    starts empty again."""
-
-    def __init__(self, disk: Disk, path: str) -> None:
-        self.losses = 0  # how often history was lost before its time
-        self.last_loss: Loss | None = None
-        self.beginnings = 0  # how often the archive has started empty
-        self.nbytes = 0  # of the file
-        self.thinned = (0, 0)  # newest time before which per-second deltas were deleted, and the uid of that space
-        self._disk, self._path = disk, path
-        self._store: Store | None = None
-        self._room = Room(0, 0)
-        self._waiting: OrderedDict[int, Waiting] = OrderedDict()
-        self._waiting_bytes = 0
-        self._changed: dict[int, set[int]] = {}  # minute that is not written yet -> uids with deltas of it
-        self._unmerged: OrderedDict[int, None] = OrderedDict()  # uids with deltas of completed minutes
-        # uid -> bytes of deltas since a state was written whole, and `until_ms` of the last of them
-        self._heavy: dict[int, tuple[int, int]] = {}
-
-    def _trying(self, work: Callable[[Store], T], otherwise: T) -> T:
-        """Runs a task with the file, if there is one."""
-        if self._store is None:
-            return otherwise
+    def do(self, work: Callable[[D], T], otherwise: Any) -> T:
+        """Runs a task with the file. Returns `otherwise` if it is closed, or the task meets damage."""
+        found: T = otherwise
         try:
-            return work(self._store)
-        except DAMAGE:
-            self.lose(Loss("damaged"))
+            return found if self.opened is None else work(self.opened)
+        except (DamagedBlock, BrokenDelta):
+            self._lose(Loss("damaged"))
+        except self._damage:
+            self._lose(Loss("damaged"))
             self.drop()
-            return otherwise
+        return found
 
-    def lose(self, loss: Loss) -> None:
-        """Counts a loss."""
-        self.last_loss = loss
-        self.losses += 1
+    def close(self) -> None:
+        opened, self.opened = self.opened, None
+        if opened is not None:
+            with suppress(sqlite3.Error):
+                opened.close()
 
     def drop(self) -> None:
-        """Deletes the archive, which frees its disk space at once."""
+        """Deletes the file, which frees its disk space at once."""
         self.beginnings += 1
         self.close()
         for end in ("", "-wal", "-journal"):
@@ -139,325 +108,266 @@ class Archive:
                 self._disk.unlink(self._path + end)
         self.nbytes = 0
 
+
+class Archive:
+    """The archive of one node. All calls run on one thread; others may read the attributes."""
+
+    def __init__(self, disk: Disk, folder: str, connect: Connect = sqlite3.connect) -> None:
+        self.losses = 0  # how often history was lost before its time
+        self.last_loss: Loss | None = None
+        damage = (sqlite3.Error, OSError)
+        self.changes = File(disk, f"{folder}/{CHANGES_FILE}", lambda path: Runs(connect(path)), self.lose, damage)
+        undecodable = (*damage, zstandard.ZstdError, struct.error, ValueError)
+        self.samples = File(
+            disk, f"{folder}/{SAMPLES_FILE}", lambda path: Samples(connect(path)), self.lose, undecodable
+        )
+        self._files = self.changes, self.samples
+        self._forgetting = Forgetting()
+        self._room = Room(0, 0)
+        self._thinning: Shelves | None = None  # the file of the last batch
+
+    def lose(self, loss: Loss) -> None:
+        """Counts a loss."""
+        self.last_loss = loss
+        self.losses += 1
+
     @property
     def is_open(self) -> bool:
-        """Whether anything has been written."""
-        return self._store is not None
-
-    def close(self) -> None:
-        store, self._store = self._store, None
-        self._waiting_bytes = 0
-        for kept in (self._waiting, self._changed, self._unmerged, self._heavy):
-            kept.clear()
-        if store is not None:
-            with suppress(sqlite3.Error):
-                store.close()
-
-    # ------------------------------------------------------------ recording
-
-    def meet(self, states: list[StateRef]) -> list[Place | None]:
-        """Returns the state that was recorded last for the space of each of these, and records their authors."""
-
-        def work(store: Store, state: StateRef) -> Place | None:
-            self._flush(store, state.uid)
-            store.sign(state.uid, [(state.lvc, state.author)])
-            return store.newest(state.uid)
-
-        return self._trying(lambda store: [work(store, state) for state in states], [None] * len(states))
-
-    def record(self, pairs: list[Pair]) -> None:
-        """Records the delta from each newer state to the older one. Without an older one, a chain begins."""
-        self._trying(lambda store: self._record(store, pairs), None)
-
-    def _record(self, store: Store, pairs: list[Pair]) -> None:
-        small = []
-        for newer, older, until_ms in pairs:
-            if older is None:
-                self._begin(store, newer, until_ms)
-            elif newer.copy is not None and older.copy is not None:
-                small.append((newer, older, until_ms))
-            else:
-                try:
-                    self._record_delta(store, newer, older, until_ms)
-                except (RottenSlot, TooLarge):
-                    self._begin(store, newer, until_ms)
-        for (newer, older, until_ms), delta in zip(small, encode_small(small) if small else (), strict=True):
-            self._keep(store, newer, older, until_ms, *delta)
-        while self._waiting_bytes > ALL_WAITING_BYTES_MAX:
-            self._flush(store, next(iter(self._waiting)))
-
-    def _record_delta(self, store: Store, newer: StateRef, older: StateRef, until_ms: int) -> None:
-        """Raises RottenSlot, TooLarge."""
-        delta, is_large = self._delta(store, newer, older, until_ms)
-        if not is_large:
-            self._keep(store, newer, older, until_ms, encode(delta), delta.checksum)
-            return
-        self._begin(store, older, 0, anchored=False)
-        store.add(newer, _checksum(newer), Row.of(delta), LARGE)
-        store.sign(newer.uid, [(newer.lvc, newer.author)])
-        store.note_gaps(newer.uid, self._gaps(newer, until_ms))
-        store.commit()
-
-    def _delta(self, store: Store, newer: StateRef, older: StateRef, until_ms: int) -> tuple[Delta, bool]:
-        """Makes a delta, and tells whether it is so large that it was stored in pieces. Raises RottenSlot, TooLarge."""
-        pieces = differences_between(newer, older)
-        delta, first = delta_of(newer, older, until_ms), list(islice(pieces, 2))
-        if len(first) == 1:
-            return delta._replace(differences=first[0]), False
-        bytes_max = min(self._room.nbytes // 2, self._room.free_bytes)
-        store.add_pieces(newer.uid, delta, chain((first.pop(0) for _ in range(2)), pieces), bytes_max=bytes_max)
-        return delta, True
-
-    def _gaps(self, newer: StateRef, until_ms: int) -> list[tuple[int, int]]:
-        """Returns the time between two recorded states if it is a gap. One of more than a minute counts as a loss."""
-        if newer.at_ms - until_ms > MINUTE_MS + GAP_MS:
-            self.lose(Loss("gap", newer.uid, until_ms, newer.at_ms))
-        return [(until_ms, newer.at_ms)] if newer.at_ms - until_ms > GAP_MS else []
-
-    def _begin(self, store: Store, state: StateRef, until_ms: int, *, anchored: bool = True) -> bool:
-        """Makes a state the head of its space. If another one was, its chain ends at `until_ms`. Returns whether the
-        state's chain has an anchor."""
-        self._flush(store, state.uid)
-        head = store.head(state.uid, "lvc = ?", state.lvc)
-        if head is None:
-            ended = store.newest(state.uid)
-            if ended is not None and ended.lvc != state.lvc:
-                until_ms = max(ended.made_ms, until_ms if until_ms <= state.at_ms else 0)  # or the clock went back
-                is_kept = store.end(state.uid, ended.lvc, until_ms)
-                store.note_gaps(state.uid, self._gaps(state, until_ms if is_kept else 0))
-            store.begin(state, _checksum(state))
-        return (head is not None and head.anchor is not None) or (anchored and self._anchor(store, state))
-
-    def _anchor(self, store: Store, head: StateRef) -> bool:
-        """Writes the head whole, if there is room. Returns whether it did."""
-        if head.size > min(ANCHOR_BYTES_FEW, self._room.nbytes // 64) and (
-            head.size > ANCHOR_BYTES_MAX or store.sizes()[0] + head.size > self._room.nbytes // 2
-        ):
-            return False
-        if head.copy is not None:
-            ((raw, checksum),) = encode_small([(head.emptied(), head, head.at_ms)])
-            row = Row(head.lvc, head.lvc, head.at_ms, raw, [checksum])
-        else:
-            try:
-                row = Row.of(self._delta(store, head.emptied(), head, head.at_ms)[0])
-            except (RottenSlot, TooLarge):
-                return False
-        store.add_anchor(head.uid, row)
-        return True
-
-    def _keep(self, store: Store, newer: StateRef, older: StateRef, until_ms: int, raw: bytes, checksum: int) -> None:
-        """Lets an encoded delta wait."""
-        uid, may_wait = newer.uid, True
-        waiting = self._waiting.get(uid)
-        if waiting is None or waiting.minute != until_ms // MINUTE_MS or waiting.newest.lvc != older.lvc:
-            # Without an anchor, a crash may cost all older states as long as a delta waits.
-            may_wait = self._begin(store, older, 0) or older.size <= ANCHOR_BYTES_FEW
-            self._keep_whole(store, older, until_ms)
-            waiting = self._waiting[uid] = Waiting(older, until_ms)
-            self._waiting_bytes += waiting.nbytes
-            self._changed.setdefault(waiting.minute, set()).add(uid)
-        waiting.newest, waiting.until_ms = newer, until_ms
-        waiting.encoded.append(raw)
-        waiting.checksums.append(checksum)
-        if newer.author != older.author:
-            waiting.authors.append((newer.lvc, newer.author))
-        if newer.at_ms - until_ms > GAP_MS:
-            waiting.gaps += self._gaps(newer, until_ms)
-        nbytes = len(raw) + DELTA_BYTES
-        waiting.nbytes += nbytes
-        self._waiting_bytes += nbytes
-        if waiting.nbytes > WAITING_BYTES_MAX or not may_wait:
-            self._flush(store, uid)
-
-    def _keep_whole(self, store: Store, state: StateRef, until_ms: int) -> None:
-        """Writes a whole state as a new starting point for another minute, if the deltas since the last one are
-        large."""
-        passed, before_ms = self._heavy.get(state.uid, (0, until_ms))
-        if before_ms // MINUTE_MS != until_ms // MINUTE_MS and passed >= WHOLE_EVERY * state.size:
-            del self._heavy[state.uid]
-            page_size = state.heap.page_size
-            if state.size <= pages_max(page_size) * page_size:  # one piece
-                with suppress(RottenSlot):
-                    store.add_whole(state.uid, self._delta(store, state.emptied(), state, until_ms)[0], before_ms)
-
-    def _flush(self, store: Store, uid: int) -> None:
-        waiting = self._waiting.pop(uid, None)
-        if waiting is None:
-            return
-        self._waiting_bytes -= waiting.nbytes
-        newest, raw = waiting.newest, b"".join(waiting.encoded[::-1])
-        row = Row(newest.lvc, waiting.lvc, waiting.until_ms, raw, waiting.checksums[::-1])
-        store.add(newest, _checksum(newest), row)
-        if waiting.authors:
-            store.sign(uid, waiting.authors)
-        if waiting.gaps:
-            store.note_gaps(uid, waiting.gaps)
-        if len(raw) > HEAVY_BYTES or uid in self._heavy:
-            self._heavy[uid] = self._heavy.get(uid, (0, 0))[0] + len(raw), waiting.until_ms
-
-    def flush(self, recorded_ms: int = 0) -> int:
-        """Writes all waiting deltas. `recorded_ms`: all changes up to this time were given to `record`; 0 if that is
-        not known. Returns that time as the file has it."""
-
-        def work(store: Store) -> int:
-            for uid in list(self._waiting):
-                self._flush(store, uid)
-            store.commit(recorded_ms or None)
-            return int(store.recorded_ms)
-
-        return self._trying(work, 0)
-
-    # ------------------------------------------------------------ keeping it small
-
-    def tidy(self, now_ms: int, room: Room, recorded_ms: int) -> bool:
-        """Does a part of the due writing and thinning. Returns whether more is left. `recorded_ms`: see `flush`."""
-        self._room = room
-        if room.nbytes < LEAST_BYTES:
-            if self._store is not None or self.nbytes:
-                self.lose(Loss("no_room"))
-                self.drop()
-            return False
-        if self._store is None:
-            self._open()
-        return self._trying(lambda store: self._thin(store, now_ms) or self._write(store, now_ms, recorded_ms), False)
-
-    def _open(self) -> None:
-        try:
-            self._disk.open(self._path, create=True).close()  # private to the node's user, like all its files
-            self._store = Store(self._path)
-        except DAMAGE:
-            self.lose(Loss("damaged"))
-            self.drop()
-
-    def _thin(self, store: Store, now_ms: int) -> bool:
-        """Frees some disk space, if the archive takes too much. Returns whether it did."""
-        room, (used, self.nbytes) = self._room.nbytes, store.sizes()
-        self.thinned = max(((at_ms, uid) for uid, at_ms in store.thinned_ms.items()), default=(0, 0))
-        if used > room:
-            thinned = store.thin(now_ms)
-            if thinned is None:
-                return False
-            if thinned[1] == DAYS:
-                self.lose(Loss("no_room", thinned[0]))
-        if self.nbytes <= min(room, used + used // SLACK):
-            return False
-        store.give_back()
-        return True
-
-    def _write(self, store: Store, now_ms: int, recorded_ms: int) -> bool:
-        """Writes some deltas of completed minutes. Returns False, and commits, if there were none."""
-        now = now_ms // MINUTE_MS
-        minute = min(self._changed, default=now)
-        if minute >= now:
-            store.commit((min(recorded_ms, now * MINUTE_MS) if self._waiting else recorded_ms) or None)
-            return False
-        uids = self._changed[minute]
-        for uid in sorted(islice(_popped(uids), FLUSHED)):
-            if (waiting := self._waiting.get(uid)) is not None and waiting.minute < now:
-                self._flush(store, uid)
-            self._unmerged[uid] = None
-        if not uids:
-            del self._changed[minute]
-        return True
+        return self.changes.opened is not None
 
     @property
-    def merges_due(self) -> int:
-        """How many calls of `merge` would finish it."""
-        return -(-len(self._unmerged) // MERGED)
+    def nbytes(self) -> int:
+        """Bytes on the disk."""
+        return self.changes.nbytes + self.samples.nbytes
 
-    def merge(self, now_ms: int) -> None:
-        """Merges the completed minutes of some spaces."""
+    def fit(self, room: Room) -> None:
+        """Opens the files, or deletes them if there is no room."""
+        self._room = room
+        if room.nbytes < LEAST_BYTES:
+            if self.is_open or self.nbytes:
+                self.lose(Loss("no_room"))
+                self.drop()
+            return
+        for file in self._files:
+            file.open()
+        used, self.changes.nbytes = self.changes.do(Database.sizes, (0, 0))
+        _, self.samples.nbytes = self.samples.do(Database.sizes, (0, 0))
+        if self.samples.opened is not None:
+            self.samples.opened.room, self.samples.opened.others_bytes = room, used
 
-        def work(store: Store) -> None:
-            for _ in range(min(MERGED, len(self._unmerged))):
-                store.merge(self._unmerged.popitem(last=False)[0], now_ms)
+    def drop(self) -> None:
+        for file in self._files:
+            file.drop()
 
-        self._trying(work, None)
+    def close(self) -> None:
+        """Writes what waits, and closes the files."""
+        self.samples.do(Samples.flush_all, None)
+        for file in self._files:
+            file.close()
+
+    # ------------------------------------------------------------ gaps
+
+    def sample(self, pairs: list[Pair]) -> None:
+        """See `Samples.record`."""
+
+        def work(samples: Samples) -> list[tuple[int, int, int]]:
+            samples.record(pairs)
+            gaps, samples.gaps = samples.gaps, []
+            return gaps
+
+        for uid, since_ms, until_ms in self.samples.do(work, []):
+            self._missed(FINENESS[1:], uid, since_ms, until_ms, is_loss=True)
+
+    def note_gaps(self, gaps: list[Gap], until_ms: int) -> None:
+        """Notes that changes of these spaces were missed before that time."""
+        if not gaps or (runs := self.changes.opened) is None:
+            return
+        since_ms, levels = runs.recorded.until_ms, FINENESS
+        older_ms = self.samples.do(lambda samples: samples.recorded_ms, 0)
+        if not since_ms and until_ms - older_ms <= MINUTE_MS:  # an older release has recorded until now
+            since_ms, levels = older_ms, FINENESS[:1]
+            complete = self.samples.do(lambda samples: [*map(samples.complete_since_ms, (0, 1))], [])
+            for level, at_ms in zip(FINENESS[1:], complete, strict=False):
+                self._shorten(0, [level], at_ms)
+        known = next((gap for gap in gaps if gap.is_known), None)
+        self._missed(levels, (known or gaps[0]).uid, since_ms, until_ms, is_loss=known is not None)
+
+    def _missed(self, levels: range, uid: int, since_ms: int, until_ms: int, *, is_loss: bool) -> None:
+        self._shorten(0, [level for level in levels if until_ms - since_ms > APART_MS_MAX[level]], until_ms)
+        if is_loss and until_ms - since_ms > APART_MS_MAX[EACH_MINUTE]:
+            self.lose(Loss("gap", uid, since_ms, until_ms))
+
+    def _shorten(self, uid: int, levels: list[int], since_ms: int) -> None:
+        for level in levels:
+            self.changes.do(partial(Runs.shorten, uid=uid, level=level, since_ms=since_ms), None)
+
+    # ------------------------------------------------------------ forgetting
+
+    def next_batch(self, now_ms: int, living: int) -> Batch | None:
+        """Returns what is to be thinned next, for `thin`. `living`: the number of living spaces."""
+        runs, samples, room_bytes = self.changes.opened, self.samples.opened, self._room.nbytes
+        if runs is None or samples is None:
+            return None
+        if self.nbytes > room_bytes:
+            self.samples.do(
+                lambda _: runs.sizes()[0] + samples.sizes()[0] > room_bytes and samples.give_anchor(), False
+            )
+        files = [_Guarded(self.changes), _Guarded(self.samples)]
+        self._thinning, batch = self._forgetting.next_batch(files, now_ms, room_bytes, living) or (None, None)
+        return batch
+
+    def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> None:
+        """Thins the batch that `next_batch` has returned last."""
+        lost_ms, cut = 0 if self._thinning is None else self._thinning.thin(batch, fates, now_ms), batch.cut
+        if lost_ms and not cut.expired_ms:
+            self._shorten(cut.uid, [*FINENESS[: cut.level - IMAGES + 1]], lost_ms)
+            if cut.level == DAYS:
+                self.lose(Loss("no_room", cut.uid, 0, lost_ms))
+        for file in self._files:
+            file.do(Database.commit, None)
+
+    def give_back(self) -> bool:
+        """Returns some free space of a file to the disk, if there is much. Returns whether it did."""
+        for file in self._files:
+            used, file.nbytes = file.do(Database.sizes, (0, 0))
+            if file.nbytes > used and (self.nbytes > self._room.nbytes or file.nbytes > used + used // SLACK):
+                file.do(Database.give_back, None)
+                return True
+        return False
 
     # ------------------------------------------------------------ looking back
 
-    def _asking(self, uid: int, ask: Callable[[Store], T], otherwise: T) -> T:
-        """Looks something up, after the waiting deltas of that space are written."""
+    def of_samples(self, uid: int, ask: Callable[[Samples], T], otherwise: Any) -> T:
+        """Looks something up in the samples, after the waiting deltas of that space are written."""
 
-        def work(store: Store) -> T:
-            self._flush(store, uid)
-            return ask(store)
+        def work(samples: Samples) -> T:
+            samples.flush(uid)
+            return ask(samples)
 
-        return self._trying(work, otherwise)
+        return self.samples.do(work, otherwise)
 
-    def spaces(self, after_uid: int, limit: int) -> list[tuple[int, int, bool]]:
-        """See `Store.spaces`. Waiting deltas don't count."""
-        return self._trying(lambda store: store.spaces(after_uid, limit), [])
+    def beside(self, uid: int, lvc: int) -> list[Place | None]:
+        """Returns the nearest states before and after that version, of each file."""
+        sampled = self.of_samples(uid, lambda samples: lookup.beside(samples, uid, lvc), NOWHERE)
+        return [*sampled, *self.changes.do(lambda runs: run_lookup.beside(runs, uid, lvc, lvc), NOWHERE)]
 
-    def newest(self, uid: int) -> Place | None:
-        """See `Store.newest`."""
-        return self._asking(uid, lambda store: store.newest(uid), None)
+    def origin(self, uid: int, lvc: int) -> tuple[int | None, int]:
+        """Returns when the change that made a version came, and its author; None and 0 if that is unknown."""
 
-    def around(self, uid: int, at_ms: int) -> tuple[Place | None, Place | None]:
-        """See `lookup.around`."""
-        return self._asking(uid, lambda store: lookup.around(store, uid, at_ms), NOWHERE)
+        def sampled(samples: Samples) -> tuple[int | None, int]:
+            before, _ = lookup.beside(samples, uid, lvc + 1)
+            if before is None or before.lvc != lvc:
+                return None, 0
+            return before.made_ms or None, lookup.author(samples, uid, lvc)
 
-    def beside(self, uid: int, lvc: int) -> tuple[Place | None, Place | None]:
-        """See `lookup.beside`."""
-        return self._asking(uid, lambda store: lookup.beside(store, uid, lvc), NOWHERE)
+        exact = self.changes.do(lambda runs: run_lookup.origin(runs, uid, lvc), None)
+        return exact or self.of_samples(uid, sampled, (None, 0))
 
-    def author(self, uid: int, lvc: int) -> int:
-        """See `lookup.author`."""
-        return self._asking(uid, lambda store: lookup.author(store, uid, lvc), 0)
+    def authors(self, uid: int, after: int, upto: int) -> dict[int, Authored]:
+        """Counts the changes after one version, up to another, by author. Leaves out those of unknown authors."""
 
-    def authors(self, uid: int, after: int, upto: int) -> list[tuple[int, int]]:
-        """See `lookup.authors`."""
-        return self._asking(uid, lambda store: lookup.authors(store, uid, after, upto), [])
+        def work(runs: Runs) -> tuple[dict[int, Authored], int]:
+            exact = run_lookup.authors(runs, uid, after, upto)
+            is_all = sum(one.changes for one in exact.values()) == upto - after
+            first = None if is_all else runs.run(uid, "true ORDER BY lvc")
+            return exact, after if is_all else upto if first is None else min(first.lvc, upto)
 
-    def reach(self, uid: int) -> list[int | None]:
-        """See `lookup.reach`."""
-        return self._asking(uid, lambda store: lookup.reach(store, uid), [])
+        exact, before = self.changes.do(work, ({}, upto))
+        if before <= after:
+            return exact
+        found: dict[int, Authored] = {}
+        sampled = self.of_samples(uid, lambda samples: lookup.authored(samples, uid, after, before), [])
+        add_authors(found, ((author, Authored(1, lvc, lvc, at_ms, at_ms)) for lvc, at_ms, author in sampled))
+        add_authors(found, exact.items())
+        return found
+
+    def signed(self, uid: int, step: Back) -> Back:
+        """Gives a step over any number of changes the time of the last one, and their author if all have the same."""
+        at_ms, _ = self.changes.do(lambda runs: run_lookup.origin(runs, uid, step.newer_lvc), None) or (0, 0)
+        changes = step.newer_lvc - step.lvc
+        authors = self.changes.do(lambda runs: run_lookup.authors(runs, uid, step.lvc, step.newer_lvc), {})
+        author = next((author for author, one in authors.items() if one.changes == changes), 0)
+        return replace(step, newer_ms=at_ms or step.newer_ms, author=author if authors or changes > 1 else step.author)
+
+    def reach(self, uid: int, lvc: int) -> list[int | None]:
+        """Returns since when the states before that version are kept: each one, and one of each second, minute, hour
+        and day."""
+        nothing: list[int | None] = [None] * len(LEVELS)
+
+        def of_samples(samples: Samples) -> tuple[list[int | None], int]:
+            newest = samples.newest(uid)
+            if newest is None:
+                return nothing, -1
+            return [min(newest.made_ms, since or newest.made_ms) for since in lookup.reach(samples, uid)], newest.lvc
+
+        sampled = self.of_samples(uid, of_samples, (nothing, -1))
+        return self.changes.do(lambda runs: run_lookup.reach(runs, uid, lvc, *sampled), [None, *nothing])
 
     def step(self, rebuild: Rebuild) -> Past | None:
         """Returns the next step; None if no deltas lead to the state, or a checksum is wrong. Raises RottenSlot."""
 
-        def work(store: Store) -> Past | None:
+        def work(samples: Samples) -> Past | None:
             try:
-                return rebuild.step(store)
+                return rebuild.step(samples)
             except LookupError:
                 return None
-            except BrokenDelta:
-                self.lose(Loss("damaged", rebuild.base.uid))
-                return None
 
-        return self._asking(rebuild.base.uid, work, None)
+        return self.of_samples(rebuild.base.uid, work, None)
 
     def steps_back(self, base: StateRef, *, steps_max: int, bytes_max: int) -> list[Back]:
-        """Returns the shortest deltas from `base` on, as far as the checksums are right. Raises RottenSlot."""
-
-        def work(store: Store) -> list[Back]:
-            now: dict[int, bytes] = {}
-            found: list[Back] = []
-            left = bytes_max
-
-            def read(page: int) -> Buffer:
-                return now[page] if page in now else base.page(page)
-
-            for delta in islice(lookup.steps_from(store, base.uid, base.lvc), steps_max):
-                one = Chain(base.heap.page_size)
-                one.add(delta.differences)
-                try:
-                    pages = one.pages(read)
-                except BrokenDelta:
-                    break
-                now |= pages
-                author = lookup.author(store, base.uid, delta.newer_lvc)
-                found.append(
-                    Back(delta.newer_lvc, delta.newer_ms, None, delta.lvc, delta.size, list(pages.items()), author)
-                )
-                left -= found[-1].nbytes
-                if left < 0:
-                    break
+        """Returns the shortest steps from `base` on, as far as one file has them. Raises RottenSlot."""
+        uid = base.uid
+        found = self.changes.do(lambda runs: _some(run_lookup.steps_back(runs, base), steps_max, bytes_max), [])
+        if found:
             return found
+        if self.changes.do(lambda runs: run_lookup.has_images(runs, uid, base.lvc), False):
+            steps_max = 1  # behind one change that can't be undone, the next ones are finer than the samples
+        sampled = self.of_samples(uid, lambda samples: _some(_sampled_steps(samples, base), steps_max, bytes_max), [])
+        return [self.signed(uid, step) for step in sampled]
 
-        return self._asking(base.uid, work, [])
+
+class _Guarded:
+    """A file as `Shelves`, which has nothing if it fails."""
+
+    def __init__(self, file: File[Runs] | File[Samples]) -> None:
+        self._file = file
+
+    def sizes(self) -> tuple[int, int]:
+        return self._file.do(Database.sizes, (0, 0))
+
+    def shares(self, level: int) -> Shares:
+        return self._file.do(lambda shelves: shelves.shares(level), Shares())
+
+    def oldest(self, cut: Cut) -> Batch | None:
+        return self._file.do(lambda shelves: shelves.oldest(cut), None)
+
+    def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
+        return self._file.do(lambda shelves: shelves.thin(batch, fates, now_ms), 0)
 
 
-def _popped(uids: set[int]) -> Iterator[int]:
-    while uids:
-        yield uids.pop()
+def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[Back]:
+    now: dict[int, bytes] = {}
+
+    def read(page: int) -> Buffer:
+        return now[page] if page in now else base.page(page)
+
+    for delta in lookup.steps_from(samples, base.uid, base.lvc):
+        one = Chain(base.heap.page_size)
+        one.add(delta.differences)
+        try:
+            pages = one.pages(read)
+        except BrokenDelta:
+            return
+        now |= pages
+        author = lookup.author(samples, base.uid, delta.newer_lvc)
+        yield Back(delta.newer_lvc, delta.newer_ms, None, delta.lvc, delta.size, list(pages.items()), author)
+
+
+def _some(steps: Iterator[Back], steps_max: int, bytes_max: int) -> list[Back]:
+    found = []
+    for step in islice(steps, steps_max):
+        found.append(step)
+        bytes_max -= step.nbytes
+        if bytes_max < 0:
+            break
+    return found

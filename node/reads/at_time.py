@@ -13,6 +13,7 @@ from msgspec import UNSET
 
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.rebuild import Past
+from lastgood_server.node.archive.sampling import GAP_MS
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.log.results import Refusal, SnapshotInfo
 from lastgood_server.node.pages.damage import LocalCorruption
@@ -35,7 +36,7 @@ from lastgood_server.wal.checks import Corrupt
 LEFT: Final = frozenset({"rollback", "import"})
 BASES_MAX: Final = 64
 PAGES_A_SLICE: Final = 256
-NEAR_MS: Final = 1_000  # a state that was current this close to a moment counts as the state of that moment
+NEAR_MS: Final = 1_000  # a sample that was current so shortly before a moment counts as the state of that moment
 READ_BYTES_MAX: Final = 64 << 10  # of an undo record that is read only to learn its time
 
 
@@ -201,14 +202,19 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
     yield low - 1 if is_known else Unwritten(space.uid, low - 1)
 
 
+def sampled_at(at_ms: int, before: Place | None, after: Place | None) -> int | None:
+    """Returns the LVC of the sample before a time, if it stands for the state of then. A later one never does."""
+    if before is None or at_ms < before.made_ms:
+        return None
+    follows_soon = after is not None and 0 < after.made_ms <= before.until_ms + GAP_MS and at_ms < after.made_ms
+    return before.lvc if follows_soon or at_ms <= before.until_ms + NEAR_MS else None
+
+
 def nearest(
     space: str, at_ms: int, before: Place | None, after: Place | None, taken: Iterable[SnapshotInfo] = ()
-) -> int | Refusal:
-    """Returns the LVC of a state that was current at that time, to the second, or a refusal that names the nearest
-    ones. `taken`: the snapshots of the space, oldest first."""
-    for place in (before, after):
-        if place is not None and place.made_ms - NEAR_MS <= at_ms <= place.until_ms + NEAR_MS:
-            return place.lvc
+) -> Refusal:
+    """Makes the refusal of a time, which names the nearest states. `taken`: the snapshots of the space, oldest
+    first."""
     told, before = [], _last_before(at_ms, before, taken)
     if before is not None:
         told.append(_moment(before.until_ms, before.lvc))
@@ -263,8 +269,6 @@ def pin(registry: Registry, past: Past) -> Iterator[PinnedVersion | Refusal | No
     """Makes the pages of an older state and pins it like any other version."""
     base, pages = past.base, past.pages
     heap = base.heap
-    if base.copy is not None:
-        pages = {0: bytes(base.page(0))} | pages
     full = Refusal("storage_full", f"the state of LVC {past.lvc} takes {len(pages)} pages, for which there is no room")
     if not registry.heaps.may_take(heap, len(pages)):
         yield full

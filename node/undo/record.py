@@ -131,16 +131,6 @@ class UndoRecord(NamedTuple):
         return self.ranges[:-1] if self.head.flags & KEEPS_TAIL else self.ranges
 
 
-_SUMMARY: Final = Layout(">xBH16xQQ8xQ16xQ")  # of HEAD: flags, tx_id_bytes, lvc, epoch, at, size_after
-
-
-def summary_of(raw: bytes) -> tuple[int, int, int, int, int]:
-    """Returns LVC, epoch, time, new size and author of a record, of which `raw` has at least the head and the id."""
-    flags, id_bytes, lvc, epoch, at_ms, size = _SUMMARY.unpack_from(raw)
-    author = AUTHOR.unpack_from(raw, HEAD.size + id_bytes - AUTHOR.size)[0] if flags & AUTHORED else 0
-    return lvc, epoch, at_ms, size, author
-
-
 def decode_record(raw: memoryview) -> UndoRecord:
     """Decodes the records that node/writes/transact.py and node/rollback/revert.py make. The `before`s are views into
     `raw`.

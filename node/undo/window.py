@@ -263,9 +263,6 @@ class UndoBook:
         self._part_bytes = 0
         self._part_live = 0
         self._images = bytearray()  # see `show_retained`
-        # uid -> beginnings of the first and the last record since the list was emptied. Only for uids that a reader has
-        # put here, which then need not read the undo log.
-        self.followed: dict[int, list[bytes]] = {}
         self.author = 0  # author of the next records, 0 = none
         self._cached_blob = 0
         self._cache = memoryview(b"")
@@ -320,8 +317,6 @@ class UndoBook:
         if self._part_bytes and BLOB_BYTES < self._part_bytes + length <= CHUNK_BYTES:  # longer ones go in slices
             self.flush()
         self._parts.append(record)
-        if (followed := self.followed.get(window.uid)) is not None:
-            followed[1:] = (record[: HEAD.size + (record[2] << 8 | record[3])],)  # with the id
         window.entries += _pack_entry(key, self._blob_no, self._part_bytes, length, counted, seq, pages)
         self._part_bytes += length
         self._part_live += 1

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from functools import reduce
 from math import inf
+from operator import or_
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -14,10 +16,11 @@ from lastgood_server.cluster.answer import Answer, ProblemError, Reply, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Differ
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.reads import AuthorRun, Reads, before_lvc
+from lastgood_server.cluster.service.reads import Author, Reads, before_lvc
 from lastgood_server.cluster.service.rollback.searches import Searches, each
-from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, Author, is_by, names_below, others_than
+from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, is_by, names_below, others_than
 from lastgood_server.cluster.service.timeline import with_time
+from lastgood_server.node.archive.runs import Authored
 from lastgood_server.node.reads.changed_since import A_SLICE, has_gone
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.reads.queries import natural
@@ -30,6 +33,7 @@ from lastgood_server.node.tables.log_clock import EVER, Then
 
 CHANGED_MAX: Final = 1_000  # spaces in an answer
 AUTHORED_MAX: Final = 10_000  # spaces whose authors are looked up, unless one is asked for
+AUTHORED_AT_ONCE: Final = 256
 EXAMPLE_SPACES: Final = 3  # in which fields are looked for that an author has changed
 COMPARED_BYTES_MAX: Final = 4 << 20  # of one state; larger ones are not compared
 BATCH_BYTES: Final = 1 << 20  # of the states that are compared in one task, unless one space has more
@@ -52,10 +56,9 @@ class _Changed(NamedTuple):
     def answer(self, diff: StateDiff) -> ChangedSpace:
         return ChangedSpace(self.name, self.changes, diff.changes, diff.more, self.deleted, self.restored)
 
-    def within(self, runs: list[AuthorRun]) -> _Changed:
+    def within(self, own: Authored) -> _Changed:
         """Returns the same space with only these changes."""
-        changes = sum(run.last + 1 - run.first for run in runs)
-        return self._replace(before=runs[0].first - 1, after=runs[-1].last, changes=changes)
+        return self._replace(before=own.oldest - 1, after=own.newest, changes=own.changes)
 
     def order(self) -> tuple[Any, ...]:
         return -self.deleted, -self.changes, natural(self.name), self.name
@@ -69,15 +72,16 @@ class _Author:
         self.first_ms, self.last_ms = inf, 0  # 0: not known
         self.examples: list[_Changed] = []
 
-    def add(self, space: _Changed, runs: list[AuthorRun], first_ms: int, last_ms: int) -> None:
-        own, oldest, newest = space.within(runs), runs[0], runs[-1]
+    def add(self, space: _Changed, own: Authored) -> None:
         self.count, self.spaces = self.count + own.changes, self.spaces + 1
-        self.first_ms, self.last_ms = min(self.first_ms, first_ms), max(self.last_ms, last_ms)
+        self.first_ms, self.last_ms = min(self.first_ms, own.first_ms), max(self.last_ms, own.last_ms)
         # The last change may have changed no field, or may no longer be kept on its own.
-        tried = (newest.last - 1, newest.last), (oldest.first - 1, oldest.first), (newest.first - 1, newest.last)
-        self.examples += [own._replace(before=before, after=after) for before, after in dict.fromkeys(tried)]
-        self.examples.sort(key=lambda one: (-one.changes, one.name))
-        del self.examples[EXAMPLE_SPACES * len(tried) :]
+        tried = (own.newest - 1, own.newest), (own.oldest - 1, own.oldest), (own.oldest - 1, own.newest)
+        if len(self.examples) < EXAMPLE_SPACES * len(tried) or own.changes >= self.examples[-1].changes:
+            some = space.within(own)
+            self.examples += [some._replace(before=before, after=after) for before, after in dict.fromkeys(tried)]
+            self.examples.sort(key=lambda one: (-one.changes, one.name))
+            del self.examples[EXAMPLE_SPACES * len(tried) :]
 
     def answer(self, author: Author, example: ChangedSpace) -> ChangedBy:
         first, last = (rfc3339(int(at_ms) or None) for at_ms in (self.first_ms, self.last_ms))
@@ -134,23 +138,17 @@ class ChangeReads:
     async def _answer(self, changed: list[_Changed], seen: int, named: str | None, limit: int) -> Changes:
         """`named`: the program or token whose changes count; None for all."""
         authors, met, own = dict[Author, _Author](), set[Author](), list[_Changed]()
-
-        async def look(one: _Changed) -> None:
-            runs = await self._reads.author_runs(one.key, one.before, one.after)
-            by_author: dict[Author, list[AuthorRun]] = {}
-            for run in runs:
-                by_author.setdefault(run.author, []).append(run)
-            met.update(by_author)
-            meant = {author for author in by_author if named is None or is_by(named, author)}
-            if meant:
-                own.append(one.within([run for run in runs if run.author in meant]))
-            for author, its in by_author.items():
-                if author in meant or author == UNKNOWN_AUTHOR:
-                    first_ms = its[0].first_ms or await self._archived_ms(one.key, its[0].first)
-                    last_ms = its[-1].last_ms or await self._archived_ms(one.key, its[-1].last)
-                    authors.setdefault(author, _Author()).add(one, its, first_ms, last_ms)
-
-        await each(changed[:AUTHORED_MAX] if named is None else changed, look)
+        looked_at = changed[:AUTHORED_MAX] if named is None else changed
+        for start in range(0, len(looked_at), AUTHORED_AT_ONCE):
+            some = looked_at[start : start + AUTHORED_AT_ONCE]
+            counted = await self._reads.authors([(one.key, one.before, one.after) for one in some])
+            for one, by_author in zip(some, counted, strict=True):
+                met.update(by_author)
+                meant = {author: its for author, its in by_author.items() if named is None or is_by(named, author)}
+                own += [one.within(reduce(or_, meant.values()))] if meant else []
+                for author, its in by_author.items():
+                    if author in meant or author == UNKNOWN_AUTHOR:
+                        authors.setdefault(author, _Author()).add(one, its)
         changed = changed if named is None else sorted(own, key=_Changed.order)
         diffs = await self._diffs(changed[:limit])
         diffs += [NOT_COMPARED] * (CHANGED_MAX - len(diffs))
@@ -161,16 +159,6 @@ class ChangeReads:
         )
         count, deleted = sum(one.changes for one in changed), sum(one.deleted for one in changed)
         return Changes(count, len(changed), seen, rows, by, deleted, others_than(named, met))
-
-    async def _archived_ms(self, key: str, lvc: int) -> int:
-        """Asks the archive when a change was made: if it has not kept that state, the end of the one before it
-        counts. Returns 0 if that is not known."""
-        if (archivist := self._host.archivist) is None:
-            return 0
-        if made_ms := await archivist.made_ms(key, lvc):
-            return made_ms
-        before, _ = await archivist.beside(key, lvc)
-        return 0 if before is None else before.until_ms
 
     async def _examples(self, authors: dict[Author, _Author]) -> dict[Author, ChangedSpace]:
         """Finds for each author a change in which fields differ."""

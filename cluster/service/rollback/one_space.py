@@ -51,15 +51,17 @@ class OneSpace:
         self._reports = Reports(host, reads, writes)
 
     async def post_rollback(self, args: requests.PostRollback, reply: Reply) -> None:
-        def with_costs(answer: Answer) -> None:
-            if isinstance(answer.body, RolledBack):
-                answer.body = self._reports.of_one(args.space, answer.body, is_foreign=is_foreign)
-            reply(answer)
-
         target = await self._target(args)
         is_foreign = isinstance(target, PinnedVersion) and not self._is_now(args.space, target)
+
+        async def roll_back(operation: ops.RollbackOp | ops.AdoptOp) -> None:
+            answer: Answer = await called_back(partial(self._writes.roll_back, operation))
+            if isinstance(answer.body, RolledBack):
+                answer.body = await self._reports.of_one(args.space, answer.body, is_foreign=is_foreign)
+            reply(answer)
+
         if isinstance(target, ops.RollbackOp):
-            self._writes.roll_back(target, with_costs)
+            await roll_back(target)
             return
         async with self._written_down(args.space, target) as source:
             if self._host.machine.registry.level >= WIDE and self._is_now(args.space, target):
@@ -68,7 +70,7 @@ class OneSpace:
                 present = self._host.machine.space(args.space)
                 owner = UNSET if isinstance(present, Refusal) else present.owner  # a rollback is not the owner's write
                 recall = conditions.adopt_op(args, owner, **source)
-            with_costs(await called_back(partial(self._writes.roll_back, recall)))
+            await roll_back(recall)
 
     def put_space(self, args: requests.PutSpace, reply: Reply) -> Coroutine[Any, Any, None] | None:
         fork = args.from_

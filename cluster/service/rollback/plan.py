@@ -25,13 +25,12 @@ from lastgood_server.cluster.sandbox.sql import DATABASE
 from lastgood_server.cluster.sandbox.tasks import BAD, SAME, UNKNOWN, Check, Judge, Judged, Made, Mend, listed
 from lastgood_server.cluster.sandbox.where import is_query, parse
 from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reads import Author, Reads
 from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.past import STEPS, Past, Shortcut, Then
 from lastgood_server.cluster.service.rollback.searches import Process, Unreadable, each
 from lastgood_server.cluster.service.rollback.select import (
     UNKNOWN_AUTHOR,
-    Author,
     Selection,
     authors_of,
     detail_of,

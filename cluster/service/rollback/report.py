@@ -20,13 +20,14 @@ from msgspec.structs import replace
 from lastgood.answers import DryRun, FieldChange, Overwritten, RolledBack, SpaceMended, SpacesRolledBack
 from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Count, Counted, Counting
+from lastgood_server.cluster.service.barrier import JOB_POLL_S
 from lastgood_server.cluster.service.conditions import unwrap
 from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reads import Author, Reads
 from lastgood_server.cluster.service.rollback.past import Past
 from lastgood_server.cluster.service.rollback.plan import LOOKED_BYTES, MENDED, Plan, Row
 from lastgood_server.cluster.service.rollback.searches import each
-from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, Author, authors_of, others_than
+from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, authors_of, others_than
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.node.log.commands import RollbackSpacesOp
 from lastgood_server.node.pages.damage import LocalCorruption
@@ -71,9 +72,11 @@ class Reports:
         authors = await self._authors([Undone(name, runs)])
         return replace(body, undone=count(runs), authors=_listed(authors, count(runs)))
 
-    def of_one(self, name: str, body: RolledBack, *, is_foreign: bool) -> RolledBack:
+    async def of_one(self, name: str, body: RolledBack, *, is_foreign: bool) -> RolledBack:
         """Adds the costs to the answer of apply. `is_foreign`: the state is that of another space, which had the name
         then, so all changes are overwritten."""
+        while self._host.machine.busy:
+            await asyncio.sleep(JOB_POLL_S)
         registry, authors = self._host.machine.registry, Counter[Author]()
         space, undone = registry.by_name.get(name), body.undone
         if space is None or undone is UNSET:
@@ -84,6 +87,8 @@ class Reports:
         with suppress(Corrupt, LocalCorruption, OSError):  # the rollback has happened, and must be answered as such
             numbers = registry.book.authors(space.window, lvcs, AT_ONCE_BYTES_MAX)
             authors.update(self._reads.author(number)[:2] for number in numbers)
+        if authors.total() < undone and runs and runs[-1][0] < space.window.from_lvc:  # the archive has these
+            authors = await self._authors([Undone(name, runs)]) or authors
         return replace(body, undone=undone, authors=_listed(authors, undone))
 
     # ------------------------------------------------------------ everything below a prefix

@@ -17,7 +17,7 @@ from msgspec import UNSET, UnsetType
 from lastgood_server.cluster.answer import ProblemError, is_problem
 from lastgood_server.cluster.service.conditions import unwrap
 from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.reads import Reads, before_lvc
+from lastgood_server.cluster.service.reads import Author, Reads, before_lvc
 from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.node.log.results import Refusal, SnapshotInfo
 from lastgood_server.node.reads.at_time import had
@@ -36,12 +36,10 @@ from lastgood_server.node.rollback.resolve import (
 from lastgood_server.node.snapshots.take import UPDATE
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space_cache import Deleted
-from lastgood_server.node.tables.lineage import JUMP
 
 NAMES_A_TICK: Final = 4_096
 OTHERS_MAX: Final = 1_000  # names of authors in an answer
 
-Author: TypeAlias = tuple[str | None, str | None]  # token and program
 UNKNOWN_AUTHOR: Final[Author] = (None, None)
 Then: TypeAlias = PinnedVersion | Spared | str  # the state to go back to, or why there is none
 
@@ -216,9 +214,9 @@ def detail_of(refused: ProblemError) -> str:
 async def authors_of(reads: Reads, key: str, runs: list[Run]) -> Counter[Author]:
     """Counts these changes of a space by author."""
     found = Counter[Author]()
-    for after, upto in runs:
-        found.update({author: count % JUMP for author, (count, _) in (await reads.authors(key, after, upto)).items()})
-    return +found
+    for authors in await reads.authors([(key, after, upto) for after, upto in runs]):
+        found.update({author: one.changes for author, one in authors.items()})
+    return found
 
 
 def is_by(named: str, author: Author) -> bool:

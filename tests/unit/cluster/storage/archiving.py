@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from hashlib import blake2b
 from pathlib import Path
 from types import SimpleNamespace
 
 from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from lastgood_server.node.log.results import Refusal
@@ -34,26 +37,32 @@ class World:
         self.rig = Rig(limits=limits)
         self.rig.now_ms = 497_000 * HOUR_MS  # the wall clock is an hour ahead
         self.policy = {"undo_bytes": undo_bytes}
-        self.path = f"{folder}/archive"
+        self.folder, self.path = folder, f"{folder}/archive.sqlite"
         self.disk = SimpleNamespace(total_bytes=total_bytes, needed_bytes=0, free_bytes=total_bytes)
         self.was: dict[str, list[tuple[int, bytes]]] = {}  # name -> from when on it had which digest
+        self.large: set[str] = set()  # spaces that have been
         self.open()
 
     def open(self) -> None:
         """As after a start of the node."""
-        self.archive = Archive(RealDisk(), self.path)
+        self.archive = Archive(RealDisk(), str(self.folder))
         self.archivist = Archivist(
-            member="n1", machine=self.rig.machine, archive=self.archive, bytes_max=None,
+            member="n1", machine=self.rig.machine, undo=self.rig.undo, archive=self.archive, bytes_max=None,
             disks=SimpleNamespace(own=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
             work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms,
         )  # fmt: skip
 
     def kill(self) -> None:
         """Loses what waited in memory, and what SQLite has not committed. `open` starts the node again."""
-        left = {path: path.read_bytes() for path in (Path(self.path), Path(self.path + "-wal")) if path.exists()}
-        self.archive.close()
+        left = {path: path.read_bytes() for path in Path(self.folder).glob("*.sqlite*")}
+        self.archivist.stop()
         for path, content in left.items():
             path.write_bytes(content)
+
+    def miss(self) -> None:
+        """Loses the undo records that the archive does not have, as if the state had come as a copy. Before `open`."""
+        with closing(Runs(sqlite3.connect(f"{self.folder}/changes.sqlite"))) as runs:
+            runs.record(runs.recorded._replace(position=self.rig.undo.tail))
 
     @property
     def wall_ms(self) -> int:
@@ -70,13 +79,16 @@ class World:
 
     def note(self, *names: str) -> None:
         for name in names:
-            self.was[name].append((self.wall_ms, digest(self.rig.bytes_of(name))))
+            content = self.rig.bytes_of(name)
+            self.was[name].append((self.wall_ms, digest(content)))
+            self.large |= {name} if len(content) > 4096 else set()
 
     def write(self, name: str, offset: int, data: bytes) -> None:
         self.change(name, Tx(name, [(offset, data)]))
 
     async def go_on(self, seconds: int = 1) -> None:
         self.rig.now_ms += 1_000 * seconds
+        self.rig.undo.durable_tail = self.rig.undo.tail  # the rig's state survives a kill
         await self.archivist.tick()
 
     async def at(self, name: str, at_ms: int) -> bytes | Refusal:
@@ -94,12 +106,11 @@ class World:
         return pinned.read(0, pinned.size)
 
     def could_be(self, name: str, at_ms: int) -> set[bytes]:
-        """Digests of what it was within a second of that time."""
+        """Digests of what it was at that time; if it was large, also in the two seconds before."""
         rows = self.was[name]
         ends = [*(at for at, _ in rows[1:]), 1 << 62]
-        return {
-            body for (start, body), end in zip(rows, ends, strict=True) if start <= at_ms + 1e3 and at_ms - 1e3 < end
-        }
+        near_ms = 2_000 * (name in self.large)
+        return {body for (start, body), end in zip(rows, ends, strict=True) if start <= at_ms and at_ms - near_ms < end}
 
     async def check(self, name: str, at_ms: int) -> bool:
         """Whether it is kept; if it is, it must be right."""

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import random
-from types import SimpleNamespace
 
 import pytest
 
-from lastgood.api.operation import Author
-from lastgood_server.cluster.service.reads import Reads
-from lastgood_server.cluster.storage import archivist, known_states
-from lastgood_server.node.archive import deltas
+from lastgood_server.cluster.storage import archivist, sampler
+from lastgood_server.node.archive import deltas, sampling
 from lastgood_server.node.archive import worker as archives
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
-    Authored,
     ConfirmUpdateOp,
     OpenUpdateOp,
     RaiseLevel,
@@ -29,7 +25,6 @@ from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads.at_time import nearest
-from lastgood_server.node.reads.long_reads import at_once
 from tests.effort import first
 from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
 from tests.unit.node.undo.trails import followed
@@ -76,7 +71,7 @@ async def test_every_second_of_hours_is_kept(tmp_path, seed):
 
 
 async def test_every_second_of_more_spaces_than_stay_in_memory_is_kept(tmp_path, monkeypatch):
-    monkeypatch.setattr(known_states, "KNOWN_BYTES_MAX", 2 * known_states.TABLE_BYTES)
+    monkeypatch.setattr(sampler, "KNOWN_MAX", 2)
     rng, world, names = random.Random(4), World(tmp_path, undo_bytes=60_000), [f"room-{at}" for at in range(12)]
     world.rig.one(RaiseLevel(Build(LEVEL, "")))
     world.rig.machine.registry.spaces.objects_max = 3
@@ -112,7 +107,7 @@ async def test_a_state_that_is_recorded_late_counts_from_when_it_was_made(tmp_pa
 @pytest.mark.parametrize("seed", range(2))
 async def test_times_around_bulk_rollbacks_that_spaces_follow_late(tmp_path, monkeypatch, seed, known_max):
     """The pages that the rollbacks retain push all older records out of the undo log, some before they are recorded."""
-    monkeypatch.setattr(known_states, "KNOWN_BYTES_MAX", known_max * known_states.TABLE_BYTES)
+    monkeypatch.setattr(sampler, "KNOWN_MAX", known_max)
     rng, names = random.Random(seed), [f"room-{number}" for number in range(30)]
     world = World(tmp_path, undo_bytes=1 << 20, limits=StateLimits(update_spaces_max=1, undo_bytes_total=20_000))
     world.rig.one(RaiseLevel(Build(LEVEL, "")))
@@ -190,9 +185,10 @@ async def test_the_nearest_state_before_a_thinned_second(tmp_path, monkeypatch, 
 
 
 @pytest.mark.parametrize("seed", first(2, range(12)))
-async def test_power_fails_while_the_archive_commits(tmp_path, seed):
-    """The end of the commit is missing, or one sector of it. Only its own minute is kept less finely then."""
-    rng, log = random.Random(seed), tmp_path / "archive-wal"
+@pytest.mark.parametrize("name", ["archive.sqlite", "changes.sqlite"])
+async def test_power_fails_while_the_archive_commits(tmp_path, seed, name):
+    """The end of the commit is missing, or one sector of it. The undo log still has what it was to store."""
+    rng, log, file = random.Random(seed), tmp_path / f"{name}-wal", tmp_path / name
     world = World(tmp_path, undo_bytes=1 << 20)
     world.create("room")
     start_ms, sizes = world.wall_ms, [0]
@@ -204,17 +200,17 @@ async def test_power_fails_while_the_archive_commits(tmp_path, seed):
     while world.wall_ms < start_ms + 150_000 or sizes[-1] == sizes[-2]:
         await play()
         sizes.append(log.stat().st_size)
-    stored, logged, cut_ms = (tmp_path / "archive").read_bytes(), log.read_bytes(), world.wall_ms
-    world.archive.close()
+    stored, logged, cut_ms = file.read_bytes(), log.read_bytes(), world.wall_ms
+    world.kill()
     cut = rng.randrange(sizes[-2], sizes[-1])
-    (tmp_path / "archive").write_bytes(stored)
+    file.write_bytes(stored)
     log.write_bytes(logged[:cut] + (rng.randbytes(512) + logged[cut + 512 :] if seed % 2 else b""))
     world.open()
     for _ in range(10):
         await play()
     world.change("room", *(Tx("room", [(20_000, bytes([part]) * 400_000)]) for part in range(4)))  # fills the window
     lost = [at_ms for at_ms in range(start_ms + 5_000, cut_ms + 15_000, 3_000) if not await world.check("room", at_ms)]
-    assert cut_ms - 70_000 < min(lost) <= max(lost) < cut_ms and not world.archive.beginnings
+    assert not lost and not world.archive.changes.beginnings + world.archive.samples.beginnings
     world.archivist.stop()
 
 
@@ -261,7 +257,7 @@ async def test_after_a_crash_the_undo_window_closes_the_gap(tmp_path):
         world.write("room", 0, b"turn %d" % turn)
         await world.go_on()
     middle_ms = world.wall_ms
-    world.archive.close()  # without what waited
+    world.kill()
     world.open()
     for turn in range(200):
         world.write("room", 0, b"turn %d again" % turn)
@@ -334,22 +330,23 @@ async def test_an_archive_that_lags_does_not_take_a_changed_space_for_unchanged(
 
 
 async def test_behind_a_gap_nothing_is_promised_without_an_anchor(tmp_path, monkeypatch):
-    monkeypatch.setattr(archives, "ANCHOR_BYTES_FEW", -1)
-    monkeypatch.setattr(archives, "ANCHOR_BYTES_MAX", -1)
+    monkeypatch.setattr(sampling, "ANCHOR_BYTES_FEW", -1)
+    monkeypatch.setattr(sampling, "ANCHOR_BYTES_MAX", -1)
     world = World(tmp_path)
     world.create("room")
     middle_ms = 0
     for turn in range(400):
-        world.write("room", 0, b"turn %d" % turn)
+        world.write("room", 0, (b"turn %d" % turn).ljust(5_000))
         if turn == 200:
             world.write("room", 0, b"turn 200")
             middle_ms = world.wall_ms
-            world.archive.close()  # without what waited, which the undo window does not have either
+            world.kill()
+            world.miss()
             world.open()
         if not 200 < turn < 210:
             await world.go_on()
     refused = await world.at("room", middle_ms - 100_000)
-    assert refused.extra["before_lvc"] is None
+    assert refused.extra["before_lvc"] == 0, "the empty state is small"
     first = await world.archivist.pin("room", refused.extra["after_lvc"])
     assert first.read(0, 8) in (b"turn 199", b"turn 200", b"turn 209", b"turn 210")
     assert (await world.archivist.not_kept("room", 50)).extra["after_lvc"] == first.lvc
@@ -381,17 +378,18 @@ async def test_more_than_is_compared_at_once_is_replaced(tmp_path, monkeypatch):
 async def test_damage_is_never_returned(tmp_path):
     rng = random.Random(1)
     kept = 0
-    for _ in range(12):
+    for size in (3_000, 20_000) * 6:
         world = World(tmp_path)
         world.create("room")
         for _ in range(130):
-            world.write("room", rng.randrange(20_000), rng.randbytes(50))
+            world.write("room", rng.randrange(size), rng.randbytes(50))
             await world.go_on()
         world.archivist.stop()
-        content = bytearray((tmp_path / "archive").read_bytes())
-        for _ in range(3):
-            content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
-        (tmp_path / "archive").write_bytes(content)
+        for file in (tmp_path / "archive.sqlite", tmp_path / "changes.sqlite"):
+            content = bytearray(file.read_bytes())
+            for _ in range(3):
+                content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
+            file.write_bytes(content)
         world.open()
         await world.go_on()
         for at_ms in range(world.wall_ms - 120_000, world.wall_ms, 10_000):
@@ -402,7 +400,7 @@ async def test_damage_is_never_returned(tmp_path):
                 kept += 1
         world.archivist.stop()
         world.archive.drop()
-    assert kept > 12
+    assert kept > 72, "of 144"
 
 
 async def test_nothing_that_fails_ends_the_node(tmp_path, monkeypatch):
@@ -415,10 +413,10 @@ async def test_nothing_that_fails_ends_the_node(tmp_path, monkeypatch):
         tried.append(1)
         raise OSError(f"no good, {len(tried)}")
 
-    world.archivist.tick = tick
+    world.archivist._keep = world.archivist._sampler.tick = tick
     job = asyncio.ensure_future(world.archivist.run())
     async with asyncio.timeout(20):
-        while len(tried) < 3:
+        while len(tried) < 6:
             await asyncio.sleep(0.001)
     assert not job.done() and job.cancel()
 
@@ -429,7 +427,7 @@ async def test_a_disk_that_gets_full_has_its_room_back_at_once(tmp_path):
     for turn in range(70):
         world.write("room", 0, b"%d" % turn)
         await world.go_on()
-    assert world.archive.nbytes and (tmp_path / "archive").exists()
+    assert world.archive.nbytes and any(tmp_path.iterdir())
     world.disk.needed_bytes = world.disk.free_bytes
     await world.go_on()
     assert not world.archive.nbytes and not any(tmp_path.iterdir())
@@ -455,7 +453,7 @@ async def test_a_clock_that_was_wrong_for_a_while(tmp_path, wrong_ms, undo_bytes
         for back_s in range(turns):
             at_ms = world.wall_ms - 1_000 * back_s
             found = await world.at("room", at_ms)
-            assert isinstance(found, bytes) and abs(int(found) - at_ms) <= 1_000, (back_s, found)
+            assert isinstance(found, bytes) and 0 <= at_ms - int(found) <= 1_000, (back_s, found)
 
     await play(5)
     world.rig.ahead_ms += wrong_ms
@@ -469,32 +467,3 @@ async def test_a_clock_that_was_wrong_for_a_while(tmp_path, wrong_ms, undo_bytes
 def test_a_moment_whose_time_nobody_knows_is_named_by_its_lvc() -> None:
     refused = nearest("room", 90_000, Place(1, 10_000, 20_000), Place(3, 0, 0))
     assert isinstance(refused, Refusal) and refused.detail.endswith("1970-01-01T00:00:20Z (lvc:1) and lvc:3")
-
-
-async def test_each_second_keeps_its_last_author(tmp_path):
-    """Also of what the undo window has no more, and after a restart."""
-    ann, bob = Author("ann", "shop 1", "::1"), Author("bob", "shop 2", "::1")
-    world = World(tmp_path)
-    world.rig.one(RaiseLevel(Build(LEVEL, "")))
-    world.create("room")
-    made = {}
-    for number in range(40):
-        author = ann if number % 20 < 7 else bob
-        for who in (bob, author):
-            world.change("room", Tx("room", [(0, b"%d" % number)], ident=Authored(who)))
-        made[world.rig.machine.space("room").lvc] = author
-        await world.go_on()
-    pinned = await world.archivist.pin("room", max(made) - 2)
-    backs = await world.archivist.steps_back(pinned)
-    book, uid = world.rig.machine.registry.authors, world.rig.machine.space("room").uid
-    assert len(backs) > 30
-    assert {back.newer_lvc: book.get(back.author) for back in backs} == {
-        back.newer_lvc: made[back.newer_lvc] for back in backs
-    }
-    assert book.get(await world.archivist.author(uid, backs[-1].newer_lvc)) == made[backs[-1].newer_lvc]
-    reads = Reads(SimpleNamespace(machine=world.rig.machine, archivist=world.archivist), None, None)
-    reads.sliced = lambda slices: asyncio.sleep(0, at_once(slices()))
-    assert await reads.authors("room", 14, 40) == {("bob", "shop 2"): (26, 40)}
-    assert (await reads.authors("room", 14, 54)).keys() == {("bob", "shop 2"), ("ann", "shop 1")}
-    assert await reads.authors("room", 40, 54) == {("ann", "shop 1"): (14, 54)}
-    world.archivist.stop()

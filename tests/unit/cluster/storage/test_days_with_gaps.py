@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.node.archive import deltas
-from lastgood_server.node.archive.store import MINUTE_MS, SPANS_MS
+from lastgood_server.node.archive.shelves import MINUTE_MS, SPANS_MS
 from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
 from tests.effort import first
@@ -29,7 +29,7 @@ class Days:
         self.world.create(*SIZES, "other")
         self.start_ms = self.world.wall_ms
         self.made = {name: {0: self.world.was[name][0]} for name in SIZES}  # LVC -> time and digest
-        self.dark = [(0, self.start_ms + 1_000)]
+        self.dark = {name: [(0, self.start_ms + 1_000)] for name in SIZES}
 
     def change(self, name: str, *, wholly: bool = False) -> None:
         world, rng, size = self.world, self.rng, SIZES[name]
@@ -62,18 +62,20 @@ class Days:
 
     async def fail(self) -> None:
         """The node is killed or stopped, and may get the changes that it misses only as a copy of the state."""
-        world, since_ms = self.world, self.world.wall_ms - 2_000
-        if self.rng.random() < 0.7:
+        world, since_ms = self.world, self.world.wall_ms - MINUTE_MS - 4_000
+        if is_killed := self.rng.random() < 0.7:
             world.kill()
-            since_ms -= MINUTE_MS + 2_000
         else:
             world.archivist.stop()
         for _ in range(self.rng.choice([0, 0, 2, 12])):
             world.rig.now_ms += 1_000 * self.rng.choice([1, 1, 500])
             self.change(self.rng.choice(list(SIZES)))
+        if is_copied := self.rng.random() < 0.6:
+            world.miss()
         world.open()
         await world.go_on()
-        self.dark.append((since_ms, world.wall_ms))
+        for name in SIZES:  # a kill loses samples, from which single changes of large states are undone
+            self.dark[name] += [(since_ms, world.wall_ms)] * (is_copied or (is_killed and name in world.large))
 
     async def check_kept(self, name: str) -> None:
         """Each second of a day is kept, and each full hour."""
@@ -83,7 +85,7 @@ class Days:
         hours = range(self.start_ms, now_ms, HOUR_MS)
         for at_ms in (*seconds, *self.rng.sample(hours, min(6, len(hours)))):
             if at_ms > self.start_ms:
-                is_dark = any(start <= at_ms <= stop for start, stop in self.dark)
+                is_dark = any(start <= at_ms <= stop for start, stop in self.dark[name])
                 assert await world.check(name, at_ms) or is_dark, f"{name}, {(now_ms - at_ms) // 1_000} s ago, is lost"
 
     async def check_reach(self, name: str) -> None:

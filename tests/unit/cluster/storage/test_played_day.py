@@ -7,10 +7,8 @@ Afterwards any node is asked for random moments. Each is exactly what was there 
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import re
-import shutil
 import sqlite3
 from bisect import bisect_right
 from collections import Counter
@@ -25,7 +23,8 @@ from lastgood_server.cluster.answer import Answer, ProblemError, rfc3339
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.forward import PeerHistory
 from lastgood_server.cluster.service.reads import Reads
-from lastgood_server.cluster.storage.archivist import LOOK_MS, Archivist
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.node.archive.sampling import GAP_MS
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
@@ -63,20 +62,25 @@ class Machine:
         changed, self.changed, self.went_on_ms = self.changed, set(), 0
         return changed
 
+    def is_unrecorded(self, uid: int) -> bool:
+        return uid in self.changed
+
 
 class Node:
     """One archive, and the reads that it answers, with what others know."""
 
     def __init__(self, service: Service, name: str, folder: Path) -> None:
-        self.service, self.name, self.path = service, name, str(folder / name)
+        self.service, self.name, self.folder = service, name, folder / name
+        self.folder.mkdir()
         self.disk = SimpleNamespace(total_bytes=1 << 40, needed_bytes=0, free_bytes=1 << 40)
         self.start()
 
     def start(self) -> None:
         service, self.machine = self.service, Machine(self.service.rig.machine)
-        self.archive = Archive(RealDisk(), self.path)
+        self.archive = Archive(RealDisk(), str(self.folder))
         self.archivist = Archivist(
-            member=self.name, machine=self.machine, archive=self.archive, bytes_max=service.day.archive_bytes,
+            member=self.name, machine=self.machine, undo=service.rig.undo, archive=self.archive,
+            bytes_max=service.day.archive_bytes,
             disks=SimpleNamespace(own=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
             work_s=lambda: 0.0, wall_ms=lambda: service.wall_ms,
         )  # fmt: skip
@@ -94,12 +98,10 @@ class Node:
 
     def crash(self) -> None:
         """What SQLite has not committed is lost, and what waited in memory."""
-        left = {end: self.path + end for end in ("", "-wal") if os.path.exists(self.path + end)}
-        for path in left.values():
-            shutil.copy(path, path + ".left")
-        self.archive.close()
-        for path in left.values():
-            os.replace(path + ".left", path)
+        left = {path: path.read_bytes() for path in self.folder.iterdir()}
+        self.archivist.stop()
+        for path, content in left.items():
+            path.write_bytes(content)
         self.start()
 
 
@@ -135,6 +137,7 @@ class Service:
 
     async def go_on(self, seconds: int = 1) -> None:
         self.rig.now_ms += 1_000 * seconds
+        self.rig.undo.durable_tail = self.rig.undo.tail  # the state survives a crash
         for node in self.nodes:
             await node.archivist.tick()
 
@@ -152,10 +155,10 @@ class Service:
         self.asked = asyncio.ensure_future(answer())
 
     def could_be(self, name: str, at_ms: int) -> set[bytes]:
-        """Digests of what it was within a second of that time."""
+        """Digests of what it was at that time, or in the two seconds before."""
         rows = self.was[name]
-        first = max(0, bisect_right(rows, at_ms - LOOK_MS, key=lambda row: row[0]) - 1)
-        return {body for _, body in rows[first : bisect_right(rows, at_ms + LOOK_MS, key=lambda row: row[0])]}
+        first = max(0, bisect_right(rows, at_ms - GAP_MS, key=lambda row: row[0]) - 1)
+        return {body for _, body in rows[first : bisect_right(rows, at_ms, key=lambda row: row[0])]}
 
     async def check(self, node: Node, name: str, at_ms: int) -> bool:
         """Whether it is kept. If not, the nearest moments are told, and those can be read."""

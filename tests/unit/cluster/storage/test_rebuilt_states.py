@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from lastgood_server.cluster.telemetry.metrics import Metrics
-from lastgood_server.node.archive import deltas, worker
+from lastgood_server.node.archive import deltas, sampling
 from lastgood_server.node.archive.deltas import NO_DIFFERENCES, Delta
 from lastgood_server.node.archive.store import Store
 from lastgood_server.node.log.commands import Tx
@@ -60,6 +60,7 @@ async def test_a_whole_state_that_lacks_pages_is_not_returned(tmp_path, monkeypa
         assert sql.execute("SELECT count(*) FROM step WHERE level = 4").fetchone() == (1,)
         if release == "0.4.0":
             sql.execute("ALTER TABLE step DROP COLUMN checksums")
+    (tmp_path / "changes.sqlite").unlink()
     world.open()
     await world.go_on()
     found = await world.at("room", then_ms)
@@ -70,7 +71,7 @@ async def test_a_whole_state_that_lacks_pages_is_not_returned(tmp_path, monkeypa
 async def test_a_large_space_that_was_emptied_keeps_its_days(tmp_path, monkeypatch):
     """More pages differ than fit into memory, and the space is too large for an anchor."""
     monkeypatch.setattr(deltas, "PAGES_MAX", 64)
-    monkeypatch.setattr(worker, "ANCHOR_BYTES_MAX", 0)
+    monkeypatch.setattr(sampling, "ANCHOR_BYTES_MAX", 0)
     world = World(tmp_path)
     world.create("world", "other")
     for leaf in range(6):
@@ -92,15 +93,17 @@ async def test_a_large_space_that_was_emptied_keeps_its_days(tmp_path, monkeypat
     world.archivist.stop()
 
 
-async def test_a_long_gap_is_reported_and_ends_only_the_finer_promises(tmp_path, capfd):
+@pytest.mark.parametrize("size", [10, 5_000])
+async def test_a_long_gap_is_reported_and_ends_only_the_finer_promises(tmp_path, capfd, size):
     world, metrics = World(tmp_path), Metrics()
     world.create("room")
     start_ms = world.wall_ms
     for turn in range(40):
         if turn == 30:
-            world.kill()
-        world.write("room", 0, b"turn %d" % turn)
+            world.archivist.stop()
+        world.write("room", 0, (b"turn %d" % turn).ljust(size))
         if turn == 33:
+            world.miss()
             world.open()
         if 30 <= turn < 33:
             world.rig.now_ms += 600_000
@@ -108,10 +111,12 @@ async def test_a_long_gap_is_reported_and_ends_only_the_finer_promises(tmp_path,
             await world.go_on()
             await world.go_on(600)
     _, second, minute, hour, day = await world.archivist.reach("room")
-    assert second == minute == world.was["room"][34][0] and hour == day < start_ms + HOUR_MS
+    assert 0 <= minute - world.was["room"][34][0] <= 1_000 and second == minute and hour == day < start_ms + HOUR_MS
+    assert await world.at("room", world.was["room"][30][0] + 500) == b"turn 29".ljust(size), "the last before the gap"
+    assert [kept.seconds for kept in world.archivist.kept()] == [(world.rig.machine.wall_ms - second) // 1_000] * 3
     world.archivist.sample(metrics)
-    assert metrics.counters["archive_losses"] == 1
-    (event,) = [json.loads(line) for line in capfd.readouterr().err.splitlines() if "archive.history_lost" in line]
+    assert metrics.counters["archive_losses"]
+    *_, event = [json.loads(line) for line in capfd.readouterr().err.splitlines() if "archive.history_lost" in line]
     assert (event["reason"], event["space"], event["until"]) == ("gap", "room", shown(second))
     world.archivist.stop()
 
@@ -124,7 +129,7 @@ async def test_a_chain_that_has_ended_stays_until_its_last_day_expires(tmp_path)
     async def play(turns: int) -> None:
         for _ in range(turns):
             for _ in range(2):
-                world.write("room", 0, b"%d" % world.wall_ms)
+                world.write("room", 0, (b"%d" % world.wall_ms).ljust(5_000))
                 await world.go_on()
             await world.go_on(40 * 86_400)
 
@@ -132,6 +137,7 @@ async def test_a_chain_that_has_ended_stays_until_its_last_day_expires(tmp_path)
     world.archivist.stop()
     for _ in range(3):
         world.write("room", 0, b"missed")
+    world.miss()
     world.open()
     await play(6)
     assert await world.check("room", start_ms + 170 * 24 * HOUR_MS)
@@ -142,25 +148,28 @@ async def test_a_chain_that_has_ended_stays_until_its_last_day_expires(tmp_path)
         assert sql.execute("SELECT count(*) FROM head").fetchone() == (1,)
         counted = "SELECT bytes - (SELECT sum(length(body) + 64) FROM step) FROM space"
         assert sql.execute(counted).fetchone() == (0,)
+        assert sql.execute("SELECT sum(bytes) - (SELECT bytes FROM space) FROM share").fetchone() == (0,)
 
 
 async def test_an_archive_of_an_older_release_gets_anchors(tmp_path):
     world = World(tmp_path)
     world.create("room", "other")
     for turn in range(5):
-        world.write("room", 0, b"turn %d" % turn)
+        world.write("room", 0, (b"turn %d" % turn).ljust(5_000))
         await world.go_on()
     then_ms = world.wall_ms - 3_000
     world.archivist.stop()
     with closing(sqlite3.connect(world.path)) as sql:
         sql.executescript("DELETE FROM step WHERE level = 9; ALTER TABLE step DROP COLUMN checksums; DROP TABLE head")
+    (tmp_path / "changes.sqlite").unlink()
     world.open()
     for _ in range(2):
         await world.go_on()
     world.kill()
     for _ in range(3):
         world.write("room", 0, b"missed")
+    world.miss()
     world.open()
     await world.go_on()
-    assert await world.at("room", then_ms) == b"turn 2"
+    assert await world.at("room", then_ms) == b"turn 2".ljust(5_000)
     world.archivist.stop()

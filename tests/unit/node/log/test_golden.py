@@ -6,9 +6,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
+import zstandard
 from blake3 import blake3
 
 from lastgood.api.operation import Author
+from lastgood_server.node.archive import blocks
+from lastgood_server.node.archive.blocks import Entry
+from lastgood_server.node.archive.records import Gatherer
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     AbsenceOp,
@@ -398,3 +402,24 @@ if __name__ == "__main__":
     page = page_digest(b"p" * 4096)
     leaf = leaf_digest(page * 256)
     (GOLDEN / "digests.bin").write_bytes(page + leaf + root_digest(4096, 77, [(3, leaf)]))
+
+
+def test_a_block_of_the_archive():
+    """Compressed bytes depend on the library's version, so the file has the four parts before compression."""
+    rig = Rig()
+    follower = rig.undo.follow(0)
+    rig.one(RaiseLevel(Build(TAILS, "")))
+    rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")], tx_id="first"))
+    rig.now_ms += 1_500
+    rig.apply(Tx("a", [(1, b"ab")], size=5), Tx("a", [], size=0), RollbackOp("a", to_lvc=1))
+    gatherer = Gatherer()
+    for extent in rig.undo.extents(follower.position):
+        gatherer.read(extent)
+    (uid,) = gatherer.uids()
+    entries = [Entry(uid, 0, 4, 2, b"0123456789"), Entry(uid + 7, 9, 0, 1, b"thinned")]
+    encoded = blocks.encode(entries, gatherer.of(uid, uid), zstandard.ZstdCompressor())
+    golden("archive-block.bin", b"".join(map(zstandard.decompress, encoded)))
+    block = blocks.Block(encoded, zstandard.ZstdDecompressor())
+    assert [block.entry(0), block.entry(1)] == entries and block.ids(block.changes(0))[0] == b"first"
+    states = [(lvc, bytes(state[:size])) for lvc, size, state in block.small_states(0)]
+    assert states == [(4, b"0123456789"), (3, b""), (2, b"0ab34"), (1, b"0123456789"), (0, b"")]

@@ -63,7 +63,8 @@ class Leader:
     def start(self) -> None:
         machine, disk = self.node.machine, SimpleNamespace(total_bytes=1 << 40, needed_bytes=0, free_bytes=1 << 40)
         self.archivist = Archivist(
-            member="n1", machine=machine, archive=Archive(RealDisk(), f"{self.folder}/archive"), bytes_max=None,
+            member="n1", machine=machine, undo=machine.registry.book.log, bytes_max=None,
+            archive=Archive(RealDisk(), str(self.folder)),
             disks=SimpleNamespace(own=disk), threads=Inline(), post=lambda work: work(), now=time.monotonic,
             work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms,
         )  # fmt: skip

@@ -12,8 +12,8 @@ from lastgood_server.node.log.limits import StateLimits
 from tests.unit.cluster.service.rollback.leader import Leader, shown
 
 
-@pytest.mark.parametrize(("undo_bytes", "off_ms"), [(1 << 30, 0), (1_000, 1_000)])
-async def test_a_program_that_has_stopped_has_its_times_and_an_example(tmp_path, undo_bytes: int, off_ms: int) -> None:
+@pytest.mark.parametrize("undo_bytes", [1 << 30, 1_000])
+async def test_a_program_that_has_stopped_has_its_times_and_an_example(tmp_path, undo_bytes: int) -> None:
     leader, times = Leader(tmp_path, StateLimits(undo_bytes_total=undo_bytes)), {"game 1": [], "game 2": []}
     for name in ("a1", "a2"):
         leader.one(CreateSpaceOp(name))
@@ -38,7 +38,7 @@ async def test_a_program_that_has_stopped_has_its_times_and_an_example(tmp_path,
     assert {one.program for one in found.authors} == {*times}
     for one in found.authors:
         first, last = (round(datetime.fromisoformat(at).timestamp() * 1000) for at in (one.first, one.last))
-        assert abs(first - times[one.program][0]) <= off_ms and abs(last - times[one.program][-1]) <= off_ms
+        assert (first, last) == (times[one.program][0], times[one.program][-1])
         assert [change.path for change in one.example.changes] == ["/gold"]
     own = await changed(changed_by="game 2")
     assert (own.count, own.changed, own.seen, own.other_authors) == (18, 1, 2, ["game 1"])

@@ -37,7 +37,8 @@ from lastgood import requests
 from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.sandbox import last_good
 from lastgood_server.cluster.service.rollback import past, plan, select, submit
-from lastgood_server.cluster.storage import archivist, known_states
+from lastgood_server.cluster.storage import archivist, recorder
+from lastgood_server.cluster.storage.recorder import Recorder
 from lastgood_server.node.apply import applier
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.limits import StateLimits
@@ -492,14 +493,11 @@ class History:
 
 
 class ByArchive(History):
-    """The undo log has hardly anything, and the archive lags, stops half way through a tick, and is hit by crashes. A
-    time seconds away from any change is refused or right. Only the last author of each second is known.
+    """The undo log has hardly anything, and the archive lags, stops half way through its work, and is hit by crashes.
+    No time is refused, and all authors are known.
 
     Snapshots and the undo log answer some requests too. Only rollbacks that got a state from the archive count."""
 
-    GAPS_MS = (0, 4_000, 4_000, 8_000)
-    BESIDE_MS = (-2_000,)
-    UNFORESEEN = (*History.UNFORESEEN, "authors")
     ANSWERS_MIN = 3
     tick: asyncio.Future[None] | None = None
     has_pinned = False  # the archive, for the present rollback
@@ -522,12 +520,6 @@ class ByArchive(History):
     def count_answer(self) -> None:
         self.answers += self.has_pinned
 
-    def check_refusal(self, refusal: Answer, must: bool) -> None:
-        super().check_refusal(refusal, must and refusal.body["code"] != "outside_window")
-
-    def check_costs(self, count: int, authors: Any, lost: Iterable[Change]) -> None:
-        assert count == len([*lost])
-
     async def go_back(self) -> None:
         self.wait(4_000)
         to, then = self.some_time()
@@ -540,22 +532,31 @@ class ByArchive(History):
     def restart(self) -> None:
         if self.tick is not None:
             self.tick.cancel()
-        if self.rng.random() < 0.5:
-            self.leader.archivist._archive.close()  # without the deltas that wait
         self.tick = None
         super().restart()
 
     async def go_on(self) -> None:
         if self.tick is None or self.tick.done():
             self.tick and self.tick.result()
-            self.turns = asyncio.Semaphore(0)
+            turns = self.turns = asyncio.Semaphore(0)
+            keeper = self.leader.archivist
 
-            async def in_turn(work: Any) -> Any:
-                await self.turns.acquire()
+            async def in_turn(work: Any, rest: int = 0) -> Any:
+                if asyncio.current_task() is self.tick:
+                    await turns.acquire()
                 return work()
 
-            self.leader.archivist._do_gently = in_turn
-            self.tick = asyncio.ensure_future(self.leader.archivist.tick())
+            async def catch_up(versions: Any) -> None:
+                """A read waits for the period that is being written."""
+                caught_up = asyncio.ensure_future(Recorder.catch_up(keeper._recorder, versions))
+                while not caught_up.done():
+                    await asyncio.sleep(0)
+                    if keeper._recorder._lock.locked() and turns.locked():
+                        turns.release()
+                await caught_up
+
+            keeper._thread.do_gently, keeper._recorder.catch_up = in_turn, catch_up
+            self.tick = asyncio.ensure_future(keeper.tick())
         for _ in range(self.rng.choice([0, 1, 2, 9, 9])):
             self.turns.release()
             await asyncio.sleep(0)
@@ -660,12 +661,10 @@ async def test_items_of_lists_keep_the_laws(seed: int, tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("seed", seeds(4, 30, 75))
-async def test_a_lagging_archive_refuses_or_is_right(
-    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_lagging_archive_has_each_change(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(seed)
-    monkeypatch.setattr(archivist, "PAIRS_AT_ONCE", 1)
-    monkeypatch.setattr(known_states, "KNOWN_BYTES_MAX", rng.choice([1, 1 << 20]))
+    monkeypatch.setattr(recorder, "SPACES_AT_ONCE", 1)
+    monkeypatch.setattr(recorder, "ASKED_MS", 0)
     await ByArchive(tmp_path, seed, monkeypatch, undo_bytes_total=rng.choice([300, 1_000, 5_000])).run()
 
 
@@ -680,5 +679,5 @@ async def test_an_archive_that_refuses_everything_is_found(tmp_path: Path, monke
         return Refusal("outside_window", "planted")
 
     monkeypatch.setattr(archivist.Archivist, "lvc_at", refuse)
-    with pytest.raises(AssertionError, match="too many rollbacks were refused"):
+    with pytest.raises(AssertionError, match="planted"):
         await ByArchive(tmp_path, 0, monkeypatch, undo_bytes_total=1_000).run()

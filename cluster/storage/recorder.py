@@ -1,0 +1,248 @@
+"""Moves the changes from the undo log into the archive, a period at a time (node/archive/runs.py).
+
+The undo log keeps its segments until their period is durable, so a crash loses nothing: the records before the last
+checkpoint are still there, and the replay of the journal makes the others again. No write waits for this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from lastgood_server.cluster.storage.archive_thread import ArchiveThread, Changed
+from lastgood_server.node.archive.records import Gatherer
+from lastgood_server.node.archive.runs import Copied, Gap, Recorded, Runs
+from lastgood_server.node.archive.sampling import Room
+from lastgood_server.node.archive.shelves import FOREVER_MS, MINUTE_MS
+from lastgood_server.node.archive.worker import Archive
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.heap import RottenSlot
+from lastgood_server.node.pages.page_table import read_leaves
+from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.undo.record import SMALL_BYTES
+from lastgood_server.node.writes.catalogue import is_receiving
+from lastgood_server.wal.checks import Corrupt
+from lastgood_server.wal.undo_log import Extent, UndoFollower, UndoLog
+
+PERIOD_MS: Final = MINUTE_MS
+PERIOD_SHARE: Final = 4  # a period also ends when its records take one part in so many of `undo_bytes_total`
+PERIOD_BYTES_MAX: Final = 64 << 20
+LAG_BYTES: Final = (
+    256 << 20
+)  # the undo log keeps so much for the archive, or as much as that may take; then a gap follows
+ASKED_MS: Final = 1_000  # reads may end one period in this time,
+ASKED_AT_ONCE: Final = 16  # and so many after a pause: short periods take more disk space
+SPACES_AT_ONCE: Final = 256  # whose states are copied and written
+MET_AT_ONCE: Final = 512  # spaces whose versions are compared with the recorded ones
+
+
+def _copied(registry: Registry, uid: int) -> Copied | None:
+    """Returns the present version of a space, and the beginning of its state. A packed one stays packed."""
+    if (packed := registry.spaces.packed(uid)) is not None:
+        row, name, heap, leaves = packed.row, packed.name, packed.heap, packed.leaves()
+        lvc, size = row.lvc, row.size
+    elif (space := registry.spaces.objects.get(uid)) is not None:
+        lvc, size, heap, leaves = space.lvc, space.size, space.heap, space.table.leaves
+        name = space.name if space.left is None else space.left[0].name  # see node/state/partly_unpacked.py
+    else:
+        return None
+    with suppress(RottenSlot):
+        if not is_receiving(name):
+            return Copied(lvc, read_leaves(heap, leaves, 0, min(size, SMALL_BYTES)) if size else b"")
+    return Copied(lvc, None)
+
+
+class Recorder:
+    """Loop thread only. Made before the first entry is applied."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        undo: UndoLog,
+        archive: Archive,
+        thread: ArchiveThread,
+        changed: Changed,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self._machine, self._undo, self._archive, self._thread = machine, undo, archive, thread
+        self._changed, self._wall_ms = changed, wall_ms
+        self.watched_ms = FOREVER_MS  # no change since this time was missed
+        self._registry = machine.registry  # that the next records lead to
+        self._follower: UndoFollower | None = undo.follow(0)  # until the file tells from where on
+        self._first_position = undo.tail  # earlier records are of earlier runs of the node
+        self._runs: Runs | None = None  # the file that the follower is for
+        self._lock = asyncio.Lock()
+        self._writing: set[int] | None = None  # spaces of the period that is being written; None: maybe any
+        self._unmet: set[int] | None = None  # spaces that may have changed in a gap; None: all
+        self._meeting: list[int] = []  # those that are compared next
+        self._ended_ms = self._asked_ms = 0  # by this node's clock
+        self._is_behind = False
+
+    # ------------------------------------------------------------ when
+
+    def follow(self, room: Room) -> None:
+        """Takes note of the archive's file, which may have been opened or deleted, and of the disk's room."""
+        runs, undo = self._archive.changes.opened, self._undo
+        if runs is None:
+            self._follower = None
+        elif self._follower is None:
+            self._follower = undo.follow(undo.tail)
+        elif not self._follower.position:
+            self._follower.position = min(runs.recorded.position or self._first_position, self._first_position)
+        if runs is not self._runs:
+            self._runs = runs
+            self._missed()
+        if self._follower is not None and not self._lock.locked():
+            nbytes = undo.bytes_since(self._follower.position)
+            if nbytes > max(room.nbytes, LAG_BYTES):
+                self._follower.position = undo.tail
+                self._missed()
+            period_bytes = min(self._registry.limits.undo_bytes_total // PERIOD_SHARE, PERIOD_BYTES_MAX)
+            self._is_behind = nbytes > (period_bytes if room.free_bytes > 0 else 0)
+
+    def _missed(self) -> None:
+        """Notes that changes may have been missed until now."""
+        self.watched_ms, self._writing, self._unmet, self._meeting = FOREVER_MS, None, None, []
+
+    def stop(self) -> None:
+        """Lets the undo log drop its segments."""
+        self._follower = None
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the period should end."""
+        if self._follower is None or self._runs is None or not self._machine.wall_ms:
+            return False
+        if self._is_behind or self._unmet is None or self._registry is not self._machine.registry:
+            return True
+        is_idle = self._runs.recorded.until_index == self._machine.applied_index and not self._unmet
+        return not is_idle and abs(self._wall_ms() - self._ended_ms) >= PERIOD_MS
+
+    def lacks(self, uid: int) -> bool:
+        """Tells whether a space may have changes that the next period will add."""
+        if self._writing is None or self._registry is not self._machine.registry:
+            return True
+        return uid in self._writing or uid in self._changed.unwritten or self._machine.is_unrecorded(uid)
+
+    def has_watched(self, at_ms: int) -> bool:
+        """Tells whether no change since that time was missed."""
+        return self.watched_ms <= at_ms and self._registry is self._machine.registry
+
+    async def end_period(self) -> None:
+        """Writes all changes so far."""
+        async with self._lock:
+            await self._end_period()
+
+    async def _lacks_any(self, versions: Mapping[int, int]) -> bool:
+        unsure = {uid: lvc for uid, lvc in versions.items() if self.lacks(uid)}
+
+        def look(runs: Runs) -> bool:
+            return any((newest := runs.newest(uid)) is None or newest.lvc < lvc for uid, lvc in unsure.items())
+
+        return bool(unsure) and await self._thread.do(partial(self._archive.changes.do, look, False))
+
+    async def catch_up(self, versions: Mapping[int, int]) -> None:
+        """Ends the period for a read, unless the file has the changes of these spaces up to these versions."""
+        if not await self._lacks_any(versions):
+            return
+        async with self._lock:
+            if not await self._lacks_any(versions):  # another read has ended it meanwhile
+                return
+            now_ms = self._wall_ms()
+            self._asked_ms = min(now_ms, max(self._asked_ms, now_ms - ASKED_AT_ONCE * ASKED_MS)) + ASKED_MS
+            await asyncio.sleep(max(0, self._asked_ms - now_ms) / 1000)
+            await self._end_period()
+
+    # ------------------------------------------------------------ a period
+
+    async def _end_period(self) -> None:
+        await self._thread.quiet()
+        if self._registry is not self._machine.registry:  # the last records of the old state still lead to it
+            await self._write(self._registry)
+            self._registry = self._machine.registry
+            self._missed()
+            await self._thread.quiet()
+        machine, follower, runs, registry = self._machine, self._follower, self._runs, self._registry
+        if follower is None or runs is None or registry is not machine.registry:
+            return
+        self._ended_ms, self._is_behind = self._wall_ms(), False
+        self._changed.collect()
+        if self._writing is not None:
+            self._writing |= self._changed.unwritten
+        self._changed.unwritten = set()
+        if machine.wall_ms and self._unmet is None:  # else the state was just loaded, and the next entry tells the time
+            self.watched_ms, self._unmet = machine.wall_ms, set(registry.by_uid)
+        # A bulk rollback has ended the states of spaces that are yet to follow it.
+        tail, now, is_settled = self._undo.tail, (machine.wall_ms, machine.applied_index), not registry.bulk.pending
+        written, has_gap = await self._write(registry)
+        if self._runs is not runs or registry is not machine.registry:
+            return
+        if has_gap:
+            self._missed()
+        elif self._unmet is not None:
+            self._unmet.difference_update(written)
+            self._meeting = [*self._unmet]
+        is_sure = is_settled and self._unmet == set()
+        # After a crash the positions from the last checkpoint on are used again.
+        recorded = Recorded(max(1, min(tail, self._undo.durable_tail)), *(now if is_sure else runs.recorded[1:]))
+        await self._thread.do(partial(self._archive.changes.do, partial(Runs.record, recorded=recorded), None))
+        follower.position, self._writing = tail, set()
+
+    async def _write(self, registry: Registry) -> tuple[list[int], bool]:
+        """Writes the records from the follower's position on, as far as they lead to this state. Returns the spaces of
+        these records, and whether some were lost."""
+        if self._follower is None:
+            return [], True
+        gatherer = Gatherer()
+        position = await self._read(gatherer, self._follower.position)
+        uids = await self._thread.do_gently(gatherer.uids)
+        for start in range(0, len(uids), SPACES_AT_ONCE):
+            await self._thread.quiet()
+            some = uids[start : start + SPACES_AT_ONCE]
+            copies = {uid: copied for uid in some if (copied := _copied(registry, uid)) is not None}
+            position = await self._read(gatherer, position)  # the states have moved on
+            if gatherer.has_gap:
+                self._missed()
+
+            def add(runs: Runs, some: list[int] = some, copies: dict[int, Copied] = copies) -> list[Gap]:
+                return runs.add(gatherer.of(some[0], some[-1]), copies, gatherer.too_large, self.watched_ms)
+
+            await self._noting_gaps(add)
+        return uids, gatherer.has_gap
+
+    async def _read(self, gatherer: Gatherer, position: int) -> int:
+        """Reads the undo log from that position on, and returns its tail. No entry may be half applied."""
+        tail, follower = self._undo.tail, self._follower
+        for first in self._undo.extents(position):
+            extent: Extent | None = first
+            try:
+                while extent is not None and follower is self._follower:
+                    extent = await self._thread.do_gently(partial(gatherer.read, extent))
+            except Corrupt:  # or the end of a segment of an earlier run
+                gatherer.has_gap |= first.position >= self._first_position
+        return tail
+
+    async def _noting_gaps(self, work: Callable[[Runs], list[Gap]]) -> None:
+        until_ms = min(self.watched_ms, self._machine.wall_ms)
+        await self._thread.do_gently(lambda: self._archive.note_gaps(self._archive.changes.do(work, []), until_ms))
+
+    # ------------------------------------------------------------ after a gap
+
+    async def meet_some(self) -> bool:
+        """Records the versions of some spaces that have not changed since the last gap, so that they are known to be
+        unchanged after the next one too. Returns whether there were any."""
+        if not self._meeting:
+            return False
+        async with self._lock:
+            await self._thread.quiet()
+            some, unmet, watched_ms = self._meeting[-MET_AT_ONCE:], self._unmet, self.watched_ms
+            del self._meeting[-MET_AT_ONCE:]
+            spaces = {uid: self._registry.look_up(uid) for uid in some if not self.lacks(uid)}
+            versions = {uid: space.lvc for uid, space in spaces.items() if space is not None and space.log_seq}
+            await self._noting_gaps(lambda runs: runs.meet(versions, watched_ms))
+            if unmet is not None:
+                unmet.difference_update(spaces)
+        return True

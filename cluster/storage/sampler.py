@@ -1,0 +1,327 @@
+"""Samples the states of large spaces for the archive, about once a second.
+
+It takes references to those that have changed. The archive's thread then writes the difference from each new state to
+the one before (node/archive/sampling.py). With much to do, it runs less often, so nodes may have different moments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from msgspec import UNSET
+
+from lastgood_server.cluster.storage.archive_thread import REST, REST_SHORT, ArchiveThread, Changed
+from lastgood_server.node.archive.deltas import Pair, StateRef
+from lastgood_server.node.archive.rebuild import Past
+from lastgood_server.node.archive.sampling import GAP_MS, Samples
+from lastgood_server.node.archive.store import Place
+from lastgood_server.node.archive.worker import Archive
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads import at_time as pasts
+from lastgood_server.node.reads.long_reads import few_back
+from lastgood_server.node.state.packed import Brief
+from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.state.space import SpaceState
+from lastgood_server.node.state.space_cache import Deleted
+from lastgood_server.node.tables.lineage import JUMP
+from lastgood_server.node.undo.record import SMALL_BYTES
+from lastgood_server.node.undo.window import UndoWindow
+from lastgood_server.node.writes.catalogue import is_receiving
+
+KNOWN_MAX: Final = 8_192  # states in memory, of about 12 KiB; for other spaces the undo window has that state
+KNOWN_MS: Final = 300_000  # how long a state stays if its space does not change
+LARGE_LEAVES: Final = 4  # a state with more always stays: the undo log may have no room for one change of it
+PAIRS_AT_ONCE: Final = 64  # given to the thread
+SPACES_A_TICK: Final = 16  # for each an undo record may have to be read from the disk
+SIZES_A_TICK: Final = 2_048  # spaces of which only the size is looked at
+LARGE_BYTES: Final = 1 << 20
+MANY: Final = 128  # with more changed spaces than this since the last time, the undo window soon overflows
+MERGE_TICKS: Final = 16  # one part in so many of the due merges is done at a time, so as not to miss the next second
+COMPARED_AT_ONCE: Final = 1_024  # spaces whose LVC is compared with the recorded one
+ANCHORED_A_TICK: Final = 64  # spaces that an older release recorded last, and that get an anchor
+
+T = TypeVar("T")
+
+
+def present_lvc(window: UndoWindow, lvc: int) -> int:
+    """LVC that this version has in the undo window. It differs after `lastgood recover`, which raises the LVC of the
+    state where the window begins."""
+    began = window.from_lvc
+    return began if began > lvc and (began - lvc) % JUMP == 0 else lvc
+
+
+class KnownStates:
+    """The state that was sampled last, for the spaces that changed lately. The next delta leads back to it."""
+
+    def __init__(self) -> None:
+        self._states: OrderedDict[int, StateRef] = OrderedDict()  # newest last
+        self._large: dict[int, StateRef] = {}
+
+    def get(self, uid: int) -> StateRef | None:
+        return self._states.get(uid) or self._large.get(uid)
+
+    def put(self, state: StateRef) -> None:
+        self.pop(state.uid)
+        (self._large if len(state.leaves) > LARGE_LEAVES else self._states)[state.uid] = state
+        if len(self._states) > KNOWN_MAX:
+            self._states.popitem(last=False)
+
+    def pop(self, uid: int) -> None:
+        self._large.pop(uid, None)
+        self._states.pop(uid, None)
+
+    def expire(self, registry: Registry, now_ms: int) -> None:
+        """Drops the states of spaces that rest, or have gone."""
+        while self._states and next(iter(self._states.values())).at_ms < now_ms - KNOWN_MS:
+            self._states.popitem(last=False)
+        for uid in [uid for uid in self._large if uid not in registry.by_uid]:
+            self.pop(uid)
+
+
+class Sampler:
+    """Loop thread only."""
+
+    def __init__(self, machine: StateMachine, archive: Archive, thread: ArchiveThread, changed: Changed) -> None:
+        self._machine, self._archive, self._thread, self._changed = machine, archive, thread, changed
+        self._registry, self._samples = machine.registry, archive.samples.opened  # that the known states belong to
+        self._known = KnownStates()
+        self._sampled: set[int] = (
+            set()
+        )  # uids whose newest sample is large, or may be; the next one is taken in any case
+        self._at_ms = 0  # of the log's clock, at the last look
+        self._index = machine.applied_index  # at the last look
+        self._before_ms: int | None = None  # during a look, which under load takes minutes: its changes came later
+        self._rest = REST
+        self._may_have_missed = True  # changes that apply does not tell: before a start, or in a copied state
+        self._unanchored = array("Q")  # uids
+
+    def forget(self) -> None:
+        """Drops all known states, because changes may have been missed."""
+        self._known, self._may_have_missed, self._before_ms = KnownStates(), True, None
+
+    def known(self, uid: int) -> StateRef | None:
+        """Returns the state that was sampled last, if it is in memory."""
+        if self._machine.registry is not self._registry or self._archive.samples.opened is not self._samples:
+            self._registry, self._samples = self._machine.registry, self._archive.samples.opened
+            self.forget()
+        return self._known.get(uid)
+
+    @property
+    def sampled_ms(self) -> int:
+        """Time until which all changes are sampled."""
+        return max(self._at_ms, self._changed.went_on_ms - 1) if self._before_ms is None else self._before_ms
+
+    async def _quiet(self) -> None:
+        """Waits until the state may be read. If it was replaced meanwhile, drops what was known of the old one."""
+        await self._thread.quiet()
+        self.known(0)
+
+    async def _pause(self, number: int) -> None:
+        """Lets other work run after every few spaces, and waits until the state may be read."""
+        if number % SPACES_A_TICK == 0:
+            await asyncio.sleep(0)
+        await self._quiet()
+
+    async def _write(self, work: Callable[[Samples], T], otherwise: Any) -> T:
+        return await self._thread.do_gently(partial(self._archive.samples.do, work, otherwise), self._rest)
+
+    async def tick(self) -> None:
+        """Writes and merges the deltas of completed minutes, and samples the spaces that have changed."""
+        while await self._write(partial(Samples.flush_some, now_ms=self._at_ms), False):
+            pass
+        samples = self._archive.samples.opened
+        for _ in range(0 if samples is None else -(-samples.merges_due // MERGE_TICKS)):
+            await self._write(partial(Samples.merge_some, now_ms=self._at_ms), None)
+        await self._quiet()
+        if self._samples is None:
+            self._changed.take_unsampled()
+        elif self._machine.wall_ms:  # else the state was just loaded, and the next entry tells the time
+            await self._look()
+
+    async def _look(self) -> None:
+        missed = await self._missed() if self._may_have_missed else set()
+        before_ms = self._before_ms = self.sampled_ms
+        self._at_ms = self._machine.wall_ms  # the log's clock can go back too, if it was wrong
+        before_index, self._index = self._index, self._machine.applied_index
+        changes = await self._large(self._changed.take_unsampled()) | missed | set(self._unanchored[-ANCHORED_A_TICK:])
+        del self._unanchored[-ANCHORED_A_TICK:]
+        self._rest = REST if len(changes) <= MANY else REST_SHORT
+        pairs: list[Pair] = []
+        for number, uid in enumerate(changes, 1):
+            await self._pause(number)
+            # Packed spaces have no unfinished leaves.
+            while (space := self._registry.spaces.objects.get(uid)) is not None and space.table.finish_some():
+                await self._pause(0)
+            pairs += self._pairs(uid, before_ms)
+            if number % PAIRS_AT_ONCE == 0 or number == len(changes):
+                await self._record(pairs, before_index, before_ms)
+                pairs = []
+        self._before_ms = None
+        self._known.expire(self._registry, self._at_ms)
+
+    async def _large(self, changes: set[int]) -> set[int]:
+        """Returns those of these spaces that are large, or were when they were sampled last."""
+        found, uids = changes & self._sampled, [*changes]
+        for start in range(0, len(uids), SIZES_A_TICK):
+            await self._pause(not start)
+            spaces = self._registry.spaces
+            for uid in uids[start : start + SIZES_A_TICK]:
+                space = spaces.objects.get(uid) or ((packed := spaces.packed(uid)) and packed.row)
+                if space and space.size > SMALL_BYTES:
+                    found.add(uid)
+        return found
+
+    async def _missed(self) -> set[int]:
+        """Returns the sampled spaces whose present state is not the one recorded last, and the very large ones, whose
+        state must be known before they change."""
+        self._may_have_missed, self._unanchored, self._sampled = False, array("Q"), set()
+        await self._write(Samples.flush_all, None)
+        found, uid = set(), 0
+        while rows := await self._write(partial(Samples.spaces, after_uid=uid, limit=COMPARED_AT_ONCE), []):
+            await self._quiet()
+            spaces = self._registry.spaces
+            for uid, lvc, size, is_anchored in rows:
+                if size is not None and size <= SMALL_BYTES and is_anchored:  # its chain needs no later state
+                    continue
+                packed = spaces.packed(uid)
+                space = spaces.objects.get(uid) if packed is None else packed.row
+                if space is not None:
+                    self._sampled.add(uid)
+                    if space.lvc != lvc:
+                        found.add(uid)
+                    elif size is None or size <= SMALL_BYTES:
+                        self._unanchored.append(uid)
+        await self._quiet()
+        objects = self._registry.spaces.objects
+        return found | {uid for uid, space in objects.items() if len(space.table.leaves) > LARGE_LEAVES}
+
+    def _pairs(self, uid: int, before_ms: int) -> list[Pair]:
+        registry = self._registry
+        space, older = registry.look_up(uid), self._known.get(uid)
+        if space is None or is_receiving(space.name):
+            self._known.pop(uid)
+            self._sampled.discard(uid)
+            return []
+        if older is not None and older.lvc == space.lvc:
+            return []
+        newer = self._timed(space, pasts.present(registry, space, self._machine.wall_ms))
+        self._known.put(newer)
+        self._sampled.add(uid)
+        if older is None:
+            return [Pair(newer, None, 0)]
+        until_ms = self._until_ms(space, older, before_ms)
+        left = next(pasts.left_since(space, older.lvc + 1), None)
+        if left is None:
+            return [Pair(newer, older, until_ms)]
+        # Records the state before a rollback separately. Its difference to the present state may be too large, and
+        # users need it to find out what went wrong.
+        between = self._timed(space, pasts.of_snapshot(registry.by_uid[uid], left))
+        return [Pair(between, older, until_ms), Pair(newer, between, self._until_ms(space, between, left.created_ms))]
+
+    def _timed(self, space: Brief | SpaceState, state: StateRef) -> StateRef:
+        """Sets the time at which a state was made, if that is known. A look that takes long sees it much later."""
+        if (made_ms := pasts.made_ms(self._registry, self._registry.window_of(state.uid), state.lvc)) is not None:
+            return state._replace(at_ms=made_ms)
+        left = pasts.left_at(space, state.lvc - 1)
+        return state if left is None or left.led_to is UNSET else state._replace(at_ms=left.created_ms)
+
+    def _until_ms(self, space: Brief | SpaceState, older: StateRef, unchanged_ms: int) -> int:
+        """Returns a time until which an older state lasted. `unchanged_ms`: apply had not changed the space by then. A
+        bulk rollback before that time may still have ended the state, if the space followed it later."""
+        until_ms, window = max(unchanged_ms, older.at_ms), self._registry.window_of(older.uid)
+        left = pasts.left_at(space, older.lvc)
+        if left or self._at_ms - until_ms > GAP_MS:
+            if (changed_ms := pasts.made_ms(self._registry, window, older.lvc + 1)) is not None:
+                return max(older.at_ms, changed_ms - 1)
+            if left and older.lvc < window.from_lvc:  # else a large write followed
+                return max(older.at_ms, left.created_ms - 1)
+        return until_ms
+
+    async def _record(self, pairs: list[Pair], before_index: int, before_ms: int) -> None:
+        """Records the pairs. For a state whose predecessor was not known, it first asks the archive for that."""
+        unknown = [newer for newer, older, _ in pairs if older is None]
+        newest = {pair.newer.uid: pair.newer for pair in pairs}
+        pairs = [pair for pair in pairs if pair.older is not None]
+        places = (
+            await self._write(lambda samples: [samples.meet(state.uid) for state in unknown], []) if unknown else []
+        )
+        for number, (newer, recorded) in enumerate(zip(unknown, places, strict=False), 1):
+            await self._pause(number)
+            pairs += await self._resumed(newer, recorded, before_index, before_ms)
+            if newer.size > LARGE_BYTES:  # the older state takes as much disk space until it is written
+                await self._thread.do_gently(partial(self._archive.sample, pairs), self._rest)
+                pairs = []
+        for uid, state in newest.items():
+            if state.size <= SMALL_BYTES and self._known.get(uid) is not None:  # its chain ends here, with an anchor
+                pairs.append(Pair(state, None, 0))
+                self._known.pop(uid)
+                self._sampled.discard(uid)
+        if pairs:
+            await self._thread.do_gently(partial(self._archive.sample, pairs), self._rest)
+
+    async def _resumed(self, newer: StateRef, recorded: Place | None, before_index: int, before_ms: int) -> list[Pair]:
+        """Returns the pairs with which the archive goes on from the state that it recorded last, or begins a chain."""
+        if recorded is not None and recorded.lvc > newer.lvc:  # the node replays its journal
+            self._known.pop(newer.uid)
+            return []
+        if recorded is not None and recorded.lvc == newer.lvc:
+            newer = newer._replace(at_ms=recorded.made_ms)
+            if self._known.get(newer.uid) is not None:
+                self._known.put(newer)
+            return [Pair(newer, None, 0)]
+        bridge = await self._bridge(newer, recorded, before_index, before_ms)
+        if bridge is None or bridge.older is None:
+            return [Pair(newer, None, 0)]
+        return [Pair(bridge.older, None, 0), bridge]
+
+    async def _bridge(self, newer: StateRef, recorded: Place | None, before_index: int, before_ms: int) -> Pair | None:
+        """Finds the state before `newer` if it is not in memory, because the node has just started or the space has not
+        changed for long. The undo window may have it."""
+        registry = self._registry
+        space = registry.look_up(newer.uid)
+        if space is None:
+            return None
+        window = registry.window_of(newer.uid)
+        if recorded is not None and (left := pasts.left_at(space, recorded.lvc)) is not None:
+            before = pasts.of_snapshot(registry.by_uid[newer.uid], left)._replace(at_ms=recorded.made_ms)
+            return Pair(newer, before, self._until_ms(space, before, left.created_ms - 1))
+        if recorded is None or present_lvc(window, recorded.lvc) < window.from_lvc:  # a new chain of deltas begins
+            lvc = pasts.lvc_at_index(space, window, before_index)
+            if lvc is None or lvc >= newer.lvc or space.created_ms > newer.at_ms - GAP_MS:
+                return None
+            made_ms = pasts.made_ms(registry, window, lvc) or (before_ms if lvc else space.created_ms)
+            recorded = Place(lvc, made_ms, 0)
+        lvc = present_lvc(window, recorded.lvc)
+        steps = few_back(registry, newer, lvc)
+        if steps and steps[-1].lvc == lvc:  # as with nearly all of very many spaces, which then stay packed
+            pages = {page: content for step in steps for page, content in step.pages}
+            past = Past(newer, recorded.lvc, newer.epoch, steps[-1].size, pages)
+            pinned = await self._thread.drained(lambda: pasts.pin(registry, past))
+            if isinstance(pinned, Refusal):
+                return None
+            before = newer._replace(lvc=past.lvc, size=past.size, at_ms=recorded.made_ms, leaves=pinned.leaves)
+            return Pair(newer, before, max(steps[-1].newer_ms - 1, before.at_ms))
+        changed_ms = pasts.made_ms(registry, window, lvc + 1)
+        older = await self.from_window(registry.by_uid[newer.uid], recorded)
+        if older is None:
+            return None
+        if changed_ms is None:  # after a recovery only the LVC has changed
+            changed_ms = older.at_ms + 1 if lvc == older.lvc else newer.at_ms
+        return Pair(newer, older, max(changed_ms - 1, older.at_ms))
+
+    async def from_window(self, space: SpaceState, place: Place) -> StateRef | None:
+        """Returns a state that the undo window has."""
+        lvc = present_lvc(space.window, place.lvc)
+        name = space.name if space.gone is None else Deleted(space.name, space.uid)  # another space may have the name
+        pinned = await self._thread.drained(lambda: self._machine.past_slices(name, lvc))
+        if isinstance(pinned, Refusal) or pinned.uid != space.uid:
+            return None
+        return StateRef(
+            space.uid, space.name, place.lvc, pinned.epoch, pinned.size, place.made_ms, pinned.heap, pinned.leaves
+        )

@@ -1,0 +1,56 @@
+"""What both SQLite files of the archive share. They give disk space back, and survive a power cut."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+PAGE_BYTES: Final = 4096
+WAL_BYTES: Final = 4 << 20
+VACUUM_PAGES: Final = 1_024  # returned to the disk at a time
+
+
+class Database:
+    """One file. All calls on one thread. Each may raise sqlite3.Error, ZstdError, ValueError or struct.error: the file
+    is useless then."""
+
+    def __init__(self, connection: sqlite3.Connection, tables: str, version: int) -> None:
+        """Makes the tables if the file is new. Raises sqlite3.Error, also for a file of another version."""
+        self._sql = connection  # a change begins a transaction
+        ask = self.ask = connection.execute
+        ask("PRAGMA locking_mode=EXCLUSIVE")  # so that there is no shared memory beside it
+        ask(f"PRAGMA page_size={PAGE_BYTES}")
+        ask("PRAGMA auto_vacuum=INCREMENTAL")
+        ask("PRAGMA journal_mode=WAL")
+        ask("PRAGMA synchronous=NORMAL")
+        ask(f"PRAGMA journal_size_limit={WAL_BYTES}")
+        (found,) = ask("PRAGMA user_version").fetchone()
+        if found not in (0, version):
+            raise sqlite3.DatabaseError(f"the file is of format {found}, known is {version}")
+        if not found:
+            connection.executescript(f"BEGIN;{tables}PRAGMA user_version={version};COMMIT")
+
+    def commit(self) -> None:
+        """Commits all writes, so that they survive a crash. Called seldom, because each commit writes whole pages."""
+        self._sql.commit()
+
+    def close(self) -> None:
+        try:
+            self._sql.commit()
+        finally:
+            self._sql.close()
+
+    def sizes(self) -> tuple[int, int]:
+        """Returns the bytes in use, and those of the file. `give_back` can free the difference."""
+        pages, free = self.ask("SELECT * FROM pragma_page_count, pragma_freelist_count").fetchone()
+        return int(pages - free) * PAGE_BYTES, int(pages) * PAGE_BYTES
+
+    def give_back(self) -> None:
+        """Returns some of the file's free space to the disk."""
+        self._sql.executescript(f"PRAGMA incremental_vacuum({VACUUM_PAGES})")  # `execute` would free only one page
+
+    def uids(self, after_uid: int, limit: int) -> list[int]:
+        """Returns the next spaces that the file knows."""
+        return [
+            uid for (uid,) in self.ask("SELECT uid FROM space WHERE uid > ? ORDER BY uid LIMIT ?", (after_uid, limit))
+        ]

@@ -1,0 +1,306 @@
+"""Undo records as the archive keeps them: read from the undo log in bulk, held as columns, and undone."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from struct import Struct as Layout
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+from isal.isal_zlib import crc32
+
+from lastgood_server.node.archive.deltas import I64, BrokenDelta
+from lastgood_server.node.pages.digest import Buffer
+from lastgood_server.node.undo import record
+from lastgood_server.node.undo.record import HEAD, RETAINED, SMALL_BYTES
+from lastgood_server.wal.undo_log import Content, Extent
+
+# Columns of `Records.heads`. TO_LVC and SNAPSHOT are those of a rollback.
+UID, LVC, AT_MS, INDEX, EPOCH, AUTHOR, SIZE_BEFORE, SIZE, FLAGS, WRITTEN, TO_LVC, SNAPSHOT = range(12)
+COLUMNS: Final = SNAPSHOT + 1
+# Bits of FLAGS.
+ROLLBACK: Final = 1
+FIRST: Final = 2  # the first change of its space
+UNDOES_SMALL: Final = 4  # the images restore the first SMALL_BYTES of the state before
+UNDOES_ALL: Final = 8
+
+RANGE: Final = Layout("<4q")  # offset, length, bytes of its image (zeros follow), check
+CHECK_MASK: Final = 0xFFFF  # the check is this part of the CRC of what was written
+UNCHECKED: Final = CHECK_MASK + 1
+
+READ_BYTES: Final = 2 << 20  # of the undo log at a time
+SPACE_IMAGES_BYTES_MAX: Final = 16 << 20  # of one large state in one period; of more only the heads are kept
+LARGE_IMAGES_BYTES_MAX: Final = 64 << 20  # of all large states
+GATHERED_BYTES_MAX: Final = 256 << 20  # in memory; beyond it the older records are given up
+RECORD_BYTES: Final = 256  # of memory, beside the images
+
+_HEAD: Final = np.dtype(
+    [
+        *[("kind", "u1"), ("flags", "u1"), ("id_bytes", ">u2"), ("ranges", ">u2"), ("version", ">u2")],
+        ("pages", ">u4"),
+        *[(name, ">u8") for name in ("uid", "lvc", "epoch", "index", "at_ms", "seq", "size_before", "size")],
+    ]
+)
+_RANGE: Final = np.dtype([("offset", ">u8"), *[(name, ">u4") for name in ("length", "nbytes", "before", "after")]])
+_ROLLED_BACK: Final = np.dtype([("from_lvc", ">u8"), ("to_lvc", ">u8"), ("snapshot", ">u8")])
+
+Objects = npt.NDArray[np.object_]
+
+
+class Records(NamedTuple):
+    """Changes of any spaces. Each has a row of `heads`, and as bytes: its transaction's id, its rows of RANGE, and
+    their before-images."""
+
+    heads: I64
+    ids: Objects
+    ranges: Objects
+    images: Objects
+
+    def take(self, which: slice | npt.NDArray[Any]) -> Records:
+        return Records(self.heads[which], self.ids[which], self.ranges[which], self.images[which])
+
+    def clip(self, number: int) -> None:
+        """Keeps only those images of one change that a small state has."""
+        ranges, images, at = [], [], 0
+        for offset, length, nbytes, check in RANGE.iter_unpack(self.ranges[number]):
+            if (left := SMALL_BYTES - offset) > 0:
+                images.append(self.images[number][at : at + min(nbytes, left)])
+                ranges.append(
+                    RANGE.pack(offset, min(length, left), len(images[-1]), check if length <= left else UNCHECKED)
+                )
+            at += nbytes
+        self.ranges[number], self.images[number] = b"".join(ranges), b"".join(images)
+        self.heads[number, FLAGS] &= ~UNDOES_ALL
+
+    def without_images(self) -> Records:
+        heads, nothing = self.heads.copy(), objects([b""] * len(self.heads))
+        heads[:, FLAGS] &= ~(UNDOES_SMALL | UNDOES_ALL)
+        return Records(heads, self.ids, nothing, nothing)
+
+
+def objects(items: Sequence[bytes]) -> Objects:
+    found = np.empty(len(items), object)
+    found[:] = items
+    return found
+
+
+def cut(raw: bytes, starts: I64, stops: I64) -> Objects:
+    """Returns these slices of `raw`."""
+    return objects([raw[start:stop] for start, stop in zip(starts.tolist(), stops.tolist(), strict=True)])
+
+
+NO_RECORDS: Final = Records(np.zeros((0, COLUMNS), np.int64), objects([]), objects([]), objects([]))
+
+
+def joined(parts: Sequence[Records]) -> Records:
+    return parts[0] if len(parts) == 1 else Records(*map(np.concatenate, zip(NO_RECORDS, *parts, strict=True)))
+
+
+def in_order(records: Records) -> Records:
+    """Sorts by space and version, and leaves out repetitions."""
+    order = np.lexsort((records.heads[:, LVC], records.heads[:, UID]))
+    keys = records.heads[order, :2]
+    return records.take(order[np.diff(keys, axis=0, append=[[-1, -1]]).any(axis=1)])
+
+
+# ------------------------------------------------------------ from the undo log
+
+
+def _rows(raw: bytes, starts: I64, layout: np.dtype[Any]) -> npt.NDArray[Any]:
+    """Returns one row of that layout from each of the positions."""
+    anywhere = np.ndarray(len(raw) - layout.itemsize + 1, f"V{layout.itemsize}", raw, strides=(1,))
+    return anywhere[starts].view(layout)
+
+
+def _layout(raw: bytes, starts: I64) -> tuple[npt.NDArray[Any], npt.NDArray[Any], I64, I64, I64]:
+    """Returns of the records at `starts`: their heads, all their ranges, the number of each one's first range, and
+    where each one's images begin and end."""
+    head = _rows(raw, starts, _HEAD)
+    counts = head["ranges"].astype(np.int64)
+    first = counts.cumsum() - counts
+    table = starts + HEAD.size + head["id_bytes"] + record.PAGE.size * head["pages"].astype(np.int64)
+    places = (table - _RANGE.itemsize * first).repeat(counts) + _RANGE.itemsize * np.arange(counts.sum())
+    ranges = _rows(raw, places, _RANGE)
+    images = table + _RANGE.itemsize * counts + record.ROLLED_BACK.size * (head["kind"] == record.ROLLBACK)
+    return head, ranges, first, images, images + _sums(ranges["nbytes"], first, first + counts)
+
+
+def _sums(column: npt.NDArray[Any], starts: I64, stops: I64) -> I64:
+    sums = np.concatenate(([0], column.cumsum(dtype=np.int64)))
+    found: I64 = sums[stops] - sums[starts]
+    return found
+
+
+def parse(blobs: Sequence[Buffer]) -> Records:
+    """Finds the records in blobs of the undo log. NumPy walks all blobs side by side."""
+    raw = b"".join(blobs)
+    stops = np.cumsum([*map(len, blobs)])
+    at, found = np.concatenate(([0], stops[:-1])), []
+    while len(at):
+        found.append(at)
+        ends = _layout(raw, at)[-1]
+        at, stops = ends[ends < stops], stops[ends < stops]
+    starts = np.concatenate(found)
+    head, ranges, first, images, ends = _layout(raw, starts)
+    stop = first + head["ranges"]
+    is_rollback, is_signed = head["kind"] == record.ROLLBACK, head["flags"] & record.AUTHORED != 0
+    keeps_tail = head["flags"] & record.KEEPS_TAIL != 0
+    id_stops = starts + HEAD.size + head["id_bytes"] - record.AUTHOR.size * is_signed
+
+    heads = np.zeros((len(starts), COLUMNS), np.int64)
+    named = {UID: "uid", LVC: "lvc", AT_MS: "at_ms", INDEX: "index", EPOCH: "epoch", SIZE_BEFORE: "size_before"}
+    for column, name in (named | {SIZE: "size"}).items():
+        heads[:, column] = head[name]
+    heads[is_signed, AUTHOR] = _rows(raw, id_stops[is_signed], np.dtype(">u4"))
+    heads[:, WRITTEN] = _sums(ranges["length"], first, stop - keeps_tail)
+    rolled_back = _rows(raw, images[is_rollback] - record.ROLLED_BACK.size, _ROLLED_BACK)
+    heads[is_rollback, TO_LVC], heads[is_rollback, SNAPSHOT] = rolled_back["to_lvc"], rolled_back["snapshot"]
+
+    table = np.empty((len(ranges), 4), np.int64)
+    for column, name in enumerate(("offset", "length", "nbytes", "after")):
+        table[:, column] = ranges[name]
+    table[:, 3] &= CHECK_MASK
+    beyond = _sums(table[:, 0] + table[:, 1] > heads[:, SIZE].repeat(head["ranges"]), first, stop)
+    retains = is_rollback | (~keeps_tail & ((heads[:, SIZE] < heads[:, SIZE_BEFORE]) | (beyond > 0)))
+    heads[:, FLAGS] = ROLLBACK * is_rollback + FIRST * (head["seq"] == 1) + (UNDOES_SMALL | UNDOES_ALL) * ~retains
+    return Records(
+        heads,
+        cut(raw, starts + HEAD.size, id_stops),
+        cut(table.tobytes(), first * RANGE.size, stop * RANGE.size),
+        cut(raw, images, ends),
+    )
+
+
+def is_large(heads: I64) -> npt.NDArray[np.bool_]:
+    """Tells for each change whether the state before or after it is large."""
+    found: npt.NDArray[np.bool_] = np.maximum(heads[:, SIZE_BEFORE], heads[:, SIZE]) > SMALL_BYTES
+    return found
+
+
+class Gatherer:
+    """The records of one period, in memory. Used by one thread."""
+
+    def __init__(self) -> None:
+        self.has_gap = False  # whether records were given up
+        self.too_large: set[int] = set()  # uids of large states with more images than are kept
+        self._sorted = NO_RECORDS
+        self._later: list[Records] = []  # read since these were sorted
+        self._nbytes = 0
+        self._pieces: list[memoryview] = []  # of a long blob
+        self._retained: dict[tuple[int, int], tuple[int, bytes, bool]] = {}  # (uid, LVC) -> offset, image, is whole
+        self._large_bytes = Counter[int]()  # of images by uid; 0: of all
+
+    def read(self, extent: Extent) -> Extent | None:
+        """Reads the next records, and returns what is left of the extent. Raises Corrupt."""
+        pieces, self._pieces, blobs = self._pieces, [], list[Buffer]()
+        frames, rest = extent.read(READ_BYTES)
+        for content, payload in frames:
+            if content == Content.CHANGES:
+                blobs.append(b"".join((*pieces, payload)) if pieces else payload)
+                pieces = []
+            elif content == Content.PIECE:
+                pieces.append(payload)
+            elif content == Content.IMAGES:
+                self._note_retained(payload)
+        self._pieces = pieces
+        if blobs:
+            self._add(parse(blobs))
+        return rest
+
+    def _note_retained(self, payload: memoryview) -> None:
+        at = 0
+        while at < len(payload):
+            uid, lvc, offset, nbytes, is_whole = RETAINED.unpack_from(payload, at)
+            at += RETAINED.size + nbytes
+            self._retained[uid, lvc] = offset, bytes(payload[at - nbytes : at]), is_whole
+
+    def _add(self, records: Records) -> None:
+        heads = records.heads
+        for number in np.flatnonzero(heads[:, FLAGS] & UNDOES_SMALL == 0).tolist():
+            self._add_retained(records, number)
+        for number in np.flatnonzero(is_large(heads)).tolist():
+            uid, nbytes, counted = int(heads[number, UID]), len(records.images[number]), self._large_bytes
+            if counted[uid] + nbytes > SPACE_IMAGES_BYTES_MAX or counted[0] + nbytes > LARGE_IMAGES_BYTES_MAX:
+                self.too_large.add(uid)
+            if uid in self.too_large:
+                records.clip(number)
+            else:
+                counted[uid], counted[0] = counted[uid] + nbytes, counted[0] + nbytes
+        nbytes = sum(map(len, records.images)) + RECORD_BYTES * len(heads)
+        if self._nbytes + nbytes > GATHERED_BYTES_MAX:
+            self.has_gap, self._sorted, self._later, self._nbytes = True, NO_RECORDS, [], 0
+        self._later.append(records)
+        self._nbytes += nbytes
+
+    def _add_retained(self, records: Records, number: int) -> None:
+        """Gives a change the bytes that its undo record only refers to, as its last range."""
+        head = records.heads[number]
+        retained = self._retained.pop((int(head[UID]), int(head[LVC])), None)
+        if retained is None:
+            return
+        (offset, image, is_whole), length = retained, len(retained[1])
+        if head[FLAGS] & ROLLBACK:
+            length, is_whole = SMALL_BYTES, is_whole and head[SIZE] <= SMALL_BYTES
+        records.ranges[number] += RANGE.pack(offset, length, len(image), UNCHECKED)
+        records.images[number] += image
+        head[FLAGS] |= UNDOES_SMALL | UNDOES_ALL * is_whole
+
+    def uids(self) -> list[int]:
+        """Returns the spaces of all records so far, ascending."""
+        self._sorted, self._later = in_order(joined([self._sorted, *self._later])), []
+        found: list[int] = np.unique(self._sorted.heads[:, UID]).tolist()
+        return found
+
+    def of(self, first_uid: int, last_uid: int) -> Records:
+        """Returns the records of these spaces, in order."""
+        start, stop = self._sorted.heads[:, UID].searchsorted([first_uid, last_uid + 1]).tolist()
+        found = self._sorted.take(slice(start, stop))
+        if not self._later:
+            return found
+        (later,) = self._later = [joined(self._later)]
+        uids = later.heads[:, UID]
+        return in_order(joined([found, later.take((first_uid <= uids) & (uids <= last_uid))]))
+
+
+# ------------------------------------------------------------ undoing
+
+
+def undo_small(state: memoryview, ranges: bytes, images: bytes) -> None:
+    """Undoes one change in the first SMALL_BYTES of a state. Raises BrokenDelta."""
+    stop = len(images)
+    for offset, length, nbytes, check in reversed([*RANGE.iter_unpack(ranges)]):
+        part, start = state[offset : offset + length], stop - nbytes
+        there = len(part)
+        if there == length and check != UNCHECKED and crc32(part) & CHECK_MASK != check:
+            raise BrokenDelta(f"the {length} bytes at {offset} are not those that were written")
+        part[:] = images[start:stop] if nbytes == there else images[start:stop][:there].ljust(there, b"\0")
+        stop = start
+
+
+class Undone:
+    """A state of any size whose changes are being undone. `read` returns a page of the state at the beginning."""
+
+    def __init__(self, read: Callable[[int], Buffer], page_size: int) -> None:
+        self.pages: dict[int, bytearray] = {}  # those that may differ
+        self._read, self._page_size = read, page_size
+
+    def undo(self, ranges: bytes, images: bytes) -> set[int]:
+        """Undoes one change, and returns the pages that it touched. Raises BrokenDelta, RottenSlot."""
+        touched, stop = set[int](), len(images)
+        for offset, length, nbytes, check in reversed([*RANGE.iter_unpack(ranges)]):
+            image, at, crc = images[stop - nbytes : stop].ljust(length, b"\0"), 0, 0
+            while at < length:
+                page, low = divmod(offset + at, self._page_size)
+                if page not in self.pages:
+                    self.pages[page] = bytearray(self._read(page))
+                part = memoryview(self.pages[page])[low : low + length - at]
+                crc = crc32(part, crc)
+                part[:] = image[at : at + len(part)]
+                at += len(part)
+                touched.add(page)
+            if check not in (UNCHECKED, crc & CHECK_MASK):
+                raise BrokenDelta(f"the {length} bytes at {offset} are not those that were written")
+            stop -= nbytes
+        return touched

@@ -1,0 +1,270 @@
+"""Finds changes and states in the file of changes. Runs on the archive's thread, and raises what `Runs` raises."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import pairwise, takewhile
+from typing import Final, NamedTuple
+
+from lastgood_server.node.archive.deltas import I64, StateRef
+from lastgood_server.node.archive.rebuild import Past
+from lastgood_server.node.archive.records import (
+    AT_MS,
+    AUTHOR,
+    EPOCH,
+    FLAGS,
+    INDEX,
+    ROLLBACK,
+    SIZE,
+    SIZE_BEFORE,
+    SNAPSHOT,
+    TO_LVC,
+    UNDOES_ALL,
+    UNDOES_SMALL,
+    WRITTEN,
+    Undone,
+)
+from lastgood_server.node.archive.runs import (
+    ALL_IMAGES,
+    ALL_STATES,
+    HAS_IMAGES,
+    HAS_STATE,
+    Authored,
+    Run,
+    Runs,
+    add_authors,
+    authors_in,
+    is_same_state,
+)
+from lastgood_server.node.archive.shelves import FOREVER_MS, LEVELS, SPANS_MS
+from lastgood_server.node.archive.step import Back
+from lastgood_server.node.archive.store import Place
+from lastgood_server.node.log.results import VersionRow
+from lastgood_server.node.tables.log_clock import Then
+from lastgood_server.node.undo.record import SMALL_BYTES
+
+UNDONE_BYTES_MAX: Final = 64 << 20  # of the pages in which a state differs from the later one that it is made from
+NEWEST_FIRST: Final = "ORDER BY lvc DESC"
+
+
+class Between(NamedTuple):
+    """The version at a time was at least `low` and at most `high`; None: no later change is known. `is_stored`: `high`
+    has the state of then, and the file has that by itself."""
+
+    low: int
+    high: int | None
+    is_stored: bool = False
+
+
+def _with_change(runs: Runs, uid: int, lvc: int) -> Run | None:
+    """Returns the run with the change that made this version."""
+    run = runs.run(uid, f"lvc < ? {NEWEST_FIRST}", lvc)
+    return run if run is not None and lvc <= run.last else None
+
+
+def _heads(runs: Runs, run: Run) -> I64:
+    block, number = runs.block_of(run)
+    return block.heads[block.changes(number)]
+
+
+def _has_start(run: Run) -> bool:
+    """Tells whether the run surely has the state before its changes."""
+    return bool(run.flags & (ALL_STATES if run.has_heads else HAS_STATE))
+
+
+def version_at(runs: Runs, uid: int, then: Then) -> Between:
+    """Returns what is known of the version at that time."""
+    had = f"(first_index < ? OR first_index < ? AND first_ms <= ?) {NEWEST_FIRST}"
+    run = runs.run(uid, had, then.first >> 12, then.stop >> 12, then.at_ms)
+    if run is not None and not then.had(run.last_index, run.last_ms):
+        if not run.has_heads:
+            return Between(run.lvc + 1, run.last - 1)
+        changes = _heads(runs, run)[:, [INDEX, AT_MS]].tolist()
+        lvc = run.lvc + bisect_left(changes, True, key=lambda change: not then.had(*change))
+        return Between(lvc, lvc, bool(run.flags & ALL_STATES))
+    low = 0 if run is None else run.last
+    after = runs.run(uid, "lvc > ? ORDER BY lvc", -1 if run is None else run.lvc)
+    if after is None:
+        newest = runs.newest(uid)
+        if newest is None:
+            return Between(low, None if run is None else FOREVER_MS)  # its row is damaged
+        if newest.lvc != low and then.at_ms < newest.made_ms:
+            return Between(low, newest.lvc)
+        if then.had(runs.recorded.until_index + 1, runs.recorded.until_ms):
+            return Between(newest.lvc, None)
+        return Between(
+            newest.lvc, newest.lvc, run is not None and run.last == newest.lvc and run.flags & ALL_STATES != 0
+        )
+    if (run is not None and is_same_state(low, after.lvc)) or after.since_ms <= then.at_ms:
+        return Between(after.lvc, after.lvc, _has_start(after))
+    return Between(low, after.lvc)
+
+
+def small_state(runs: Runs, uid: int, lvc: int) -> tuple[int, bytes] | None:
+    """Returns epoch and content of a small state. Raises BrokenDelta."""
+    for run in [*runs.runs(uid, f"lvc <= ? {NEWEST_FIRST} LIMIT 2", lvc)][::-1]:  # the end of a run is found at once
+        if run.flags & HAS_STATE and lvc <= (run.last if run.has_heads else run.lvc):
+            block, number = runs.block_of(run)
+            epoch = _heads(runs, run)[max(0, lvc - run.lvc - 1), EPOCH] if run.has_heads else block.entry(number).epoch
+            for version, size, state in takewhile(lambda found: found[0] >= lvc, block.small_states(number)):
+                if version == lvc and size <= SMALL_BYTES:
+                    return int(epoch), bytes(state[:size])
+    return None
+
+
+def _places(runs: Runs, run: Run) -> list[Place]:
+    """Returns the states that a run has by itself, oldest first."""
+    if not run.has_heads:
+        return [Place(run.lvc, run.since_ms, run.first_ms - 1)]
+    heads = _heads(runs, run)
+    times, sizes = [run.since_ms, *heads[:, AT_MS].tolist()], [*heads[:, SIZE_BEFORE].tolist(), int(heads[-1, SIZE])]
+    known = 1 + max((at for at, flags in enumerate(heads[:, FLAGS].tolist()) if not flags & UNDOES_SMALL), default=-1)
+    spans = [*pairwise([*times, times[-1] + 1])]
+    return [
+        Place(run.lvc + at, spans[at][0], spans[at][1] - 1)
+        for at in range(known, len(sizes))
+        if sizes[at] <= SMALL_BYTES
+    ]
+
+
+def beside(runs: Runs, uid: int, below: int, above: int) -> tuple[Place | None, Place | None]:
+    """Returns the newest small state before the version `below`, and the first one after `above`."""
+    before = (place for run in runs.runs(uid, f"flags & {HAS_STATE} AND lvc < ? {NEWEST_FIRST}", below)
+              for place in _places(runs, run)[::-1] if place.lvc < below)  # fmt: skip
+    first = runs.run(uid, f"lvc <= ? {NEWEST_FIRST}", above)
+    later = runs.runs(uid, f"flags & {HAS_STATE} AND lvc >= ? ORDER BY lvc", 0 if first is None else first.lvc)
+    return next(before, None), next((one for run in later for one in _places(runs, run) if one.lvc > above), None)
+
+
+def has_images(runs: Runs, uid: int, lvc: int) -> bool:
+    """Tells whether the change that made this version may be undone."""
+    run = _with_change(runs, uid, lvc)
+    return run is not None and bool(run.flags & HAS_IMAGES)
+
+
+def _changes_back(runs: Runs, uid: int, lvc: int) -> Iterator[tuple[list[int], bytes, bytes, bytes]]:
+    """Yields head, id, ranges and images of the changes from that version back, as far as they can be undone."""
+    while (run := _with_change(runs, uid, lvc)) is not None and run.flags & HAS_IMAGES:
+        block, number = runs.block_of(run)
+        start = block.changes(number).start
+        which = slice(start, start + lvc - run.lvc)
+        for change in reversed(
+            [*zip(block.heads[which].tolist(), block.ids(which), *block.images(which), strict=True)]
+        ):
+            if not change[0][FLAGS] & UNDOES_ALL:
+                return
+            yield change
+        lvc = run.lvc
+
+
+def undone(runs: Runs, base: StateRef, lvc: int) -> Past | None:
+    """Makes the state of `lvc` from a later one; None if a change in between can't be undone, or too many pages differ.
+    Raises BrokenDelta, RottenSlot."""
+    state, changes = Undone(base.page, base.heap.page_size), _changes_back(runs, base.uid, base.lvc)
+    for at, (head, _, ranges, images) in zip(range(base.lvc - 1, lvc - 1, -1), changes, strict=False):
+        state.undo(ranges, images)
+        if len(state.pages) * base.heap.page_size > UNDONE_BYTES_MAX:
+            break
+        if at == lvc:
+            pages = {page: bytes(content) for page, content in state.pages.items()}
+            return Past(base, lvc, head[EPOCH], head[SIZE_BEFORE], pages)
+    return None
+
+
+def steps_back(runs: Runs, base: StateRef) -> Iterator[Back]:
+    """Yields the consecutive states before `base`, as far as the file has each change, or the small states of thinned
+    runs. Raises BrokenDelta, RottenSlot."""
+    uid, lvc, size, page_size = base.uid, base.lvc, base.size, base.heap.page_size
+    state = Undone(base.page, page_size)
+    while True:
+        for head, tx_id, ranges, images in _changes_back(runs, uid, lvc):
+            pages = [(page, bytes(state.pages[page])) for page in sorted(state.undo(ranges, images))]
+            lvc, size = lvc - 1, head[SIZE_BEFORE]
+            yield Back(lvc + 1, head[AT_MS], _tx_id(head, tx_id), lvc, size, pages, head[AUTHOR])
+        run = _with_change(runs, uid, lvc)
+        if run is None or run.has_heads or not run.flags & HAS_STATE or lvc != run.last or size > page_size:
+            return
+        block, number = runs.block_of(run)
+        content = block.entry(number).state or b""
+        lvc, size, state.pages[0] = run.lvc, len(content), bytearray(content.ljust(page_size, b"\0"))
+        author = next(iter(run.authors)) if len(run.authors) == 1 else 0
+        yield Back(run.last, run.last_ms, None, lvc, size, [(0, bytes(state.pages[0]))], author)
+
+
+def _tx_id(head: list[int], raw: bytes) -> str | None:
+    return None if head[FLAGS] & ROLLBACK else raw.decode()
+
+
+def versions(runs: Runs, uid: int, lvcs: range) -> list[VersionRow]:
+    """Lists the changes that made these descending versions, as far as each is known."""
+    found: list[VersionRow] = []
+    while len(found) < len(lvcs):
+        run = _with_change(runs, uid, lvcs[len(found)])
+        if run is None or not run.has_heads:
+            break
+        block, number = runs.block_of(run)
+        which = block.changes(number)
+        heads, ids = block.heads[which], block.ids(which)
+        for lvc in takewhile(run.lvc.__lt__, lvcs[len(found) :]):
+            head = heads[lvc - run.lvc - 1].tolist()
+            row = VersionRow(
+                lvc, head[EPOCH], "write", _tx_id(head, ids[lvc - run.lvc - 1]), head[WRITTEN], head[SIZE], head[AT_MS],
+                author=head[AUTHOR],
+            )  # fmt: skip
+            if head[FLAGS] & ROLLBACK:
+                row.kind, row.to_lvc, row.snapshot = "rollback", head[TO_LVC], head[SNAPSHOT] or None
+            found.append(row)
+    return found
+
+
+def authors(runs: Runs, uid: int, after: int, upto: int) -> dict[int, Authored]:
+    """Counts the changes after one version, up to another, by author. Leaves out those whose author is not known."""
+    first = "lvc >= ifnull((SELECT max(lvc) FROM run WHERE uid = ? AND lvc <= ?), 0)"
+    found: dict[int, Authored] = {}
+    for run in runs.runs(uid, f"{first} AND lvc < ? ORDER BY lvc", uid, after, upto):
+        low, high = max(after, run.lvc), min(upto, run.last)
+        if (low, high) == (run.lvc, run.last):
+            add_authors(found, run.authors.items())
+        elif low < high and run.has_heads:
+            add_authors(found, authors_in(_heads(runs, run)[low - run.lvc : high - run.lvc]).items())
+        elif low < high and len(run.authors) == 1:  # the times are those of the whole run
+            part = Authored(high - low, low + 1, high, run.first_ms, run.last_ms)
+            add_authors(found, [(author, part) for author in run.authors])
+    return found
+
+
+def origin(runs: Runs, uid: int, lvc: int) -> tuple[int, int] | None:
+    """Returns time and author of the change that made this version."""
+    run = _with_change(runs, uid, lvc)
+    if run is not None and run.has_heads:
+        head = _heads(runs, run)[lvc - run.lvc - 1]
+        return int(head[AT_MS]), int(head[AUTHOR])
+    authors = () if run is None else run.authors.items()
+    return next(((one.last_ms, author) for author, one in authors if one.newest == lvc), None)
+
+
+def reach(runs: Runs, uid: int, lvc: int, sampled: list[int | None], sampled_lvc: int) -> list[int | None]:
+    """Returns since when the states before the version `lvc` are kept: each one, and one of each second, minute, hour
+    and day. `sampled`: the last four of the sampled states, the newest of which is `sampled_lvc`."""
+    since: list[int | None] = [None] * (1 + len(LEVELS))
+    samples, spans_ms, going_on = [None, *sampled], [-1, *SPANS_MS], set(range(len(since)))
+    newest = runs.newest(uid)
+    lvc, made_ms = (lvc, FOREVER_MS) if newest is None or newest.lvc < lvc else newest
+
+    def by_samples(level: int, lvc: int, at_ms: int) -> bool:
+        return (first_ms := samples[level]) is not None and first_ms <= at_ms and lvc <= sampled_lvc
+
+    for run in runs.runs(uid, f"true {NEWEST_FIRST}"):
+        gap_ms = -1 if is_same_state(run.last, lvc) else made_ms - run.last_ms
+        finest = 0 if run.flags & ALL_IMAGES else run.level + 1 if not run.has_heads and run.flags else len(since)
+        ended = {level for level in going_on if gap_ms > spans_ms[level] and not by_samples(level, lvc, run.last_ms)}
+        ended |= {level for level in going_on if level < finest and not by_samples(level, run.last, run.first_ms)}
+        for level in ended:
+            since[level] = min(filter(None, (made_ms, samples[level] if lvc <= sampled_lvc else None)))
+        if not (going_on := going_on - ended):
+            break
+        lvc, made_ms = run.lvc, run.since_ms or 1
+    for level in going_on:
+        since[level] = min(filter(None, (made_ms, samples[level] if lvc <= sampled_lvc else None)))
+    return [None if at_ms == FOREVER_MS else at_ms for at_ms in since]

@@ -1,0 +1,70 @@
+"""Levels of the archive, and the terms in which forgetting.py asks both of its files to free disk space."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import Final, NamedTuple, Protocol
+
+MINUTE_MS: Final = 60_000
+DAY_MS: Final = 24 * 60 * MINUTE_MS
+FOREVER_MS: Final = 1 << 62
+
+IMAGES: Final = -1  # level of the single changes of large states
+LEVELS: Final = range(4)  # changes and seconds, minutes, hours, days
+DAYS: Final = LEVELS[-1]
+SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # between two states of each level
+KEPT_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)
+BATCH_BYTES: Final = 128 << 10  # thinned at a time
+
+
+class Fate(Enum):
+    LIVING = 1
+    DELETED = 2  # and can be restored
+    PURGED = 3
+
+
+class Shares(NamedTuple):
+    """Bytes of one level in one file. `spared_bytes`: those that earlier cuts have left to quiet spaces."""
+
+    nbytes: int = 0
+    spaces: int = 0
+    spared_bytes: int = 0
+    largest_bytes: int = 0
+    largest_uid: int = 0
+
+
+class Cut(NamedTuple):
+    """What to thin, oldest first."""
+
+    level: int
+    uid: int = 0  # of this space only
+    spared: bool = False  # what earlier cuts have spared, instead of the rest
+    quiet_bytes: int = 0  # spares living spaces that have at most so many bytes at this level
+    expired_ms: int = 0  # all that is older than this time, spared or not, and nothing else
+
+
+class Batch(NamedTuple):
+    """The oldest part of a cut: its age, its size, its spaces, and the keys of its rows."""
+
+    cut: Cut
+    until_ms: int
+    nbytes: int
+    uids: list[int]
+    keys: list[int]
+
+
+class Shelves(Protocol):
+    """One file of the archive."""
+
+    def sizes(self) -> tuple[int, int]:
+        """Returns the bytes in use, and those of the file."""
+
+    def shares(self, level: int) -> Shares: ...
+
+    def oldest(self, cut: Cut) -> Batch | None:
+        """Returns the next batch, None if nothing is left."""
+
+    def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
+        """Thins a batch, so that `oldest` does not return it again. Returns until when a living space has lost states,
+        0 if none has."""
