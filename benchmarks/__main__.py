@@ -1,6 +1,7 @@
 """`python -m benchmarks [NAME …]`: runs benchmarks one after the other; `… rooms` the main job beside etcd,
 `… transfer` those of transfers, `… hotupdate` those of hot updates, `… memento` those of mementos, `… spaces` those of
-very many spaces, `… service` the same on three nodes, `… soak` an hour under load, `… repair` repairs."""
+very many spaces, `… service` the same on three nodes, `… soak` an hour under load, `… repair` repairs, `… steady`
+rooms that come and go."""
 
 from __future__ import annotations
 
@@ -36,6 +37,7 @@ ASKED_FOR = (
     "service",
     "soak",
     "spaces",
+    "steady",
 )  # alone, with options of their own
 
 

@@ -11,8 +11,9 @@ import statistics
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -144,6 +145,15 @@ def leader_of(cluster: LocalCluster) -> LocalNode:
 def resident_mib(node: LocalNode | None = None) -> float:
     """Returns the resident memory of a node, or of this process, without mapped files."""
     return int(Path(f"/proc/{node.pid if node else 'self'}/status").read_text().split("RssAnon:")[1].split()[0]) / 1024
+
+
+def disk_mib(node: LocalNode) -> Counter[str]:
+    """Returns the room that the node's files take on the disk, by the name of their folder or file, without suffix."""
+    taken: Counter[str] = Counter()
+    for path in Path(node.data).rglob("*"):
+        with suppress(FileNotFoundError):  # a segment that has just been dropped
+            taken[path.relative_to(node.data).parts[0].partition(".")[0]] += path.stat().st_blocks * 512
+    return Counter({name: nbytes // MIB for name, nbytes in taken.items()})
 
 
 def processor_s(node: LocalNode) -> float:

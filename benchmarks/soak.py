@@ -18,7 +18,7 @@ import msgspec
 import uvloop
 
 import lastgood
-from benchmarks.harness import MIB, PAGE, fill, local_cluster, made_folder, quantile, resident_mib
+from benchmarks.harness import MIB, PAGE, disk_mib, fill, local_cluster, made_folder, quantile, resident_mib
 from lastgood_server.tools.local import LocalCluster, LocalNode
 
 ROOMS: Final = 100
@@ -81,18 +81,13 @@ class Clients:
 
 def row_of(minute: int, node: LocalNode) -> tuple[object, ...]:
     """Values of COLUMNS. Files count with the room that they take on the disk."""
-    taken: Counter[str] = Counter()
-    for path in Path(node.data).rglob("*"):
-        try:
-            taken[path.relative_to(node.data).parts[0].partition(".")[0]] += path.stat().st_blocks * 512
-        except FileNotFoundError:  # a segment that has just been dropped
-            continue
+    taken = disk_mib(node)
     with urlopen(f"{node.http}/metrics", timeout=30) as answer:
         lines = [line.rpartition(" ") for line in answer.read().decode().splitlines()]
     gauges = {name: value for name, _, value in lines}
     resident_kib = int(Path(f"/proc/{node.pid}/status").read_text().split("VmRSS:")[1].split()[0])
     memory = round(resident_mib(node)), resident_kib // 1024
-    files = [taken[kind] // MIB for kind in FILES]
+    files = [taken[kind] for kind in FILES]
     used, snapshots = float(gauges["lastgood_heap_used_bytes"]), float(gauges["lastgood_snapshots"])
     return minute, node.id, *memory, *files, round(used / MIB), int(snapshots)
 
