@@ -60,6 +60,7 @@ from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.tables.events import EventRecord
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.journal import RaftJournal
+from lastgood_server.wal.undo_log import UndoLog
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.replica import PeerStatus
@@ -245,7 +246,7 @@ class NodeRuntime:
         )
         self.metrics.sample_with(self._sample)
         sample = partial(sample_node, replica=self.replica, machine=self.machine, journal=self.journal)
-        self.metrics.sample_with(partial(sample, disks=self.disks))
+        self.metrics.sample_with(partial(sample, undo=self.storage.stored.undo, disks=self.disks))
         self.metrics.sample_with(self.transfers.sample)
         self.metrics.sample_with(self.repairs.sample)
         self.metrics.sample_with(self.security.sample)
@@ -648,7 +649,7 @@ class Absences:
 
 
 def sample_node(
-    metrics: Metrics, *, replica: Replica, machine: StateMachine, journal: RaftJournal, disks: DiskWatch
+    metrics: Metrics, *, replica: Replica, machine: StateMachine, journal: RaftJournal, undo: UndoLog, disks: DiskWatch
 ) -> None:
     """Sampler for `Metrics.sample_with`. Reads existing numbers; goes through spaces in use, but never through
     pages."""
@@ -667,6 +668,7 @@ def sample_node(
     metrics.set("journal_first_index", journal.first_index)
     metrics.counters["journal_syncs"] = replica.syncs
     metrics.set("undo_bytes", registry.book.bytes)
+    metrics.set("undo_disk_bytes", undo.bytes_on_disk)
     metrics.set("spaces", len(registry.by_name))
     living = (space for space in registry.spaces.objects.values() if space.left is None and space.gone is None)
     metrics.set("snapshots", sum(len(space.snapshots) for space in living) + registry.spaces.packed_snapshots)

@@ -15,7 +15,7 @@ dropped.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 from math import inf
@@ -422,11 +422,12 @@ class UndoLog:
             key for key, segment in self._segments.items() if segment.live_bytes == 0 and segment is not self._active
         ]
 
-    def thin_segments(self, live_ratio_max: float) -> list[int]:
+    def thin_segments(self, live_ratio_max: float, unneeded: Mapping[int, int] | None = None) -> list[int]:
         """Returns segments with at most this ratio of live bytes, thinnest first. To copy their live records forward
-        frees much space for little work."""
+        frees much space for little work. `unneeded`: bytes within live records that need no copy, by segment."""
+        unneeded = unneeded or {}
         ratios = [
-            (segment.live_bytes / (segment.end - SEGMENT_HEADER_BYTES), key)
+            ((segment.live_bytes - unneeded.get(key, 0)) / (segment.end - SEGMENT_HEADER_BYTES), key)
             for key, segment in self._segments.items()
             if segment is not self._active and segment.live_bytes
         ]
@@ -459,6 +460,11 @@ class UndoLog:
     def bytes_allocated(self) -> int:
         """Bytes on disk, without the spare segment."""
         return sum(segment.capacity for segment in self._segments.values())
+
+    @property
+    def bytes_on_disk(self) -> int:
+        """Bytes of all files of the log."""
+        return self.bytes_allocated + (self._folder.segment_bytes if self._folder.spare_ready else 0)
 
     def close(self) -> None:
         """Closes without making anything durable."""

@@ -158,6 +158,7 @@ GAUGES: Final[dict[str, str]] = {
     "journal_first_index": "Oldest log index in the journal",
     "checkpoint_index": "Log index of the newest durable checkpoint",
     "undo_bytes": "Bytes of the undo log that count towards its bound",
+    "undo_disk_bytes": "Bytes of the undo log on disk",
     "heap_bytes": "Bytes of the page heap on disk",
     "heap_used_bytes": "Of these, bytes that the live state, snapshots and checkpoints need",
     "disk_free_bytes": "Room left on the data disk",

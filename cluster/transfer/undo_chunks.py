@@ -22,7 +22,7 @@ from lastgood_server.node.state.image import (
     FrozenState,
 )
 from lastgood_server.node.state.packed import Packed, stored_images
-from lastgood_server.node.undo.record import Pieces, decode_record
+from lastgood_server.node.undo.record import HOLE, Pieces, decode_record, without_holes
 from lastgood_server.node.undo.window import ENTRY, UndoWindow
 from lastgood_server.wal.undo_log import UndoLog
 
@@ -67,12 +67,12 @@ def read_pieces(undo: UndoLog, on_loop: OnLoop, wanted: list[tuple[int, Pieces]]
 
     Takes one tick of the loop, or several for much data: a staged transaction leaves a blob of hundreds of megabytes.
     """
-    batch: list[tuple[int, int]] = []
+    batch: list[tuple[int, int, int]] = []
     found: dict[int, list[bytes]] = {number: [] for number, _ in wanted}
 
     def read() -> None:
-        for number, position in batch:
-            found[number].append(undo.read(position))
+        for number, position, size in batch:
+            found[number].append(bytes(size) if position == HOLE else undo.read(position))
 
     nbytes = 0
     for number, pieces in wanted:
@@ -80,7 +80,7 @@ def read_pieces(undo: UndoLog, on_loop: OnLoop, wanted: list[tuple[int, Pieces]]
             if batch and nbytes + size > TICK_BYTES:
                 on_loop(read)
                 batch, nbytes = [], 0
-            batch.append((number, position))
+            batch.append((number, position, size))
             nbytes += size
     on_loop(read)
     return {number: b"".join(parts) for number, parts in found.items()}
@@ -143,7 +143,7 @@ def _read_calls(frozen: FrozenState, blobs: Iterable[int]) -> Iterator[list[tupl
     """Groups blobs, in the order of the log, into calls of bounded size."""
     call: list[tuple[int, Pieces]] = []
     nbytes = 0
-    for blob in sorted(blobs, key=lambda number: frozen.blobs[number][0][0]):
+    for blob in sorted(blobs, key=lambda number: without_holes(frozen.blobs[number])[0]):
         pieces = frozen.blobs[blob]
         call.append((blob, pieces))
         nbytes += sum(size for _, size in pieces)

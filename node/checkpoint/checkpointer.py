@@ -28,6 +28,7 @@ from lastgood_server.node.state.image import Base, FrozenState, SpaceImage, dige
 from lastgood_server.node.state.packed import AnyImage, Packed, packed_digest, stored_images
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.roots import hash_leaf
+from lastgood_server.node.undo.record import without_holes
 from lastgood_server.node.undo.window import UndoCompactor
 from lastgood_server.wal.checks import FailStop, invariant
 from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog, UndoMark
@@ -108,9 +109,8 @@ class Checkpointer:
         self._needed: list[object] = []  # images that only the durable checkpoint still needs, with their pages
         storage.recovered = None
         book = machine.registry.book
-        self._compactor = UndoCompactor(
-            storage.undo, {n: blob.position for n, blob in book.blobs.items()}, book.next_blob
-        )
+        blobs = ((number, blob.pieces) for number, blob in book.blobs.items())
+        self._compactor = UndoCompactor(storage.undo, blobs, book.next_blob)
         self._dead: set[int] = set()  # undo segments to drop
         self._whole_next = False
         self.anew = False  # stored rows are damaged: the next checkpoint writes the whole state to a new file
@@ -292,8 +292,7 @@ class Checkpointer:
         self._make_durable(run, replace=True)
         if run.content is not None:
             run.frozen.known.update(run.content.packed)
-        positions = {number: pieces[0][0] for number, pieces in run.frozen.blobs.items()}
-        run.thinner = UndoCompactor(self.storage.undo, positions, run.frozen.meta.blob_no)
+        run.thinner = UndoCompactor(self.storage.undo, run.frozen.blobs.items(), run.frozen.meta.blob_no)
         run.registry = self.machine.rebuild(run.frozen)
 
     def finish_install(self, run: InstallRun) -> None:
@@ -301,7 +300,7 @@ class Checkpointer:
         before = [self.machine.registry]
         self.machine.replace(run.frozen, run.registry)
         self._let_go(before, len(before[0].by_uid))
-        self.storage.undo.recount(piece for pieces in run.frozen.blobs.values() for piece in pieces)
+        self.storage.undo.recount(piece for pieces in run.frozen.blobs.values() for piece in without_holes(pieces))
         run.dead = self.storage.undo.dead_segments()
         self._compactor = run.thinner
         self._finish(run)

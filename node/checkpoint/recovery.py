@@ -72,6 +72,7 @@ from lastgood_server.node.state.packed import (
     load_all,
 )
 from lastgood_server.node.tables.rows import RowsImage, Table
+from lastgood_server.node.undo.record import without_holes
 from lastgood_server.node.undo.window import columns_of
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk
@@ -140,7 +141,7 @@ def _load(store: CheckpointTarget, undo: UndoLog, ballast: Ballast, heaps: HeapS
         ballast.hold()
         return Storage(store, undo, ballast, Ledger(), None, None)
     undo.truncate_to(loaded.head.undo_tail)
-    undo.recount(piece for pieces in loaded.frozen.blobs.values() for piece in pieces)
+    undo.recount(piece for pieces in loaded.frozen.blobs.values() for piece in without_holes(pieces))
     undo.require_headers()
     for heap in heaps.heaps.values():
         heap.rebuild()

@@ -18,6 +18,7 @@ from lastgood_server.node.checkpoint.checkpointer import Checkpointer
 from lastgood_server.node.checkpoint.rows import LEAF, TABLES, U64, StoredLeaf, unpack_leaf, unseal
 from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES, leaf_digest, zero_page_digest
 from lastgood_server.node.pages.heap import HASHED, U32, Heap, HeapSet, sound
+from lastgood_server.node.undo.record import without_holes
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import File
@@ -158,8 +159,8 @@ def undo_steps(
         blob = book().blobs.get(number)
         if blob is None:
             continue
-        waiting += [(number, position, size) for position, size in blob.pieces]
-        nbytes += sum(size for _, size in blob.pieces)
+        waiting += [(number, position, size) for position, size in without_holes(blob.pieces)]
+        nbytes += blob.stored_bytes
         if nbytes >= STEP_BYTES:
             yield _undo_step(book, undo, waiting, report, damaged)
             waiting, nbytes = [], 0

@@ -383,14 +383,16 @@ def _restore_spaces(registry: Registry, state: FrozenState) -> list[Due]:
     due = [image.due() for image in map(images.__getitem__, found.specials) if isinstance(image, Packed)]
     filed = {each.uid for each in due if each.gone or each.away}
     registry.spaces.restore(images, found, filed)
-    blobs = [found.blobs]
+    blobs, lengths = [found.blobs], [found.lengths]
     windows: dict[int, UndoWindow] = {}
     large = {uid: image for uid, image in images.items() if type(image) is SpaceImage}
     for uid, image in large.items():
         windows[uid] = _restore_window(image)
         blobs.append(np.frombuffer(image.window.columns[Entry._fields.index("blob")], np.uint64))
-    numbers, counts = np.unique(np.concatenate(blobs), return_counts=True)
-    living = list(map(Blob.of, map(state.blobs.__getitem__, numbers.tolist()), counts.tolist()))
+        lengths.append(np.frombuffer(image.window.columns[Entry._fields.index("length")], np.uint32))
+    numbers, places = np.unique(np.concatenate(blobs), return_inverse=True)
+    live = np.bincount(places, np.concatenate(lengths)).astype(np.int64)
+    living = list(map(Blob.of, map(state.blobs.__getitem__, numbers.tolist()), live.tolist()))
     # Keep the order of positions in the undo log: the book relies on it to find the records of the oldest segments.
     order = np.argsort(np.fromiter((blob.position for blob in living), np.uint64, len(living)), kind="stable")
     registry.book.restore(

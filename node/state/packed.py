@@ -42,7 +42,7 @@ from lastgood_server.node.state.roots import page_digests_in
 from lastgood_server.node.tables.bulk import Absences
 from lastgood_server.node.tables.log_clock import Stamp
 from lastgood_server.node.undo.record import Context
-from lastgood_server.node.undo.window import ENTRY, WEIGHTS, UndoWindow, columns_of
+from lastgood_server.node.undo.window import ENTRIES, ENTRY, WEIGHTS, Entry, UndoWindow, columns_of
 from lastgood_server.wal.checks import Corrupt, invariant
 
 # Versions of a row, which also distinguish it from a msgpack array.
@@ -150,7 +150,6 @@ _ROWS: Final = np.dtype(
     }
 )
 _ROW_BYTES, _LEAF_BYTES, _ENTRY_BYTES = ROW.size, LEAF.size, ENTRY.size
-_BLOB_AT: Final = Layout("<Q").size  # in an undo record, behind its key
 _unpack_row: Final = ROW.unpack_from
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
@@ -269,6 +268,14 @@ class Packed(msgspec.Struct, eq=False, gc=False):
         for lvc, _ in _rest_of(raw, row).retained if row.retains else ():
             window.retain(lvc, {})
         return window
+
+    def entry(self, lvc: int) -> Entry | None:
+        """Returns the entry of that LVC in the undo window, if there is one."""
+        row = self.row
+        if not 0 <= lvc - row.first_lvc < row.records:
+            return None
+        at = slots_at(row) + SLOT_BYTES * row.live + _ENTRY_BYTES * (lvc - row.first_lvc)
+        return Entry._make(ENTRY.unpack_from(self.raw, at))
 
     def due(self) -> Due:
         """Returns what is due for the space: its next snapshot, snapshots that expire, its removal."""
@@ -769,10 +776,11 @@ class Rows:
         """The bytes of these parts."""
         return self.cut(self.places(starts, counts, size), size)
 
-    def blobs(self) -> npt.NDArray[np.uint64]:
-        """Returns the blob number of each undo record."""
+    def of_records(self, field: str) -> npt.NDArray[Any]:
+        """Returns one field of `Entry` for all undo records."""
+        kind, at = ENTRIES[field], Layout(ENTRY.format[: 1 + Entry._fields.index(field)]).size
         records = self.places(self.records_at, self.of("records"), ENTRY.size)
-        return self.cut(records + _BLOB_AT, 8).view("<u8").ravel()
+        return self.cut(records + at, kind.itemsize).view(kind).ravel()
 
     def names(self) -> list[str]:
         sizes = self.all[self.lasting_at].astype(np.int64)
@@ -801,6 +809,7 @@ class Summary:
         self.page_bytes = 0
         self._weights: list[npt.NDArray[np.void]] = []
         self._blobs: list[npt.NDArray[np.uint64]] = []
+        self._lengths: list[npt.NDArray[np.uint32]] = []
 
     def add(self, uids: list[int], rows: Rows) -> None:
         """Adds the rows of further spaces."""
@@ -812,7 +821,8 @@ class Summary:
         self.snapshots += int(rows.of("snapshots").sum())
         self.page_bytes += int((rows.slots << rows.of("page_shift")).sum())
         self._weights.append(fixed[list(WEIGHTS.names or ())].astype(WEIGHTS))
-        self._blobs.append(rows.blobs())
+        self._blobs.append(rows.of_records("blob"))
+        self._lengths.append(rows.of_records("length"))
 
     @property
     def weights(self) -> npt.NDArray[np.void]:
@@ -823,6 +833,11 @@ class Summary:
     def blobs(self) -> npt.NDArray[np.uint64]:
         """Blob numbers of all undo records."""
         return np.concatenate([np.empty(0, np.uint64), *self._blobs])
+
+    @property
+    def lengths(self) -> npt.NDArray[np.uint32]:
+        """Lengths of these records."""
+        return np.concatenate([np.empty(0, np.uint32), *self._lengths])
 
 
 def summarize(images: Mapping[int, AnyImage]) -> Summary:

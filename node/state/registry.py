@@ -185,7 +185,7 @@ class Registry:
         self.returned: set[int] = set()  # uids of living spaces that came back
         self.book = UndoBook(undo, limits)
         self.book.weigh, self.book.use = self.spaces.weigh, self.spaces.use
-        self.book.long_deleted = self._long_deleted
+        self.book.packed_entry, self.book.long_deleted = self.spaces.entry, self._long_deleted
         self.authors = AuthorBook()
         self.events = EventBook(limits.events_max)
         self.events.author_of, self.events.level = self.authors.get, lambda: self.level

@@ -18,7 +18,7 @@ from lastgood_server.node.log.results import PolicyRecord
 from lastgood_server.node.state.packed import RECORDS_MAX, AnyImage, Packed, Summary, lasting_at, policy_at
 from lastgood_server.node.state.partly_unpacked import repack
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.undo.window import Weight
+from lastgood_server.node.undo.window import Entry, Weight
 from lastgood_server.wal.checks import invariant
 
 # How many spaces stay objects. Rolling back an update of 10,000 takes three times as long if each must be unpacked
@@ -119,6 +119,11 @@ class Spaces:
             return None
         row = image.row
         return Weight(row.records, row.counted, row.retained_bytes, row.retains != 0)
+
+    def entry(self, uid: int, lvc: int) -> Entry | None:
+        """Returns the entry of that LVC in a packed space's undo window, if there is one."""
+        packed = self.packed(uid)
+        return None if packed is None else packed.entry(lvc)
 
     def restore(self, images: dict[int, AnyImage], found: Summary, filed: set[int]) -> None:
         """Loads the spaces of a whole state. The caller files those that are not packed, and each of `filed`."""

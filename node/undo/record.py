@@ -14,6 +14,7 @@ from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import invariant
 
 Pieces = tuple[tuple[int, int], ...]  # (position in the undo log, bytes)
+HOLE: Final = 0  # position of a piece that is not stored, because all its records were evicted
 
 RECORD_VERSION: Final = 1
 TX: Final = 1
@@ -129,6 +130,26 @@ class UndoRecord(NamedTuple):
     def written(self) -> list[UndoRange]:
         """The ranges as the transaction gave them."""
         return self.ranges[:-1] if self.head.flags & KEEPS_TAIL else self.ranges
+
+
+def without_holes(pieces: Pieces) -> Pieces:
+    """Returns the pieces that are in the undo log."""
+    return pieces if len(pieces) == 1 else tuple(piece for piece in pieces if piece[0] != HOLE)
+
+
+_EXTENT: Final = Layout(">BxHH2xIQQ")  # of HEAD: kind, tx_id_bytes, ranges, pages, uid, lvc
+_IMAGE_BYTES: Final = Layout(">12xI8x")  # of RANGE
+
+
+def extent_of(raw: memoryview, start: int) -> tuple[int, int, int]:
+    """Returns uid, LVC and end of the record that begins at `start`. Raises LocalCorruption."""
+    try:
+        kind, id_bytes, ranges, pages, uid, lvc = _EXTENT.unpack_from(raw, start)
+        stop = start + HEAD.size + id_bytes + pages * PAGE.size + (ROLLED_BACK.size if kind == ROLLBACK else 0)
+        rows = raw[stop : stop + ranges * RANGE.size]
+        return uid, lvc, stop + len(rows) + sum(nbytes for (nbytes,) in _IMAGE_BYTES.iter_unpack(rows))
+    except layout_error as error:
+        raise LocalCorruption(f"not an undo record of version {RECORD_VERSION}: {error}") from error
 
 
 def decode_record(raw: memoryview) -> UndoRecord:

@@ -11,8 +11,8 @@ from __future__ import annotations
 import heapq
 from array import array
 from bisect import bisect_left, bisect_right
-from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby, takewhile
 from operator import itemgetter
@@ -23,14 +23,24 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from lastgood_server.node.log.levels import DELETED_FIRST, FAIR, FIRST, LAST_CHANGE
+from lastgood_server.node.log.levels import DELETED_FIRST, FAIR, FIRST, HOLES, LAST_CHANGE
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.pages.page_table import Leaves, read_leaves
 from lastgood_server.node.tables.log_clock import EVER, Stamp, Then
 from lastgood_server.node.tables.rows import Rows
-from lastgood_server.node.undo.record import HEAD, RETAINED, SMALL_BYTES, Pieces, UndoRecord, decode_record
+from lastgood_server.node.undo.record import (
+    HEAD,
+    HOLE,
+    RETAINED,
+    SMALL_BYTES,
+    Pieces,
+    UndoRecord,
+    decode_record,
+    extent_of,
+    without_holes,
+)
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.frame import HEAD_BYTES, SEGMENT_HEADER_BYTES
 from lastgood_server.wal.undo_log import OFFSET_BITS, Content, UndoLog
@@ -57,25 +67,34 @@ _pack_entry, _unpack_entry, _ENTRY_BYTES = ENTRY.pack, ENTRY.unpack_from, ENTRY.
 
 
 class Blob(msgspec.Struct, gc=False, eq=False):
-    """Undo records of one log entry, as pieces of the undo log.
+    """Undo records of one log entry, as pieces of the undo log. A blob that was moved has holes in place of the records
+    that had been evicted.
 
     There may be more than a million blobs, if each entry has one small write. So the first piece, usually the only one,
     is not a tuple, and the garbage collector does not track blobs: it would stop a leader for half a second.
     """
 
-    live: int  # records that are still in a window
-    position: int  # of the first piece
+    live: int  # bytes of its records that are still in a window
+    position: int  # of the first stored piece
     nbytes: int
     others: Pieces = ()
+    hole: int = 0  # bytes before that piece
 
     @classmethod
     def of(cls, pieces: Pieces, live: int) -> Blob:
         position, nbytes = pieces[0]
+        if position == HOLE:
+            return cls(live, *pieces[1], pieces[2:], nbytes)
         return cls(live, position, nbytes, pieces[1:])
 
     @property
     def pieces(self) -> Pieces:
-        return ((self.position, self.nbytes), *self.others)
+        pieces = ((self.position, self.nbytes), *self.others)
+        return ((HOLE, self.hole), *pieces) if self.hole else pieces
+
+    @property
+    def stored_bytes(self) -> int:
+        return self.nbytes + sum(nbytes for _, nbytes in without_holes(self.others)) if self.others else self.nbytes
 
 
 _NOTHING: Final[OrderedDict[int, Leaves]] = OrderedDict()  # shared by all windows that retain nothing
@@ -104,6 +123,10 @@ class UndoWindow:
     def entry(self, place: int) -> Entry:
         """Returns the entry of a record; 0 is the oldest."""
         return Entry._make(ENTRY.unpack_from(self.entries, (self.head + place) * ENTRY.size))
+
+    def find(self, lvc: int) -> Entry | None:
+        """Returns the entry of that LVC, if the window has it."""
+        return self.entry(lvc - self.first_lvc) if 0 <= lvc - self.first_lvc < len(self) else None
 
     def stored_entries(self, start: int = 0, stop: int | None = None) -> bytes:
         """Returns the entries of these records as they are stored."""
@@ -186,7 +209,7 @@ def entries_of(columns: Sequence[bytes]) -> bytes:
     return found.tobytes()
 
 
-BLOB_BYTES: Final = 16 << 10  # size of a blob of small records: all of it stays on the disk until its last record goes
+BLOB_BYTES: Final = 16 << 10  # size of a blob of small records, which are written and read together
 CHUNK_BYTES: Final = 4 << 20  # longest piece of a blob that the undo log is given at once
 JOINED_BYTES: Final = 4 << 20  # of records that are read together
 TRIM_RECORDS: Final = 64  # evicted entries that may stay in a window, or one for 7 others
@@ -194,6 +217,9 @@ EVICTED_MAX: Final = 8_192  # records of other spaces that one transaction evict
 SLICE_RECORDS: Final = 1_024  # dropped between two looks at the clock
 RANKED_MIN: Final = 64  # spaces whose ranks are looked up together when the common bound is near
 RANKED_AHEAD: Final = 4  # the same for pages that records retain, with each such record
+# The common bound takes an eighth of a window with so many records. Of shorter ones it takes one record, usually of the
+# space that is being written: taking two or three would unpack other spaces more often, not less.
+LONG_RECORDS: Final = 32
 DELETED_MAX: Final = 1_024  # deleted spaces that one eviction looks at; if that frees too little, others lose records
 SKIPPED_MAX: Final = 64  # spaces without older records than those of this operation; if more, the next one evicts
 
@@ -240,7 +266,8 @@ class UndoBook:
     """All windows of a node over one undo log, with the bound on their sum.
 
     `windows` has those of unpacked spaces. For a packed space (node/state/packed.py), `weigh` returns the weight of its
-    window, and `use` unpacks it. `long_deleted` returns the deletion that follows a given one, unless it is recent.
+    window, `packed_entry` one of its entries, and `use` unpacks it. `long_deleted` returns the deletion that follows a
+    given one, unless it is recent.
     """
 
     def __init__(self, log: RecordLog, limits: StateLimits) -> None:
@@ -248,6 +275,7 @@ class UndoBook:
         self.limits = limits
         self.windows: dict[int, UndoWindow] = {}
         self.weigh: Callable[[int], Weight | None] = lambda uid: None
+        self.packed_entry: Callable[[int, int], Entry | None] = lambda uid, lvc: None
         self.use: Callable[[int], object] = lambda uid: None
         self.long_deleted: Callable[[Deletion], Deletion | None] = lambda after: None
         self.meta = UndoMeta()
@@ -261,7 +289,8 @@ class UndoBook:
         self._blob_no = 1  # of the entry that is being applied
         self._parts: list[bytes] = []
         self._part_bytes = 0
-        self._part_live = 0
+        self._part_live = 0  # bytes, as `Blob.live`
+        self._dead_bytes = defaultdict[int, int](int)
         self._images = bytearray()  # see `show_retained`
         self.author = 0  # author of the next records, 0 = none
         self._cached_blob = 0
@@ -319,7 +348,7 @@ class UndoBook:
         self._parts.append(record)
         window.entries += _pack_entry(key, self._blob_no, self._part_bytes, length, counted, seq, pages)
         self._part_bytes += length
-        self._part_live += 1
+        self._part_live += length
         self.added += 1
         window.bytes += counted
         self.bytes += counted
@@ -370,18 +399,14 @@ class UndoBook:
         if window.first_lvc in window.retained:
             self._evict(window, 1)
             return
-        key, number, _, _, counted, _, _ = _unpack_entry(window.entries, window.head * _ENTRY_BYTES)
+        key, number, _, length, counted, _, _ = _unpack_entry(window.entries, window.head * _ENTRY_BYTES)
         if (since := self.meta.stamped_since) and key >> 12 > since[0]:
             window.evicted = key >> 12
         window.bytes -= counted
         self.bytes -= counted
         window.head += 1
         window.first_lvc += 1
-        blob = self.blobs.get(number)
-        if blob is not None and blob.live > 1:
-            blob.live -= 1
-        else:
-            self._release(number, 1)
+        self._release(number, length)
         if window.head >= TRIM_RECORDS:
             window.trim_much()
 
@@ -444,9 +469,10 @@ class UndoBook:
     def _evict_deleted(self, records_max: int, *, retaining: bool) -> int:
         """Empties the windows of long deleted spaces, oldest deletion first, until one of the common bounds holds.
         `retaining`: that of retained pages. Returns how many of `records_max` records may still be evicted."""
-        if self._level < DELETED_FIRST:
+        done = self.meta.unretained if retaining else self.meta.emptied
+        if self._level < DELETED_FIRST or self.long_deleted(done) is None:
             return records_max
-        done, rank = (self.meta.unretained, self._retained_rank) if retaining else (self.meta.emptied, self._rank)
+        rank = self._retained_rank if retaining else self._rank
         for _ in range(DELETED_MAX):
             is_over = (self.retained_bytes if retaining else self.bytes) > self.limits.undo_bytes_total
             deletion = self.long_deleted(done) if is_over and records_max else None
@@ -462,8 +488,7 @@ class UndoBook:
                 if len(window):
                     break
             done = deletion
-        if done != (self.meta.unretained if retaining else self.meta.emptied):
-            self.meta = self.meta._replace(unretained=done) if retaining else self.meta._replace(emptied=done)
+        self.meta = self.meta._replace(unretained=done) if retaining else self.meta._replace(emptied=done)
         return records_max
 
     def _evict_retaining(self, newest_key: int, records_max: int) -> None:
@@ -509,12 +534,14 @@ class UndoBook:
                 more = True
                 break
             # Many at once, because each eviction may unpack a space, which the next checkpoint has to write.
-            records = min(len(window) // 8, SLICE_RECORDS, records_max) if self._level >= DELETED_FIRST else 1
-            if records > 1:
+            is_long = self._level >= DELETED_FIRST and len(window) >= LONG_RECORDS
+            records = min(len(window) // 8, SLICE_RECORDS, records_max) if is_long else 1
+            if records > FEW_RECORDS:
                 self._evict(window, records)
             else:
-                self._drop_oldest(window)
-            records_max -= records or 1
+                for _ in range(records):
+                    self._drop_oldest(window)
+            records_max -= records
             self._cut_uids.add(uid)
         self._queue.outdated.update(skipped)
         return more
@@ -532,35 +559,98 @@ class UndoBook:
 
     def _release_all(self, entries: Iterable[tuple[Any, ...]]) -> None:
         """Releases these records in the undo log, those of one blob together."""
-        for number, gone in groupby(map(itemgetter(1), entries)):
-            self._release(number, len(list(gone)))
+        for number, gone in groupby(entries, itemgetter(1)):
+            self._release(number, sum(map(itemgetter(3), gone)))
 
-    def _release(self, blob_no: int, many: int) -> None:
+    def _release(self, blob_no: int, nbytes: int) -> None:
         if blob_no == self._blob_no:
-            self._part_live -= many
+            self._part_live -= nbytes
             return
         blob = self.blobs[blob_no]
-        blob.live -= many
-        if blob.live == 0:
+        if blob.live == nbytes:
             del self.blobs[blob_no]
             self.table.changed.add(blob_no)
-            for position, nbytes in blob.pieces:
+            self._release_pieces(blob)
+        else:
+            blob.live -= nbytes
+            self._dead_bytes[blob.position >> OFFSET_BITS] += nbytes
+
+    def _release_pieces(self, blob: Blob) -> None:
+        self._count_dead(blob, -1)
+        self.log.release(blob.position, blob.nbytes)
+        for position, nbytes in blob.others:
+            if position != HOLE:
                 self.log.release(position, nbytes)
 
-    def move_blob(self, number: int) -> None:
-        """Copies a blob to the end of the undo log, so that its old segment can be dropped. `blobs` stays in the order
-        of positions. Raises wal.checks.Corrupt, with nothing changed.
-        """
-        blob = self.blobs[number]
-        records = [self.log.read(position) for position, _ in blob.pieces]
-        left, moved = blob.pieces, [(self.log.append(record), len(record)) for record in records]
-        (blob.position, blob.nbytes), *others = moved
-        blob.others = tuple(others)
-        for position, nbytes in left:
-            self.log.release(position, nbytes)
-        del self.blobs[number]
-        self.blobs[number] = blob
+    def _count_dead(self, blob: Blob, sign: int = 1) -> None:
+        if dead := blob.stored_bytes - blob.live:
+            segment = blob.position >> OFFSET_BITS
+            self._dead_bytes[segment] += sign * dead
+            if not self._dead_bytes[segment]:
+                del self._dead_bytes[segment]
+
+    # ------------------------------------------------------------ compaction
+
+    @property
+    def dead_bytes(self) -> Mapping[int, int]:
+        """Bytes of evicted records that moving the blobs which begin in a segment would leave behind, by segment."""
+        return self._dead_bytes if self._level >= HOLES else {}
+
+    def needed_bytes(self, blob: Blob) -> int:
+        """Returns how many bytes `needed_parts` returns."""
+        return blob.live if self._level >= HOLES else blob.stored_bytes
+
+    def needed_parts(self, number: int) -> list[tuple[int, bytes]]:
+        """Reads the parts of a blob that a copy needs, with their offsets. Raises wal.checks.Corrupt and
+        LocalCorruption."""
+        blob, spans, at = self.blobs[number], list[tuple[int, int]](), 0
+        raw = _result(self._read_blob(number))
+        for position, nbytes in blob.pieces:
+            if position != HOLE:
+                _add_span(spans, at, at + nbytes)
+            at += nbytes
+        if self.needed_bytes(blob) < blob.stored_bytes:
+            spans = self._living_spans(number, raw, spans)
+        return [
+            (at, bytes(raw[at : min(stop, at + CHUNK_BYTES)]))
+            for start, stop in spans
+            for at in range(start, stop, CHUNK_BYTES)
+        ]
+
+    def _living_spans(self, number: int, raw: memoryview, spans: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Returns the parts of these spans of a blob whose records are in a window."""
+        living, missing = list[tuple[int, int]](), self.blobs[number].live
+        for start, span_stop in spans:
+            at = start
+            while at < span_stop and missing > 0:
+                uid, lvc, stop = extent_of(raw, at)
+                window = self.windows.get(uid)
+                entry = self.packed_entry(uid, lvc) if window is None else window.find(lvc)
+                # After a copy of another node's state, the window may have the same record in a newer blob.
+                if entry is not None and (entry.blob, entry.offset, entry.length) == (number, at, stop - at):
+                    _add_span(living, at, stop)
+                    missing -= entry.length
+                at = stop
+        if missing:
+            raise LocalCorruption(f"blob {number} of the undo log lacks {missing} bytes of its records")
+        return living
+
+    def move_blob(self, number: int, parts: list[tuple[int, bytes]]) -> None:
+        """Copies the `needed_parts` of a blob to the end of the undo log, so that its old segment can be dropped.
+        Records keep their offsets, so no window changes. `blobs` stays in the order of positions."""
+        pieces, at = list[tuple[int, int]](), 0
+        for start, part in parts:
+            if start > at:
+                pieces.append((HOLE, start - at))
+            pieces.append((self.log.append(part), len(part)))
+            at = start + len(part)
+        left = self.blobs.pop(number)
+        self._release_pieces(left)
+        self.blobs[number] = moved = Blob.of(tuple(pieces), left.live)
+        self._count_dead(moved)
         self.table.changed.add(number)
+
+    # ------------------------------------------------------------ flushing
 
     def flush(self) -> None:
         """Appends the records of the present entry to the undo log, in one piece unless they are very long."""
@@ -584,7 +674,9 @@ class UndoBook:
             for position, nbytes in pieces:
                 self.log.release(position, nbytes)
         else:
-            self.blobs[self._blob_no] = Blob.of(tuple(pieces), self._part_live)
+            self.blobs[self._blob_no] = blob = Blob.of(tuple(pieces), self._part_live)
+            if self._part_live < self._part_bytes:
+                self._count_dead(blob)
             self.table.changed.add(self._blob_no)
         self._parts = []
         self._part_bytes = 0
@@ -633,26 +725,34 @@ class UndoBook:
         """
         blob_no = window.entry(lvc - window.first_lvc).blob
         if blob_no not in (self._blob_no, self._cached_blob):
-            yield from self._read_blob(blob_no)
+            self._cache = yield from self._read_blob(blob_no)
+            self._cached_blob = blob_no
 
     def _load(self, blob_no: int) -> None:
         if blob_no == self._blob_no:
             self.flush()
-        for _ in self._read_blob(blob_no):
-            pass
+        self._cache, self._cached_blob = _result(self._read_blob(blob_no)), blob_no
 
-    def _read_blob(self, blob_no: int) -> Iterator[None]:
-        pieces = self.blobs[blob_no].pieces
-        if len(pieces) == 1:
-            whole = memoryview(self._piece(*pieces[0]))
-        else:
-            whole, stop = memoryview(bytearray(sum(nbytes for _, nbytes in pieces))), 0
-            for number in range(len(pieces)):
-                piece = self._piece(*self.blobs[blob_no].pieces[number])  # where it is now: it may have been moved
-                start, stop = stop, stop + len(piece)
-                whole[start:stop] = piece
+    def _read_blob(self, blob_no: int) -> Generator[None, None, memoryview]:
+        """Returns the bytes of a blob, with zeros for its holes."""
+        blob = self.blobs[blob_no]
+        if not blob.others and not blob.hole:
+            return memoryview(self._piece(blob.position, blob.nbytes))
+        whole = memoryview(bytearray(sum(nbytes for _, nbytes in blob.pieces)))
+        pieces, start = deque(blob.pieces), 0
+        while pieces:
+            position, nbytes = pieces.popleft()
+            if position != HOLE:
+                whole[start : start + nbytes] = self._piece(position, nbytes)
+            start += nbytes
+            if position != HOLE and nbytes > BLOB_BYTES:
                 yield
-        self._cache, self._cached_blob = whole, blob_no
+                if self.blobs.get(blob_no) is not blob:  # moved, or all its records were evicted
+                    if blob_no not in self.blobs:
+                        break
+                    blob = self.blobs[blob_no]
+                    pieces, start = deque(blob.pieces), 0
+        return whole
 
     def _piece(self, position: int, nbytes: int) -> bytes:
         # If an old copy of a segment was restored, its records are whole, but not the expected ones.
@@ -680,7 +780,7 @@ class UndoBook:
         for lvc in takewhile(lambda lvc: 0 <= lvc - window.first_lvc < len(window), lvcs):
             number = window.entry(lvc - window.first_lvc).blob
             blob = self.blobs.get(number)
-            bytes_max -= 0 if blob is None or number == last else sum(nbytes for _, nbytes in blob.pieces)
+            bytes_max -= 0 if blob is None or number == last else blob.stored_bytes
             if blob is None or bytes_max < 0:
                 return
             last = number
@@ -719,6 +819,9 @@ class UndoBook:
         `WEIGHTS`."""
         self.windows = windows
         self.blobs = blobs
+        for blob in blobs.values():
+            if blob.others or blob.live < blob.nbytes:
+                self._count_dead(blob)
         self._blob_no = blob_no
         counted, retained_bytes = weights["counted"], weights["retained_bytes"]
         self.retained_bytes = int(retained_bytes.sum()) + sum(window.retained_bytes for window in windows.values())
@@ -749,6 +852,23 @@ def _first_retained(window: UndoWindow) -> tuple[int, int]:
     return window.entry(lvc - window.first_lvc).key, lvc
 
 
+def _add_span(spans: list[tuple[int, int]], start: int, stop: int) -> None:
+    """Adds a span behind the others, or makes the last one longer."""
+    if spans and spans[-1][1] == start:
+        start = spans.pop()[0]
+    spans.append((start, stop))
+
+
+def _result(slices: Generator[None, None, memoryview]) -> memoryview:
+    """Runs all slices at once."""
+    try:
+        while True:
+            next(slices)
+    except StopIteration as end:
+        found: memoryview = end.value
+        return found
+
+
 def _chunks(parts: list[bytes], total: int) -> Iterator[bytes]:
     """Joins all parts and yields them in pieces of CHUNK_BYTES."""
     if total <= CHUNK_BYTES:
@@ -771,10 +891,11 @@ def _chunks(parts: list[bytes], total: int) -> Iterator[bytes]:
 
 THIN_RATIO: Final = 0.25  # a segment with a smaller share of live records is compacted
 COPY_BYTES_MAX: Final = 1 << 20  # copied for one checkpoint, on the loop
+READ_FACTOR: Final = 8  # so many bytes that are read count as one that is copied
 # If the segments take more than this many times `undo_bytes_total`, they are also compacted between checkpoints, with
 # the bounds below.
 FULL_RATIO: Final = 2
-FULL_THIN_RATIO: Final = 0.5
+FULL_THIN_RATIO: Final = 0.6  # above 1 / FULL_RATIO, because frames add a sixth to the shortest records
 FULL_COPY_BYTES_MAX: Final = 256 << 10  # at a time
 
 
@@ -782,20 +903,21 @@ class UndoCompactor:
     """Frees disk space of the undo log: copies live records out of segments that have few, so that these can be
     dropped."""
 
-    def __init__(self, undo: UndoLog, positions: Mapping[int, int], next_blob: int) -> None:
-        """`positions`: of all blobs that a restored state has; the next one gets the number `next_blob`."""
+    def __init__(self, undo: UndoLog, blobs: Iterable[tuple[int, Pieces]], next_blob: int) -> None:
+        """`blobs`: all that a restored state has, with their numbers; the next one gets the number `next_blob`."""
         self._undo = undo
         self._next_blob = next_blob
-        self._segments: dict[int, deque[int]] = {}  # segment -> blobs that begin there; some have no live records now
-        for position, number in sorted(zip(positions.values(), positions, strict=True)):
-            self._add_blob(number, position)
+        self._segments: dict[int, deque[int]] = {}  # segment -> blobs that have or had a piece there
+        for number, pieces in blobs:
+            self._add_blob(number, pieces)
 
-    def _add_blob(self, number: int, position: int) -> None:
-        segment = position >> OFFSET_BITS
-        numbers = self._segments.get(segment)
-        if numbers is None:
-            numbers = self._segments[segment] = deque()
-        numbers.append(number)
+    def _add_blob(self, number: int, pieces: Pieces) -> None:
+        for position, _ in without_holes(pieces):
+            numbers = self._segments.get(position >> OFFSET_BITS)
+            if numbers is None:
+                numbers = self._segments[position >> OFFSET_BITS] = deque()
+            if not numbers or numbers[-1] != number:
+                numbers.append(number)
 
     def forget(self, segments: Iterable[int]) -> None:
         """Forgets segments that were dropped."""
@@ -806,15 +928,19 @@ class UndoCompactor:
         """Copies a few records if the segments take too much disk space. To do it only at checkpoints is too slow if
         records of quiet spaces lie among many of busy ones."""
         if self._undo.bytes_in_live_segments > FULL_RATIO * book.limits.undo_bytes_total:
-            self.compact(book, FULL_THIN_RATIO, FULL_COPY_BYTES_MAX)
+            self._compact(book, self._undo.thin_segments(FULL_THIN_RATIO, book.dead_bytes), FULL_COPY_BYTES_MAX)
 
-    def compact(self, book: UndoBook, thin_ratio: float = THIN_RATIO, left: int = COPY_BYTES_MAX) -> None:
-        """Copies live records out of segments with few, at most `left` bytes and as far as there is room."""
+    def compact(self, book: UndoBook) -> None:
+        """Copies records out of segments with few blobs, before a checkpoint. That takes little work."""
+        self._compact(book, sorted(self._undo.thin_segments(THIN_RATIO)), COPY_BYTES_MAX)
+
+    def _compact(self, book: UndoBook, segments: list[int], left: int) -> None:
+        """Copies live records out of these segments, about `left` bytes and as far as there is room."""
         for number in range(self._next_blob, book.next_blob):
             if number in book.blobs:
-                self._add_blob(number, book.blobs[number].position)
+                self._add_blob(number, book.blobs[number].pieces)
         self._next_blob = book.next_blob
-        for segment in sorted(self._undo.thin_segments(thin_ratio)):
+        for segment in segments:
             left = self._copy(segment, book, left)
             if left < 0:
                 return
@@ -823,23 +949,30 @@ class UndoCompactor:
         """Copies records out of one segment. Returns how many bytes may still be copied; a negative number ends the
         round."""
         undo, numbers = self._undo, self._segments.get(segment, deque())
-        staying = []
+        room, staying = undo.config.segment_bytes - SEGMENT_HEADER_BYTES, []
         while numbers and left >= 0:
             number = numbers.popleft()
             blob = book.blobs.get(number)
-            if blob is None:
+            if blob is None or all(position >> OFFSET_BITS != segment for position, _ in blob.pieces):
                 continue
             staying.append(number)
-            nbytes = sum(HEAD_BYTES + size for _, size in blob.pieces)
-            if nbytes > undo.config.segment_bytes - SEGMENT_HEADER_BYTES:
+            least = HEAD_BYTES + book.needed_bytes(blob)
+            if least > room:
                 continue
-            if not undo.make_room(nbytes):
+            if not undo.make_room(least):  # before reading, which a full disk would repeat in vain
                 left = -1
                 break
+            left -= blob.stored_bytes // READ_FACTOR
+            try:
+                parts = book.needed_parts(number)
+            except (Corrupt, LocalCorruption):
+                continue  # the blob stays in place; the scrub or a reader reports the damage
+            nbytes = sum(HEAD_BYTES + len(part) for _, part in parts)
+            if not undo.make_room(nbytes):
+                continue
             left -= nbytes
-            with suppress(Corrupt):  # the blob stays in place; the scrub or a reader reports the damage
-                book.move_blob(number)
-                self._add_blob(staying.pop(), blob.position)
+            book.move_blob(staying.pop(), parts)
+            self._add_blob(number, book.blobs[number].pieces)
         numbers.extendleft(reversed(staying))
         return left
 

@@ -12,6 +12,7 @@ from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.cluster.transfer.wire import PeerAddress, TokenBucket, TransferContext
 from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.frame import HEAD_BYTES
 from tests.unit.cluster.transfer.conftest import PATIENT
 from tests.unit.node.durable import LIMITS, DurableNode, everything, no_fault
@@ -68,4 +69,6 @@ class Receiver:
 def assert_only_windows_live(node):
     """Nothing of an install that came to nothing is kept in the undo log."""
     blobs = node.machine.registry.book.blobs.values()
-    assert node.storage.undo.live_bytes == sum(HEAD_BYTES + size for blob in blobs for _, size in blob.pieces)
+    assert node.storage.undo.live_bytes == sum(
+        HEAD_BYTES + size for blob in blobs for _, size in without_holes(blob.pieces)
+    )

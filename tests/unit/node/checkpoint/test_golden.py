@@ -46,7 +46,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import LAST_CHANGE, NAMES, PACKED, ROLLBACKS, Build
+from lastgood_server.node.log.levels import HOLES, LAST_CHANGE, NAMES, PACKED, ROLLBACKS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import FROZEN, Leaf
@@ -162,6 +162,22 @@ def test_rows_of_last_changes(tmp_path):
     packed = bytes.fromhex(next(line for line in found.splitlines() if line.startswith(SPACE)).split()[2])
     stamp_stop = 156 + 5 + 16 + 44 + unpack_from("<I", packed, 10)[0]  # one leaf, entry and undo record
     assert (packed[0], unpack_from("<QQQ", packed, stamp_stop - 24)) == (2, (3, 1_001_002, 0))
+
+
+def test_the_row_of_a_blob_with_holes(tmp_path):
+    """Of five records of 194 bytes, the second and the fourth are still in their windows."""
+    node = DurableNode(str(tmp_path / "n"), [])
+    node.apply(RaiseLevel(Build(HOLES, "0.6.0")), now_ms=1)
+    node.apply(*(CreateSpaceOp(name, policy={"undo_bytes": 0}) for name in "abcde"), now_ms=1)
+    for names in ("abcde", "abcde", "ace"):
+        node.apply(*(Tx(name, [(0, name.encode() * 10)]) for name in names), now_ms=2)
+    book = node.machine.registry.book
+    book.move_blob(2, book.needed_parts(2))
+    node.checkpoint()
+    found = listing(node, ("blob",))
+    assert found == (GOLDEN.parent / "checkpoint-holes.txt").read_text(), "that needs a new version"
+    pieces = msgspec.msgpack.decode(bytes.fromhex(found.split()[2])[:-4])
+    assert [(position != 0, nbytes) for position, nbytes in pieces] == [(False, 194), (True, 194)] * 2
 
 
 def test_a_leaf_by_hand(tmp_path):

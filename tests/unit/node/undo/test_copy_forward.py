@@ -102,7 +102,7 @@ def test_what_can_not_be_moved_is_not_let_go():
     book.append(window, key=1, record=b"r" * 300, counted=300, seq=1, pages=1, bytes_max=1 << 20)
     book.flush()
     with pytest.raises(FailStop):
-        book.move_blob(1)
+        book.move_blob(1, book.needed_parts(1))
     assert log.released == [] and book.blobs[1].pieces == ((1, 300),)
     assert list(book.drop(1))
     assert log.released == [1]
@@ -113,14 +113,15 @@ def test_a_damaged_record_stays_and_the_others_go(tmp_path):
     node = with_thin_segments(disk, tmp_path / "lmdb", quiet=3)
     undo = node.storage.undo
     thin = set(undo.thin_segments(0.25))
-    blobs = [blob for blob in node.machine.registry.book.blobs.values() if blob.pieces[0][0] >> OFFSET_BITS in thin]
+    book = node.machine.registry.book
+    blobs = [blob for blob in book.blobs.values() if blob.pieces[0][0] >> OFFSET_BITS in thin]
     assert len(blobs) >= 2
     position, nbytes = blobs[0].pieces[0]
     disk.flip(undo._segments[position >> OFFSET_BITS].file.path, (position & 0xFFFFFFFF) + HEAD_BYTES + nbytes // 2)
     node.checkpoint()
     assert node.storage.base.index == len(node.log)
     assert blobs[0].pieces == ((position, nbytes),)
-    assert all(blob.pieces[0][0] >> OFFSET_BITS not in thin for blob in blobs[1:])
+    assert [blob for blob in book.blobs.values() if blob.position >> OFFSET_BITS in thin] == blobs[:1]
     assert counted(node) == living(node)
 
 

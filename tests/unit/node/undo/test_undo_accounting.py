@@ -15,11 +15,13 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.state_wire import LeafBook, build_frozen, decode_state, encode_state
-from lastgood_server.cluster.transfer.undo_chunks import undo_records
+from lastgood_server.cluster.transfer.undo_chunks import read_pieces, undo_records
 from lastgood_server.node.checkpoint.store import NoRoom
-from lastgood_server.node.log.commands import RollbackOp
+from lastgood_server.node.log.commands import RaiseLevel, RollbackOp
+from lastgood_server.node.log.levels import HOLES, Build
 from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.node.pages.page_table import Leaf
+from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.frame import HEAD_BYTES
 from lastgood_server.wal.undo_log import OFFSET_BITS
@@ -59,8 +61,7 @@ class Image:
 
 
 def read_blobs(node: DurableNode, wanted) -> dict[int, bytes]:
-    read = node.storage.undo.read
-    return {number: b"".join(read(position) for position, _ in pieces) for number, pieces in wanted}
+    return read_pieces(node.storage.undo, lambda work: work(), wanted)
 
 
 def copy_leaf(leaf: Leaf, node: DurableNode) -> Leaf:
@@ -95,6 +96,8 @@ class Follower:
         self.story = Turns(seed)
         self.rng = self.story.rng
         self.leader = DurableNode("/leader", [], disk=SimDisk(seed), checkpoint_folder=str(tmp_path / "leader"))
+        if seed % 2:
+            self.leader.apply(RaiseLevel(Build(HOLES, "0.6.0")), now_ms=0)
         self.disk, self.folder = SimDisk(seed + 1), str(tmp_path / "node")
         self.full_at: str | None = None  # the checkpoint finds no room at this step
         self.image: Image | None = None
@@ -235,7 +238,7 @@ class Follower:
     def check(self) -> None:
         book, undo = self.node.machine.registry.book, self.node.storage.undo
         wanted: Counter[int] = Counter()
-        pieces = [piece for blob in book.blobs.values() for piece in blob.pieces]
+        pieces = [piece for blob in book.blobs.values() for piece in without_holes(blob.pieces)]
         for position, nbytes in [*pieces, *(self.image.pieces if self.image is not None else ())]:
             wanted[position >> OFFSET_BITS] += HEAD_BYTES + nbytes
         assert {
@@ -243,9 +246,16 @@ class Follower:
         } == wanted
         if self.node.machine.busy:
             return
+        living: Counter[int] = Counter()
         for space in self.node.machine.registry.by_uid.values():
             for lvc in range(space.window.first_lvc, space.window.newest_lvc + 1):
                 book.read(space.window, lvc)
+                living[space.window.find(lvc).blob] += space.window.find(lvc).length
+        assert {number: blob.live for number, blob in book.blobs.items()} == living
+        dead: Counter[int] = Counter()
+        for blob in book.blobs.values():
+            dead[blob.position >> OFFSET_BITS] += blob.stored_bytes - blob.live
+        assert book._dead_bytes == +dead
 
     def end(self) -> None:
         """With room again the node is the leader's equal, and the undo log keeps hardly more than lives."""
