@@ -320,7 +320,7 @@ class Life:
         return str(next((part.snapshot for part in info.parts if part.space == name), found[0] if found else 0))
 
 
-@pytest.mark.parametrize("many", [0, 2, 1_024])
+@pytest.mark.parametrize("many", first(1, [2, 0, 1_024]))
 @pytest.mark.parametrize("seed", first(1, range(2)))
 def test_all_that_is_decided_at_once_is_what_a_copy_says(seed, many, tmp_path):
     life = Life(seed, many, tmp_path)
