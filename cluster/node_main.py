@@ -28,7 +28,7 @@ from lastgood_server.cluster.storage.folder_lock import (
     StaysHalted,
     note_halt,
     require_not_halted,
-    skipped_entries,
+    with_remedy,
 )
 from lastgood_server.cluster.storage.lost_state import STATE_FOLDERS
 from lastgood_server.cluster.telemetry import logs as log
@@ -67,7 +67,7 @@ async def run(config: NodeConfig, security: NodeSecurity) -> int:
         newer = isinstance(error, NewerLevel)
         if not newer:
             note_halt(config.data, log.plain(error) or type(error).__name__)
-        sys.stderr.write(f"lastgood node: {log.plain(error)}\n")
+        sys.stderr.write(f"lastgood node: {with_remedy(log.plain(error))}\n")
         sys.stderr.flush()
         os._exit(EXIT_USAGE if newer else EXIT_FATAL)
 
@@ -78,7 +78,6 @@ async def run(config: NodeConfig, security: NodeSecurity) -> int:
     sys.setswitchinterval(SWITCH_S)
     gc.disable()  # objects made by `open` live on, and the collector would examine them again and again
     node.open()
-    node.machine.skipped = skipped_entries(config.data)
     # Excludes all present objects from later collections: the hot path makes many short-lived objects and hardly any
     # cycles. This last full collection takes seconds, so it runs before others may wait for this node's vote.
     gc.collect()

@@ -38,6 +38,7 @@ from lastgood_server.cluster.service.reachability import Reachability
 from lastgood_server.cluster.service.recent_writers import Writers
 from lastgood_server.cluster.service.relay import Relay
 from lastgood_server.cluster.service.service import NodeService
+from lastgood_server.cluster.service.skips import Skips
 from lastgood_server.cluster.service.write_leases import WriteLeases
 from lastgood_server.cluster.service.writes import below_level
 from lastgood_server.cluster.storage.archivist import Archivist
@@ -260,6 +261,7 @@ class NodeRuntime:
             self.keeper.run(),
             self.disks.run(self.service.dispatch),
             self.repairs.run(),
+            self.host.skips.run(),
             self.security.watch(self.metrics),
             *(() if self.system.knock is None else (self.reachability.run(self.system.knock),)),
             *(() if self.archivist is None else (self.archivist.run(),)),
@@ -373,6 +375,14 @@ class NodeRuntime:
             succession=self.succession,
             search_sandbox=self.system.search_sandbox,
             archivist=self.archivist,
+            skips=Skips(
+                replica=self.replica,
+                machine=self.machine,
+                lost_state=self.lost_state,
+                make_forwarder=self._make_forwarder,
+                disk=self.system.disk,
+                folder=self._folder,
+            ),
             peer_history=PeerHistory(self.replica, self._peer_forwarder),
         )
 
@@ -420,11 +430,13 @@ class NodeRuntime:
             self.feed.add_own("leader.changed", index=replica.commit_index, leader=replica.leader, term=replica.term)
 
     def _link_changed(self, peer: str) -> None:
+        self.host.skips.on_link(peer)
         self._relay.on_link(peer)
         self.reachability.on_link(peer)
 
     def _noted(self, peer: str, note: Message) -> None:
-        (self._relay if note["type"] == "relay" else self.reachability).on_note(peer, note)
+        parts = {"relay": self._relay.on_note, "links": self.reachability.on_note, "halt": self.host.skips.on_note}
+        parts[note["type"]](peer, note)
 
     def _applied_event(self, event: EventRecord) -> None:
         self.feed.signal()

@@ -12,10 +12,13 @@ from lastgood_server.node.apply.disk_reserve import Reserve, slots_at_most, slot
 from lastgood_server.node.apply.touched import touched
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.log.commands import (
+    AbortUpdateOp,
     AbsenceOp,
     Audit,
+    Authored,
     Command,
     Configure,
+    ConfirmUpdateOp,
     InitCluster,
     LogOperation,
     OpenSessionOp,
@@ -24,7 +27,9 @@ from lastgood_server.node.log.commands import (
     RefoundOp,
     RollbackOp,
     RollbackSpacesOp,
+    Skip,
     Tick,
+    WithCaller,
     decode_command,
     emptied,
 )
@@ -58,6 +63,7 @@ RELEASED_LEAVES_MAX = 1_024  # dead leaves that wait before each entry frees the
 
 SPARE_BYTES = 256 << 20
 AT_ONCE_MS = 1.0  # an entry that takes no longer needs no second tick of the loop
+FAILED_ROLLBACK = "rollback of update {}"  # note of an error; cluster/storage/skips.py finds it in `halted`
 UNASKED = frozenset({Tick, Audit, AbsenceOp, PurgeOp, InitCluster, Configure, RaiseLevel, RefoundOp, OpenSessionOp})
 
 
@@ -107,7 +113,6 @@ class StateMachine(StateReader):
     """
 
     repairs = False
-    skipped: Collection[int] = ()  # entries that count as empty
 
     def __init__(
         self,
@@ -135,6 +140,7 @@ class StateMachine(StateReader):
         self._monotonic_ms = monotonic_ms
         self._job: SlicedEntry | None = None
         self.applied_bytes = 0  # of entries, since the start
+        self.skips: dict[int, Skip] = {}  # by entry
         self.serves = False  # set when a client's request is applied; the host resets it
         self.went_on_ms = 0  # wall clock of the first entry since `take_changes`: until then nothing has changed
         self.checkpoint_base: Callable[[], Base | None] = lambda: None  # the newest durable checkpoint
@@ -167,7 +173,10 @@ class StateMachine(StateReader):
         invariant(self._job is None, "a job is finished before the next entry", index=index)
         invariant(index > registry.applied_index, "entries apply in order", index=index, applied=registry.applied_index)
         self.applied_bytes += len(raw)
-        command = decode_command(raw if index not in self.skipped else emptied(raw))
+        skip = self.skips.get(index)
+        if skip is not None and skip.term not in (0, term):  # `lastgood recover` has put another entry there
+            skip = None
+        command = decode_command(raw if skip is None else emptied(raw))
         operations = command.operations
         if not self.serves:
             self.serves = any(type(one) not in UNASKED for one in operations)
@@ -176,26 +185,77 @@ class StateMachine(StateReader):
         if len(registry.heaps.heaps) or registry.by_name:
             self._make_room(operations, len(raw))
         outcomes: list[Outcome] = []
-        self._job = SlicedEntry(self._slices(index, term, command, outcomes), outcomes, self._monotonic_ms)
+        if skip is not None and skip.term:
+            slices = self._skipped_slices(skip, command, decode_command(raw).operations, outcomes)
+        else:
+            slices = self._slices(index, term, command, outcomes)
+        self._job = SlicedEntry(slices, outcomes, self._monotonic_ms)
         return self._job.step(AT_ONCE_MS) or self._job
 
-    def _slices(self, index: int, term: int, command: Command, outcomes: list[Outcome]) -> Slices:
+    def _slices(
+        self, index: int, term: int, command: Command, outcomes: list[Outcome], first: Iterator[None] | None = None
+    ) -> Slices:
+        """`first`: runs when time has moved on, before any update expires."""
         bulk_seq = self.registry.bulk.seq
         yield from self.applier.begin(index, command)
+        if first is not None:
+            yield from first
         due_ms = self.registry.updates.next_due_ms
         expires = due_ms is not None and due_ms <= self.registry.now_ms
-        yield from self.applier.updater.expire()
-        for damage in self.applier.run(command.operations, outcomes):
-            if damage is None:
-                yield None
-            else:
-                yield from self._until_settled(damage)
+        if expires:
+            yield from self._expire()
+        try:
+            for damage in self.applier.run(command.operations, outcomes):
+                if damage is None:
+                    yield None
+                else:
+                    yield from self._until_settled(damage)
+        except Exception as error:
+            for failed in command.operations[len(outcomes) :][:1]:
+                if isinstance(failed, AbortUpdateOp):  # its deadline, or the next leader, would try the same again
+                    error.add_note(FAILED_ROLLBACK.format(failed.update))
+            raise
         if self.registry.bulk.seq != bulk_seq and self.registry.level >= WHOLE_ENTRIES:
             # Not earlier: a rollback adds several operations, which could push out the one that it goes back to.
             self.registry.bulk.forget(self.registry.updates.open, self.registry.level)
         yield from self.registry.book.flush_in_slices()
-        self._end(index, term, None if expires else command.operations)
+        self._end(index, term, None if expires or first is not None else command.operations)
         self._job = None
+
+    def _expire(self) -> Iterator[None]:
+        """Rolls back the updates that are due. An error gets a note that names the update."""
+        updates, now_ms = self.registry.updates, self.registry.now_ms
+        first = next(updates.due(now_ms))
+        try:
+            yield from self.applier.updater.expire()
+        except Exception as error:
+            error.add_note(FAILED_ROLLBACK.format(next(updates.due(now_ms), first).id))
+            raise
+
+    def _skipped_slices(self, skip: Skip, empty: Command, operations: list[Any], outcomes: list[Outcome]) -> Slices:
+        """Applies an entry without its operations, and stores a refusal for each, so that no retry runs into the bug.
+
+        This is the same at every feature level: only members that know `Skip` get here, and the resulting state is
+        one that older releases can copy.
+        """
+        detail = f"this request was in log entry {skip.entry}, which hit a bug in lastgood and was skipped"
+        refused = Refusal("conflict", f"{detail}; it had no effect", {"skipped": skip.entry})
+
+        def leave_out() -> Iterator[None]:
+            book, now_ms = self.registry.idempotency, self.registry.now_ms
+            for operation in operations:
+                ident = getattr(operation, "ident", None)
+                ident = ident.ident if isinstance(ident, Authored | WithCaller) else ident
+                decided = None if ident is None else book.decided(ident, now_ms)
+                if ident is not None and decided is None:
+                    book.store(ident, refused, now_ms)
+                outcomes.append(decided or refused)
+            reason = f"not rolled back: log entry {skip.entry} was skipped"
+            for number in skip.updates:
+                for _ in self.applier.updater.confirm(ConfirmUpdateOp(number), 0, reason):
+                    yield None
+
+        return self._slices(skip.entry, skip.term, empty, [], leave_out())
 
     def _until_settled(self, damage: Repairable) -> Iterator[Repairable | None]:
         if not self.repairs:

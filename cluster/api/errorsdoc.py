@@ -21,6 +21,7 @@ ADVICE: Final[dict[str, str]] = {
     "update_in_progress": "Confirm or abort the open update first.",
     "idempotency_conflict": "Use a fresh key: this one stands for another request.",
     "pinned": "Unpin the snapshot by every holder in `pins` first.",
+    "skipped": "Report the bug. The same request with a new key may halt the nodes again.",
     "gone": "Start again from the present: what was asked for is no longer kept, or the session has ended.",
     "outside_window": "Choose an LVC from `oldest_lvc` to `newest_lvc`, or a snapshot; of keys an index from "
     "`oldest_index` on.",

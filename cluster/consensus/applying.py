@@ -23,12 +23,7 @@ if TYPE_CHECKING:
 
 # Errors of this node only. Other nodes may have applied and acknowledged the entry, so no node may skip it.
 OWN_TROUBLE: Final = (BadCommand, FailStop, HeapFull, MemoryError, OSError)
-
-
-def _unappliable(index: int, error: Exception) -> InvariantViolation:
-    """Makes the error that halts all nodes at this entry. cluster/storage/folder_lock.py finds the entry's number in
-    this text."""
-    return InvariantViolation(f"entry {index} can't be applied: {type(error).__name__}: {error}")
+REPLAYED: Final = "; it was committed before this start"
 
 
 class ApplyQueue:
@@ -39,6 +34,8 @@ class ApplyQueue:
         self._core = core
         self._job: tuple[int, int, ApplyJob] | None = None  # index, term, job
         self.paused = False  # a copied state is being installed: entries applied now would be missing in it
+        self.halted_at = 0  # entry that this node failed to apply before its start; it does not try again
+        self.replays_to = core.journal.log.committed  # an earlier run may have applied the entries up to here
 
     @property
     def job_running(self) -> bool:
@@ -53,7 +50,12 @@ class ApplyQueue:
             return not self.job_waits
         core = self._core
         may_go_on = core.engine.behind and not self.paused and not core.installer.state_invalid
-        return may_go_on and core.engine.applied < core.visible_commit()
+        return may_go_on and core.engine.applied < self._limit()
+
+    def _limit(self) -> int:
+        """Index of the last entry that may be applied."""
+        commit = self._core.visible_commit()
+        return min(commit, self.halted_at - 1) if self.halted_at else commit
 
     @property
     def job_waits(self) -> bool:
@@ -66,7 +68,7 @@ class ApplyQueue:
         engine = core.engine
         if self._job is not None and not self._step_job():
             return
-        following, limit = engine.applied + 1, core.visible_commit()
+        following, limit = engine.applied + 1, self._limit()
         if following > limit or self.paused or core.installer.state_invalid:
             return
         settings, log = core.settings, core.journal.log
@@ -96,7 +98,7 @@ class ApplyQueue:
         except OWN_TROUBLE:
             raise
         except Exception as error:
-            raise _unappliable(index, error) from error
+            raise self._unappliable(index, error) from error
         if result is None:
             raise InvariantViolation("apply answers every command", index=index)
         if hasattr(result, "step"):
@@ -116,12 +118,19 @@ class ApplyQueue:
         except OWN_TROUBLE:
             raise
         except Exception as error:
-            raise _unappliable(index, error) from error
+            raise self._unappliable(index, error) from error
         if result is None:
             return False
         self._job = None
         self._applied(index, term, result)
         return True
+
+    def _unappliable(self, index: int, error: Exception) -> InvariantViolation:
+        """Makes the error that halts the node at this entry. cluster/storage/skips.py reads this text, with the
+        machine's note on what it was doing."""
+        doing = "".join(f" ({note})" for note in getattr(error, "__notes__", ())[-1:])
+        replayed = REPLAYED if index <= self.replays_to else ""
+        return InvariantViolation(f"entry {index} can't be applied{doing}: {type(error).__name__}: {error}{replayed}")
 
     def _lost(self, error: Exception) -> None:
         """Copies another node's state, because this one's is damaged and an entry is half applied."""

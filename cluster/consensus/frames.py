@@ -22,6 +22,7 @@ import msgspec
 from isal.isal_zlib import crc32
 
 from lastgood_server.cluster.consensus.seams import APPEND_BATCH_BYTES, COMMAND_BYTES_MAX, Message, News
+from lastgood_server.node.log.commands import Skip
 from lastgood_server.node.log.levels import FIRST, Build
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.checks import invariant
@@ -57,8 +58,10 @@ class RaftFrameKind(IntEnum):
 
 
 BRIEF: Final = 3
-NOTES: Final = frozenset({"links", "relay"})  # messages for other parts of the node than consensus
+NOTES: Final = frozenset({"links", "relay", "halt"})  # messages for other parts of the node than consensus
 NOTES_LEVEL: Final = 5  # a member that supports less would close the connection
+# So would an older release at a note "halt". Not by level: `level_max` lowers that, and upgrades are when nodes halt.
+HALT_RELEASE: Final = (0, 6)
 
 
 class BadFrame(Exception):
@@ -105,6 +108,7 @@ _INT_FIELDS: Final[dict[str, tuple[str, ...]]] = {
     "audit": ("index",),
     "links": (),
     "relay": ("stream",),
+    "halt": ("entry", "update"),
 }
 _OTHER_FIELDS: Final[dict[str, dict[str, type | tuple[type, ...]]]] = {
     "append_entries": {"entries": list},
@@ -117,6 +121,7 @@ _OTHER_FIELDS: Final[dict[str, dict[str, type | tuple[type, ...]]]] = {
     "audit": {"digest": bytes},
     "links": {"links": list, "faults": list},
     "relay": {"caller": bool, "data": (bytes, type(None)), "more": bool},
+    "halt": {"replayed": bool, "skips": list},
 }
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -405,6 +410,8 @@ def _check_fields(message: Message) -> None:
         message["news"] = msgspec.convert(message["news"], News)
     if kind == "links":
         msgspec.convert((message["links"], message["faults"]), tuple[list[str], list[tuple[str, str]]])
+    if kind == "halt":
+        msgspec.convert(message["skips"], list[Skip])
     if kind == "install":
         base = message["base"]
         if len(base) != 5 or [type(value) for value in base] != [int, int, int, int, bytes]:

@@ -47,6 +47,12 @@ class Installer:
     def fetching(self) -> Base | None:
         return self._fetching
 
+    def copy_state_from(self, source: str, index: int) -> None:
+        """Copies a state that has entry `index`, which this node can't apply. Its own state stays valid until then."""
+        if self._fetching is None:
+            self._fetching = Base(index, 0, 0, 0, b"")
+            self._core.io.fetch(self._fetching, source, self._fetched)
+
     # ---------------------------------------------------------------- an invalid state
     def copy_state_again(self) -> None:
         """Discards the machine's state, so that another one is copied and the journal applied to it.

@@ -7,6 +7,7 @@ core or on the disk ends in `on_fatal`: the process must stop, because it could 
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from lastgood_server.cluster.consensus.core import EVERYDAY, ConsensusCore
 from lastgood_server.cluster.consensus.engine import FOLLOWER
-from lastgood_server.cluster.consensus.frames import NOTES, NOTES_LEVEL
+from lastgood_server.cluster.consensus.frames import HALT_RELEASE, NOTES, NOTES_LEVEL
 from lastgood_server.cluster.consensus.guard import check_installed
 from lastgood_server.cluster.consensus.network import Address, RaftNetwork, addresses_of
 from lastgood_server.cluster.consensus.seams import (
@@ -294,7 +295,23 @@ class Replica:
     @property
     def accepting_writes(self) -> bool:
         """True while clients may propose commands here."""
-        return not self._moves and self.core.membership.accepting_writes
+        return not self._moves and self.core.membership.accepting_writes and not self.core.applier.halted_at
+
+    @property
+    def halted_at(self) -> int:
+        """Entry that this node can't apply, or 0. Meanwhile it votes and stores entries, but proposes no writes."""
+        return self.core.applier.halted_at
+
+    def halt_at(self, index: int) -> None:
+        """Applies nothing from that entry on; with 0 it goes on."""
+        self.core.applier.halted_at = index
+        if index:  # the last run has not got beyond it
+            self.core.applier.replays_to = index - 1
+        self._after()
+
+    def copy_state_from(self, source: str, index: int) -> None:
+        """See `Installer.copy_state_from`."""
+        self._guard(self.core.installer.copy_state_from, source, index)
 
     @property
     def lost_disk(self) -> str | None:
@@ -418,7 +435,8 @@ class Replica:
 
     def send_note(self, peer: str, note: Message) -> None:
         """Sends one of NOTES, if there is a connection and the member knows them."""
-        if self.takes_notes(peer):
+        release = tuple(map(int, re.findall(r"[0-9]{1,9}", self.config.levels.of(peer).release)))
+        if release >= HALT_RELEASE if note["type"] == "halt" else self.takes_notes(peer):
             self.core.put(self.core.peer(peer), note)
 
     def run_of(self, peer: str) -> str | None:
@@ -459,8 +477,8 @@ class Replica:
 
     def read_barrier(self, done: ReadDone) -> None:
         """Calls `done(index)` once everything acknowledged before is applied here; `done(None)` if no leader can
-        confirm it."""
-        if self._dead or self._stopped:
+        confirm it, or this node is halted."""
+        if self._dead or self._stopped or self.halted_at:
             done(None)
         else:
             self._guard(self.core.read_index, done)

@@ -14,6 +14,7 @@ from typing import Any, Final
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, problem
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.pace import LoopBudget
+from lastgood_server.cluster.service.skips import halted_text
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.pages.damage import LocalCorruption, Repairable, RottenPage
@@ -104,6 +105,8 @@ class Barrier:
             return problem("installing", detail)
         if self._host.replica.installing:
             return problem("installing", "this node is installing a checkpoint; ask another one, or read stale")
+        if self._host.replica.halted_at:
+            return problem("installing", f"this node {halted_text(self._host.replica.halted_at)}")
         return problem("no_leader", "no majority of the nodes confirmed a leader in time")
 
     def _add_ready(self, reads: list[tuple[Work, Reply]]) -> None:

@@ -288,7 +288,9 @@ Found = TypeVar("Found")
 
 
 def refusal(refused: Refusal) -> Answer:
-    return problem(refused.code, _OLDER_STATE.sub("an older state", refused.detail), **(refused.extra or {}))
+    extra = refused.extra or {}
+    code = "skipped" if "skipped" in extra else refused.code  # stored under a code that older releases know
+    return problem(code, _OLDER_STATE.sub("an older state", refused.detail), **extra)
 
 
 def unwrap(found: Found | Refusal) -> Found:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from lastgood_server.cluster.service.reachability import Reachability
     from lastgood_server.cluster.service.recent_writers import Writers
     from lastgood_server.cluster.service.rollback.searches import SearchSandbox
+    from lastgood_server.cluster.service.skips import Skips
     from lastgood_server.cluster.service.write_leases import WriteLeases
     from lastgood_server.cluster.storage.archivist import Archivist
     from lastgood_server.cluster.storage.disk_space import DiskWatch
@@ -51,6 +52,7 @@ class NodeParts:
     peer_history: PeerHistory
     repairs: NodeRepairs
     succession: Succession
+    skips: Skips
     search_sandbox: Callable[[], SearchSandbox]
     archivist: Archivist | None = None  # None: this node has no archive
     caught_up: bool = False  # this node has applied everything that was committed when it started

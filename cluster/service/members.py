@@ -61,6 +61,8 @@ def restart_risk(host: NodeParts, member_id: str) -> str | None:
     for peer in replica.peers():
         if peer.voter:
             unfit[peer.id] = _unfitness(peer, replica.last_index)
+            if member_id == own and host.skips.has_halted(peer.id):  # it stores entries, but can't serve as leader
+                unfit[peer.id] = "has halted at a log entry"
     if member_id not in unfit:
         return None  # a learner
     del unfit[member_id]

@@ -35,6 +35,7 @@ from lastgood_server.cluster.service.rollback.keys import KeyRollbacks
 from lastgood_server.cluster.service.rollback.many import Rollbacks
 from lastgood_server.cluster.service.rollback.one_space import OneSpace
 from lastgood_server.cluster.service.rollback.searches import Searches
+from lastgood_server.cluster.service.skips import halted_text
 from lastgood_server.cluster.service.staging import StageQueue, StageSender, tx_of_commit
 from lastgood_server.cluster.service.states import States
 from lastgood_server.cluster.service.timeline import time_ago
@@ -132,6 +133,8 @@ class NodeService:
                 return self._start(op, waiting, reply) if isinstance(waiting, Coroutine) else waiting
             elif op == "getCluster":
                 self._cluster(args, reply, forwarded)
+            elif op == "skipEntry":
+                self._start(op, self._host.skips.skip_entry(args, reply, forwarded=forwarded), reply)
             elif self._gate.holds(op, args):
                 self._gate.wait(partial(self._dispatch, op, args, reply, forwarded), reply)
             elif op in self._on_leader:
@@ -179,6 +182,8 @@ class NodeService:
         elif replica.role == "leader":
             if replica.state_invalid:
                 reply(problem("installing", f"{self._host.config.id} has no state and hands its leadership over"))
+            elif replica.halted_at:
+                reply(problem("no_leader", f"the leader {halted_text(replica.halted_at)}"))
             elif self._host.draining:
                 reply(problem("no_leader", "this node stops, and its leadership moves to another one"))
             else:

@@ -31,6 +31,7 @@ from lastgood_server.cluster.service.history import recent_activity
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.members import restart_risk
 from lastgood_server.cluster.service.pace import Places
+from lastgood_server.cluster.service.skips import halted_text
 from lastgood_server.cluster.telemetry.metrics import memory_limit_bytes, private_bytes
 from lastgood_server.cluster.transfer.registry import TOLD_MAX
 from lastgood_server.node.log.levels import Build
@@ -86,6 +87,8 @@ class Views:
         ]
         if replica.leader is None and replica.link_error is not None:
             checks.insert(0, ("links", False, f"a link to another node can't be set up: {replica.link_error}"))
+        if replica.halted_at:
+            checks.insert(0, ("halted", False, f"this node {halted_text(replica.halted_at)}"))
         if replica.lost_disk is not None:
             checks.insert(0, ("disk", False, replica.lost_disk))  # the cause of the other failures
         elif (disk := host.disks.own).full:
@@ -196,6 +199,8 @@ class Views:
             return "down"
         if replica.installing:
             return "installing"
+        if replica.halted_at:
+            return "down"
         return "repairing" if host.repairs.repairing else "ready"
 
     def _peer_row(self, peer: Peer, seen: PeerStatus, last: int) -> dict[str, Any]:
@@ -205,7 +210,7 @@ class Views:
         disk = None if seen.news is None else seen.news.disk
         unresponsive = seen.does_not_acknowledge and (disk is None or not disk.full)  # a full disk explains enough
         state = "installing" if seen.installing else "down" if unresponsive else "ready"
-        if not seen.reachable or not seen.counts:
+        if not seen.reachable or not seen.counts or self._host.skips.has_halted(peer.id):
             state = "down"
         row = _row(peer, role, seen.reachable, match, lag, state, replica.config.levels.of(peer.id), disk)
         return row | {"copy": None if seen.news is None else seen.news.copy}

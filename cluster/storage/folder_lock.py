@@ -147,10 +147,11 @@ def _write(disk: Disk, path: str, content: bytes) -> None:
 # Keeps a halted node from starting again until its operator has found the cause.
 #
 # Docker, Kubernetes and a reboot would start it again. Then it might break its promises, or halt again and again. So it
-# leaves the file `halted` in its data folder, and refuses to start while the file is there.
+# leaves the file `halted` in its data folder, and refuses to start while the file is there. After an entry that
+# can't be applied it starts, but applies nothing from that entry on: see cluster/service/skips.py.
 
 HALTED: Final = "halted"
-_UNAPPLIABLE: Final = re.compile(r"\bentry (\d+) can't be applied")
+UNAPPLIABLE: Final = re.compile(r"\bentry (\d+) can't be applied(?: \(rollback of update (\d+)\))?")
 WRITE_S: Final = 1.0  # limit for writing the file, because a disk that hangs must not keep the process alive
 
 
@@ -171,22 +172,18 @@ def note_halt(folder: str, reason: str) -> None:
     writer.join(WRITE_S)
 
 
-def skipped_entries(folder: str) -> frozenset[int]:
-    """Entries that the node has to skip: it halted there, and the operator has renamed the file to `skip-…`."""
-    texts = [path.read_text(encoding="utf-8") for path in Path(folder).glob("skip*")]
-    return frozenset(int(entry) for text in texts for entry in _UNAPPLIABLE.findall(text))
+def with_remedy(reason: str) -> str:
+    """Adds to the reason of a halt what to do, if it is an entry that can't be applied."""
+    found = UNAPPLIABLE.search(reason)
+    return reason if found is None else f"{reason}. Start the node again, then run `lastgood skip {found[1]}`"
 
 
 def require_not_halted(folder: str) -> None:
-    """Raises StaysHalted, with the reason and the remedy, if the node has halted itself."""
+    """Raises StaysHalted, with the reason and the remedy, if the node has halted itself and must not start."""
     path = Path(folder, HALTED)
     if path.exists():
         reason = path.read_text(encoding="utf-8") or "its log says why"
-        found = _UNAPPLIABLE.search(reason)
-        skip = (
-            f"; if it halts there again, rename the file to skip-{found[1]} to go on without the request"
-            if found
-            else ""
-        )
-        what = f"Find the cause, then delete {path} and start it again{skip}"
-        raise StaysHalted(f"this node halted itself: {reason}. {what}")
+        if UNAPPLIABLE.search(reason) is None:
+            raise StaysHalted(
+                f"this node halted itself: {reason}. Find the cause, then delete {path} and start it again"
+            )

@@ -303,7 +303,7 @@ class Updater:
 
     # ------------------------------------------------------------ ending
 
-    def confirm(self, asked: ConfirmUpdateOp, position: int) -> Slices:
+    def confirm(self, asked: ConfirmUpdateOp, position: int, reason: str | None = None) -> Slices:
         info = self._find(asked.update, asked.space, asked.epoch)
         if isinstance(info, UpdateInfo) and info.state not in (OPEN, "confirmed"):
             info = _has_ended(info, "confirmed")
@@ -331,7 +331,7 @@ class Updater:
             info = info.wide(touched=touched, made=registry.bulk.made.get(info.id, 0))
         if takes:
             self.many.end(takes, update=info.id, back=False)
-        yield self._end(info, "confirmed", info.parts, None)
+        yield self._end(info, "confirmed", info.parts, reason)
 
     def abort(self, asked: AbortUpdateOp, position: int) -> Slices:
         info = self._find(asked.update, asked.space, asked.epoch)

@@ -642,6 +642,18 @@ def encode_command(operations: Sequence[LogOperation], *, stamp_ms: int, wall_ms
     return header + _encode(operations)
 
 
+class Skip(Struct, frozen=True):
+    """Order to go on without an entry that can't be applied. It is not in the log: see cluster/service/skips.py.
+
+    `term`: of the entry; 0 for a file that was renamed by hand, which only empties the entry. `updates`: they end
+    without a rollback.
+    """
+
+    entry: int
+    term: int = 0
+    updates: tuple[int, ...] = ()
+
+
 def emptied(raw: bytes | memoryview) -> bytes:
     """Returns the command without its operations, so that it only moves time on."""
     stamp_ms, wall_ms = HEADER.unpack_from(raw)[-2:]

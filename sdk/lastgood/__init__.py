@@ -79,6 +79,7 @@ from lastgood.errors import ProtocolError as ProtocolError
 from lastgood.errors import RangeNotSatisfiable as RangeNotSatisfiable
 from lastgood.errors import RateLimited as RateLimited
 from lastgood.errors import Refused as Refused
+from lastgood.errors import Skipped as Skipped
 from lastgood.errors import StaleEpoch as StaleEpoch
 from lastgood.errors import StorageFull as StorageFull
 from lastgood.errors import TooLarge as TooLarge

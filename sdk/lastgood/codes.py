@@ -29,6 +29,7 @@ _ROWS: Final = (
     ErrorCode("update_in_progress", 409, "An update of this space is open"),
     ErrorCode("idempotency_conflict", 409, "Another request was made under this key"),
     ErrorCode("pinned", 409, "The snapshot is pinned"),
+    ErrorCode("skipped", 409, "The request hit a bug in lastgood and was skipped"),
     ErrorCode("gone", 410, "This is no longer kept"),
     ErrorCode("outside_window", 410, "The LVC is outside the undo window"),
     ErrorCode("precondition_failed", 412, "If-Match does not hold"),

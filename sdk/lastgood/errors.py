@@ -211,6 +211,15 @@ class Pinned(Refused, code="pinned"):
     """
 
 
+class Skipped(Refused, code="skipped"):
+    """The log entry with this request halted the nodes, and an operator has skipped it. A new call may halt them again.
+
+    >>> error = lastgood.Skipped("why")
+    >>> error.code, error.status, error.retryable
+    ('skipped', 409, False)
+    """
+
+
 class Gone(Refused, code="gone"):
     """Events after the given one are no longer kept, or a session has ended.
 

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.cluster
 NOT_REACHABLE = {
     "unauthorized": "this cluster has no tokens; tests/system/test_security.py",
     "internal": "a defect; tests/contract/api/test_errors.py plants one",
+    "skipped": "a defect; tests/system/test_skip.py plants some",
     "wrong_cluster": "there is one cluster; tests/system/test_succession.py has two",
 }
 
@@ -139,6 +140,7 @@ ROWS = [
     ("addMember", "POST", "/v1/cluster/members", NINTH, 200),
     ("updateMember", "PUT", "/v1/cluster/members/n9", {name: NINTH[name] for name in ("raft", "bulk", "http")}, 200),
     ("removeMember", "DELETE", "/v1/cluster/members/n9", None, 204),
+    ("skipEntry", "POST", "/v1/cluster/skips", {"entry": 2, "copy": True}, 200),
     ("moveLeader", "POST", "/v1/cluster/leader", None, 200),
 ]
 

@@ -158,6 +158,7 @@ OF_ITSELF = {
     "addMember": ({"id": "n1", "raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}, 409),
     "updateMember": ({"raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}, 404),
     "moveLeader": ({"id": "none"}, 404),
+    "skipEntry": ({"entry": 2}, 409),
     "postSession": (None, 201),
     "postVerify": (None, 202),
     "tellTransfer": (TOLD, 200),

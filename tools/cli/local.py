@@ -36,9 +36,10 @@ from lastgood_server.tools.localfiles import (
     read_cluster,
     state_folder,
 )
-from lastgood_server.tools.probe import cluster_view, link_error
+from lastgood_server.tools.probe import cluster_view, link_error, ready_checks
 
 READY_TIMEOUT_S = 60.0
+HALTED_S = 10.0  # for a node that has halted at an entry to hear of a skip
 HTTP_PORT, RAFT_PORT, BULK_PORT, NODES = 7801, 7811, 7821, 3
 
 UP_EXAMPLE = """
@@ -306,7 +307,7 @@ def _wait(cluster: LocalCluster, stop: threading.Event, ours: list[str], *, inst
 
     Shows errors of links as they occur: the nodes keep trying, but such an error rarely goes away.
     """
-    deadline, shown = time.monotonic() + READY_TIMEOUT_S, set[str]()
+    began, shown = time.monotonic(), set[str]()
     while True:
         try:
             cluster.wait_ready(timeout_s=0.5, installed=installed)
@@ -315,9 +316,11 @@ def _wait(cluster: LocalCluster, stop: threading.Event, ours: list[str], *, inst
             if stop.is_set():
                 cluster.stop(ours)
                 raise click.Abort from None
-            if time.monotonic() > deadline:
+            if time.monotonic() > began + READY_TIMEOUT_S:
                 raise NotReady(f"after {READY_TIMEOUT_S:g} s {late}") from None
             for node in cluster.nodes:
+                if time.monotonic() > began + HALTED_S and "halted" in ready_checks(node.http, trust=cluster.trust()):
+                    raise
                 if node.id not in shown and (error := link_error(node.http, trust=cluster.trust())):
                     shown.add(node.id)
                     click.echo(f"node {node.id}: {error}; see {cluster.folder}/{node.id}/node.log", err=True)

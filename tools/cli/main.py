@@ -71,6 +71,7 @@ _SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "verify": ("verify:verify", "Check everything that nodes have stored for damage."),
         "diagnose": ("diagnose:diagnose", "Collect in one file what a colleague needs to help."),
         "recover": ("recover:recover", "Make a new cluster of one node after a majority was lost."),
+        "skip": ("skip:skip", "Go on after a log entry has halted nodes."),
         "bench": ("bench:bench", "Measure a running cluster."),
         "chaos": ("lastgood_server.chaos.cli:chaos", "Inject faults into a cluster and check its answers."),
     },

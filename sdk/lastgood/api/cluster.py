@@ -295,6 +295,56 @@ class MoveLeader(Request, kw_only=True):
     id: MemberId | None = None
 
 
+class KeptUpdate(Struct, frozen=True):
+    """An update that ends as confirmed, because it can't be rolled back.
+
+    id: Number of the update.
+    label: Its label; empty if the cluster has forgotten the update.
+    """
+
+    id: int
+    label: str
+
+
+class SkippedEntry(Struct, frozen=True):
+    """What was done about a log entry that can't be applied.
+
+    entry: Index of the entry.
+    action: `skip`; `copy` of a state; `skipped_before`; or `none`, because it is applied and no member is halted.
+    halted: Members that go on now.
+    operations: Number of the entry's operations.
+    named: Kind and space of the first 20.
+    not_rolled_back: Updates whose changes stay.
+    """
+
+    entry: int
+    action: Annotated[str, one_of("skip", "copy", "skipped_before", "none")]
+    halted: list[str] = []
+    operations: int = 0
+    named: list[str] = []
+    not_rolled_back: list[KeptUpdate] = []
+
+
+@operation("POST", "/v1/cluster/skips", Role.ADMIN, SkippedEntry, "conflict", *READ, "storage_full")
+class SkipEntry(Request, kw_only=True):
+    """Lets all members go on without a log entry at which they have halted.
+
+    It is refused if a member has applied the entry. It may be repeated.
+
+    entry: Index of the entry.
+    copy: Keep the entry: halted members copy the state of one that has applied it.
+    without: Members that can't tell whether they have applied the entry. What they acknowledged of it is lost.
+    all_updates: End every open update without a rollback, not only the one whose rollback failed.
+    dry_run: Only tell what would happen.
+    """
+
+    entry: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
+    copy: bool = False
+    without: Annotated[list[MemberId], msgspec.Meta(max_length=64)] = msgspec.field(default_factory=list)
+    all_updates: bool = False
+    dry_run: bool = False
+
+
 # ---------------------------------------------------------------- one node
 
 

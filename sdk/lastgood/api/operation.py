@@ -90,7 +90,7 @@ HEADERS: Final = {
 HIDDEN: Final = frozenset({"session", "seq", "ack", "sse", "by", "author"})
 
 READ: Final = ("no_leader", "installing", "unknown_outcome")
-CHANGE: Final = ("gone", "unsupported_media_type", "idempotency_conflict", *READ, "storage_full")
+CHANGE: Final = ("gone", "unsupported_media_type", "idempotency_conflict", "skipped", *READ, "storage_full")
 
 Body = Literal["none", "json", "tx", "value", "raw"]  # value: any JSON, not validated
 # consul: JSON as Consul writes it, and plain-text errors

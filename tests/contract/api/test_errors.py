@@ -40,7 +40,7 @@ def test_the_table_of_codes_is_the_contracts():
         403: {"forbidden"},
         404: {"not_found"},
         405: {"method_not_allowed"},
-        409: {"conflict", "stale_epoch", "update_in_progress", "idempotency_conflict", "pinned"},
+        409: {"conflict", "stale_epoch", "update_in_progress", "idempotency_conflict", "pinned", "skipped"},
         410: {"gone", "outside_window"},
         412: {"precondition_failed"},
         413: {"too_large"},

@@ -35,6 +35,8 @@ INTEGERS = {name: 3 for fields in frames._INT_FIELDS.values() for name in fields
 OTHERS: dict[str, Any] = {
     "links": ["n2"],
     "faults": [["n2", "its raft address does not answer"]],
+    "skips": [{"entry": 12, "term": 2, "updates": [7]}],
+    "replayed": False,
     "caller": True,
     "data": b"piece",
     "more": False,

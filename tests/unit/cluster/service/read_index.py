@@ -15,6 +15,7 @@ class Replica:
 
     configuration = ()
     state_invalid = job_running = installing = False
+    halted_at = 0
 
     def __init__(self):
         self.now = time.monotonic

@@ -111,6 +111,7 @@ def test_every_code_as_a_first_and_as_a_later_answer(calls: Calls, code: str) ->
             calls.answered(number, CODES[code].status, refusal(code), 0.005)
     calls.tick(1.0)
     by_the_log = {"not_found", "conflict", "stale_epoch", "update_in_progress", "idempotency_conflict", "pinned"}
+    by_the_log |= {"skipped"}
     by_the_log |= {"outside_window", "precondition_failed", "precondition_required", "range_not_satisfiable"}
     if code == "gone":  # the session ended: a call that surely was not applied waits for a new one
         assert isinstance(first.outcome, lastgood.Unavailable)

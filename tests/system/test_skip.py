@@ -1,0 +1,276 @@
+"""Real nodes with a planted bug in apply, and an operator who follows docs/troubleshooting.md."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pytest
+
+import lastgood
+from lastgood_server.cluster.storage.skips import read_halt
+from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.localfiles import note_last
+from lastgood_server.tools.probe import ready, ready_checks
+from lastgood_server.wal.disk import RealDisk
+from tests.system.users import User, metric
+from tests.waiting import until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+# A node with the file `bug` beside its settings fails after it has deleted the space `poison`, or rolled it back.
+FAULTY = """
+import os, sys
+from lastgood_server.cluster.node_main import main
+from lastgood_server.node.rollback.revert import Reverter
+from lastgood_server.node.writes.catalogue import Catalogue
+delete, revert = Catalogue.delete_space, Reverter.to_snapshot
+def fail(name):
+    if name.startswith("poison") and os.path.exists(os.path.join(os.path.dirname(sys.argv[-1]), "bug")):
+        raise KeyError(name)
+def delete_space(self, op, position):
+    for step in delete(self, op, position):
+        if step is not None:
+            fail(op.space)
+        yield step
+def to_snapshot(self, space, *rest, **more):
+    done = revert(self, space, *rest, **more)
+    fail(space.name)
+    return done
+Catalogue.delete_space, Reverter.to_snapshot = delete_space, to_snapshot
+sys.exit(main(sys.argv[1:]))
+"""
+COMMAND = (sys.executable, "-P", "-c", FAULTY)
+WHEEL = next(Path(__file__).parents[1].glob("compat/*/lastgood-0.5.0-*.whl"))  # has no `lastgood skip`
+
+
+class Day:
+    """A cluster with the spaces `poison` and `room`, and its operator."""
+
+    def __init__(self, cluster: LocalCluster, folder: Path) -> None:
+        self.cluster, self.trust = cluster, cluster.trust()
+        secrets = {"LASTGOOD_TOKEN_FILE": self.trust.token_file, "LASTGOOD_CACERT": self.trust.cafile}
+        self.user = User(cluster, folder, **{name: value for name, value in secrets.items() if value})
+        with self.connect() as store:
+            for name in ("poison", "room"):
+                store.space(name, create=True).write(0, b"before")
+
+    def connect(self, *node_ids: str) -> lastgood.sync.Store:
+        urls = [self.cluster.node(node_id).http for node_id in node_ids] or self.cluster.endpoints
+        return lastgood.sync.connect(urls, token=self.trust.token, cafile=self.trust.cafile)
+
+    def plant(self, *node_ids: str) -> None:
+        for node_id in node_ids:
+            (self.cluster.folder / node_id / "bug").touch()
+
+    def halted_at(self, node_id: str) -> int:
+        return read_halt(RealDisk(), self.cluster.node(node_id).data).entry
+
+    def supervise(self, *node_ids: str) -> int:
+        """Starts nodes that exit, as Docker does, until these run halted. Returns their entry."""
+
+        def all_halted() -> bool:
+            self.cluster.start(node_ids)
+            checks = (ready_checks(self.cluster.node(one).http, trust=self.trust) for one in node_ids)
+            return all("halted" in one for one in checks)
+
+        until(all_halted, "they have not halted", timeout_s=120)
+        (entry,) = {self.halted_at(node_id) for node_id in node_ids}
+        return entry
+
+    def poison(self) -> None:
+        """Sends the request once. The node ends before it answers."""
+        with pytest.raises(OSError):
+            urlopen(Request(f"{self.cluster.endpoints[0]}/v1/spaces/poison", method="DELETE"), timeout=120)
+
+    def serves(self, *node_ids: str, poison: bytes | None = b"before") -> None:
+        """Each node becomes ready without a restart, takes a write, and has that content of `poison` itself."""
+        for node_id in node_ids or self.cluster.ids:
+            url = self.cluster.node(node_id).http
+            until(lambda url=url: ready(ready_checks(url, trust=self.trust)), f"{node_id} is not ready", timeout_s=120)
+            assert not self.halted_at(node_id)
+            with self.connect(node_id) as store:
+                store.space("room").write(0, node_id.encode())
+                if poison is None:
+                    with pytest.raises(lastgood.NotFound):
+                        store.space("poison")
+                else:
+                    assert store.space("poison").read() == poison
+
+
+@pytest.fixture
+def day(started, tmp_path):
+    return lambda **options: Day(started(command=COMMAND, **options), tmp_path)
+
+
+def test_a_write_that_the_leader_acknowledged_is_not_skipped_but_copied(day) -> None:
+    today = day()
+    cluster, user = today.cluster, today.user
+    leader = cluster.leader()
+    faulty = [node_id for node_id in cluster.ids if node_id != leader]
+    today.plant(*faulty)
+    with today.connect(leader) as store:
+        store.space("poison").delete()
+    entry = today.supervise(*faulty)
+    for more in ([], ["--without", leader]):
+        said = user.run("skip", entry, *more, code=1)
+        assert f"was applied by {leader}" in said and f"`lastgood skip {entry} --copy`" in said
+    assert f"has halted at log entry {entry}" in user.run("status")
+    user.run("write", "room", "--offset", 0, "-", given="served")  # halted nodes still store entries
+
+    cluster.kill(leader)
+    said = user.run("skip", entry, "--timeout", "3s", code=1)
+    assert f"no answer from {leader}" in said and f"--without {leader}" in said
+    assert not list(cluster.folder.glob("*/data/skip*"))
+
+    cluster.start([leader])
+    assert user.json("skip", entry, "--copy", "--timeout", "2m")["halted"] == faulty
+    today.serves(poison=None)
+    assert user.json("skip", entry, "--copy")["action"] == "none"
+
+
+def test_a_member_that_was_left_out_follows_the_skip(day) -> None:
+    today = day()
+    cluster = today.cluster
+    leader = cluster.leader()
+    faulty = [node_id for node_id in cluster.ids if node_id != leader]
+    today.plant(*faulty)
+    with today.connect(leader) as store:
+        store.space("poison").delete()
+    entry = today.supervise(*faulty)
+    cluster.stop([leader])
+    assert "no member: n7" in today.user.run("skip", entry, "--without", "n7", code=1)
+    assert today.user.json("skip", entry, "--without", leader, "--timeout", "2m")["action"] == "skip"
+    today.serves(*faulty)
+    cluster.start([leader])
+    until(lambda: "which the others have skipped" in (cluster.folder / leader / "node.log").read_text())
+    today.serves()
+
+
+def test_a_write_that_was_acknowledged_before_an_upgrade_is_not_skipped(day) -> None:
+    today = day(nodes=1, settings={"checkpoint_interval_ms": 3_600_000})
+    with today.connect() as store:
+        store.space("poison").delete()
+        store.space("room").write(0, b"later")  # brings the commit index into the journal
+    today.cluster.kill("n1")
+    today.plant("n1")
+    entry = today.supervise("n1")
+    assert f"n1 may have applied and acknowledged entry {entry}" in today.user.run("skip", entry, code=1)
+    (today.cluster.folder / "n1" / "bug").unlink()
+    Path(today.cluster.node("n1").data, "halted").unlink()
+    today.serves(poison=None)
+
+
+# A command's event loop may end before its TLS connection has.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning")
+@pytest.mark.parametrize("options", [{"secure": True}, {"settings": {"level_max": 4}}], ids=["secure", "level 4"])
+def test_one_skip_is_enough_for_a_client_that_retries_and_a_node_added_later(day, options) -> None:
+    today = day(**options)
+    cluster, user = today.cluster, today.user
+    today.plant(*cluster.ids)
+    with ThreadPoolExecutor() as beside:
+        deleting = user.start("space", "delete", "poison", "--timeout", "5m")
+        said = beside.submit(deleting.communicate)
+        try:
+            entry = today.supervise(*cluster.ids)
+            if options.get("secure"):
+                weak = cluster.trust("write").token_file
+                assert "needs the role admin" in user.run("skip", entry, "--token-file", weak, code=1)
+            assert f"but at entry {entry}" in user.run("skip", entry + 1, code=1)
+            assert "would be skipped: DeleteSpace poison" in user.run("skip", entry, "--dry-run", "--timeout", "2m")
+            assert not list(cluster.folder.glob("*/data/skip*"))
+            assert f"entry {entry} is skipped: DeleteSpace poison" in user.run("skip", entry)
+            error = said.result(timeout=120)[1].decode()
+        finally:
+            deleting.kill()
+    assert deleting.returncode == 1 and f"skipped: this request was in log entry {entry}" in error
+    today.serves()
+    assert f"entry {entry} was skipped" in user.run("skip", entry)
+
+    cluster.kill("n1")  # it meets the entry again in its journal
+    new = cluster.node(cluster.add_node())
+    today.plant(new.id)
+    cluster.start()
+    user.run("members", "add", new.id, "--raft", new.raft, "--bulk", new.bulk, "--http", new.http, "--wait", 120)
+    today.serves()
+    assert [metric(url, "states_lost_total", today.trust) for url in cluster.endpoints] == [0] * 4
+    gc.collect()
+
+
+def test_an_update_that_cannot_be_rolled_back_is_named(day) -> None:
+    today = day()
+    cluster, user = today.cluster, today.user
+    user.run("space", "create", "other")
+    today.plant(*cluster.ids)
+    sound = user.json("update", "open", "other", "--label", "sound", "--deadline", "1h")
+    update = user.json("update", "open", "poison", "--label", "v2", "--deadline", "10s")
+    user.run("write", "poison", "--offset", 0, "-", given="spoilt")
+    entry = today.supervise(*cluster.ids)
+    assert f"update {update['id']} (v2) is NOT rolled back" in user.run("skip", entry, "--timeout", "2m")
+    today.serves(poison=b"spoilt")
+    assert user.json("update", "show", "v2")["reason"] == f"not rolled back: log entry {entry} was skipped"
+    assert user.json("update", "show", sound["id"])["state"] == "open"
+    for node_id in cluster.ids:
+        (cluster.folder / node_id / "bug").unlink()
+    user.run("rollback", "poison", "--update", "v2")
+    today.serves()
+
+
+def test_the_command_starts_the_halted_nodes_of_a_local_cluster(day, tmp_path, monkeypatch) -> None:
+    today = day(nodes=1)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    note_last(today.cluster.folder)
+    today.plant("n1")
+    today.poison()
+    until(lambda: not today.cluster.running())
+    entry = today.halted_at("n1")
+    assert today.cluster.log_tail("n1").endswith(f"Start the node again, then run `lastgood skip {entry}`")
+    today.user.environ["LASTGOOD_ENDPOINTS"] = ""
+    assert today.user.json("skip", entry, "--timeout", "2m")["action"] == "skip"
+    today.serves()
+
+
+def test_files_that_are_renamed_by_hand_work_on_running_nodes_and_reach_a_new_one(day) -> None:
+    today = day(nodes=1)
+    cluster = today.cluster
+    today.plant("n1")
+    today.poison()
+    entry = today.supervise("n1")
+    Path(cluster.node("n1").data, "halted").rename(Path(cluster.node("n1").data, f"skip-{entry}"))
+    today.serves()
+    new = cluster.node(cluster.add_node())
+    today.plant(new.id)
+    cluster.start()
+    today.user.run("members", "add", new.id, "--raft", new.raft, "--bulk", new.bulk, "--http", new.http, "--wait", 120)
+    today.serves()
+
+
+@pytest.mark.parametrize("faulty_release", ["new", "old"])
+def test_in_the_middle_of_an_upgrade(faulty_release: str, started, tmp_path: Path) -> None:
+    """The leader runs one release, and the followers the other, which has the bug."""
+    with zipfile.ZipFile(WHEEL) as wheel:
+        wheel.extractall(tmp_path / "old")
+    old = started(command=COMMAND, env={"PYTHONPATH": str(tmp_path / "old")})
+    new = LocalCluster(old.folder, command=COMMAND)
+    today = Day(new, tmp_path)
+    try:
+        for node_id in ("n2", "n3") if faulty_release == "new" else ("n1",):
+            old.stop([node_id])
+            new.start([node_id])
+            new.wait_ready(timeout_s=120)
+        today.user.run("leader", "move", "n1")
+        today.plant("n2", "n3")
+        with today.connect("n1") as store:
+            store.space("poison").delete()
+        if faulty_release == "old":
+            entry = until(lambda: today.halted_at("n2") or today.halted_at("n3"))
+            assert "was applied by n1" in today.user.run("skip", entry, code=1)
+        entry = today.supervise("n2", "n3")  # with the new release
+        assert "was applied by n1" in today.user.run("skip", entry, code=1)
+        today.user.run("skip", entry, "--copy", "--timeout", "2m")
+        today.serves(poison=None)
+    finally:
+        new.stop()
