@@ -23,7 +23,7 @@ from lastgood.api.operation import Author
 from lastgood.memento import small as small_state
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place
-from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.cluster.storage.archivist import PERIOD_END_MS, Archivist
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.shelves import DAY_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import Archive
@@ -185,7 +185,7 @@ def _one_move(room: dict[str, Any], rng: random.Random) -> None:
 
 
 async def _many_rooms(report: Report, root: str, many: int) -> None:
-    """Games of 1 KB are saved at random. Measures two minutes, and their thinning a day later."""
+    """Games of 1 KB are saved at random. Measures five periods, and their thinning a day later."""
     node, rng = Node(root), random.Random(1)
     rooms = {f"room-{number}": _room(rng) for number in range(many)}
     names, contents = [*rooms], dict[str, bytes]()
@@ -201,10 +201,10 @@ async def _many_rooms(report: Report, root: str, many: int) -> None:
     for name in names:
         node.apply(CreateSpaceOp(name), save(name))
     await node.tick()
-    node.now_ms += MINUTE_MS
+    node.now_ms += MINUTE_MS + PERIOD_END_MS
     await node.tick()
-    before_bytes, ticking, saves = node.used_bytes(), 0.0, 120 * ROOM_SAVES
-    for _ in range(120):
+    before_bytes, ticking, saves = node.used_bytes(), 0.0, 300 * ROOM_SAVES
+    for _ in range(300):
         for _ in range(ROOM_SAVES // ENTRY_SAVES):
             node.now_ms += 1_000 * ENTRY_SAVES // ROOM_SAVES
             node.apply(*map(save, rng.sample(names, ENTRY_SAVES)))
@@ -214,7 +214,7 @@ async def _many_rooms(report: Report, root: str, many: int) -> None:
     node.apply()
     thinning = await node.tick()
     report.add(f"archive_{many}_rooms_bytes_a_save", [changes_bytes / saves], "B")
-    report.add(f"archive_{many}_rooms_bytes_a_minute", [(node.used_bytes() - before_bytes) / many / 2], "B")
+    report.add(f"archive_{many}_rooms_bytes_a_minute", [(node.used_bytes() - before_bytes) / many / 5], "B")
     report.add(f"archive_{many}_rooms_us_a_save", [ticking / saves * 1e6], "µs")
     report.add(f"archive_{many}_rooms_thinning_us_a_save", [thinning / saves * 1e6], "µs")
     node.archivist.stop()

@@ -46,6 +46,8 @@ from lastgood_server.wal.undo_log import UndoLog
 log = get_log("cluster.archivist")
 
 LOOK_MS: Final = 1_000
+PERIOD_END_MS: Final = 4_000  # after each full minute, when most busy spaces have changed in the new one
+PERIOD_TICKS: Final = 6  # the nodes end their periods one after the other, within so many seconds from then
 FAILED_S: Final = 10.0  # pause after an error
 PURGED_AT_ONCE: Final = 256  # spaces of a file that are looked up in the state
 ASKED_AT_ONCE: Final = 256  # spaces that one task of the thread looks up
@@ -148,7 +150,7 @@ class Archivist:
         while True:
             await self._thread.do(partial(self._archive.fit, room := self._room()))
             self._recorder.follow(room)
-            if self._recorder.is_due:
+            if self._recorder.is_due(PERIOD_END_MS + PERIOD_TICKS * self._tick_ms()):
                 await self._recorder.end_period()
             if not (self._machine.wall_ms and (await self._forget_some() or await self._recorder.meet_some())):
                 break

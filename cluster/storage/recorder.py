@@ -27,7 +27,6 @@ from lastgood_server.node.writes.catalogue import is_receiving
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.undo_log import Extent, UndoFollower, UndoLog
 
-PERIOD_MS: Final = MINUTE_MS
 PERIOD_SHARE: Final = 4  # a period also ends when its records take one part in so many of `undo_bytes_total`
 PERIOD_BYTES_MAX: Final = 64 << 20
 LAG_BYTES: Final = (
@@ -111,15 +110,15 @@ class Recorder:
         """Lets the undo log drop its segments."""
         self._follower = None
 
-    @property
-    def is_due(self) -> bool:
-        """Whether the period should end."""
+    def is_due(self, offset_ms: int) -> bool:
+        """Tells whether the period should end. It does so long after each full minute: thinning will keep the states of
+        that moment, and has to undo the changes since."""
         if self._follower is None or self._runs is None or not self._machine.wall_ms:
             return False
         if self._is_behind or self._unmet is None or self._registry is not self._machine.registry:
             return True
         is_idle = self._runs.recorded.until_index == self._machine.applied_index and not self._unmet
-        return not is_idle and abs(self._wall_ms() - self._ended_ms) >= PERIOD_MS
+        return not is_idle and (self._wall_ms() - offset_ms) // MINUTE_MS != (self._ended_ms - offset_ms) // MINUTE_MS
 
     def lacks(self, uid: int) -> bool:
         """Tells whether a space may have changes that the next period will add."""

@@ -144,6 +144,11 @@ class Block:
         start = int(self._images[3][number])
         return Entry(uid, lvc, changes, epoch, None if size == NO_STATE else self._images[0][start : start + size])
 
+    def epoch(self, number: int, lvc: int) -> int:
+        """Returns the epoch of a version of a run."""
+        _, first, changes, epoch, _ = self._runs[number].tolist()
+        return int(self.heads[self.changes(number).start + max(0, lvc - first - 1), EPOCH] if changes else epoch)
+
     def ids(self, which: slice) -> list[bytes]:
         stops = self._id_bytes.cumsum()[which]
         return [*cut(self._ids, stops - self._id_bytes[which], stops)]
@@ -158,18 +163,17 @@ class Block:
         which = self.changes(number)
         return Records(self.heads[which].copy(), *map(objects, (self.ids(which), *self.images(which))))
 
-    def small_states(self, number: int) -> Iterator[tuple[int, int, memoryview]]:
-        """Yields version, size and the first SMALL_BYTES of the states of a run, newest first, as far as they are
-        known. Each is valid until the next. Raises BrokenDelta."""
+    def small_states(self, number: int, oldest: int = 0) -> Iterator[tuple[int, int, memoryview]]:
+        """Yields version, size and the first SMALL_BYTES of the states of a run, newest first, down to the version
+        `oldest` or as far as they are known. Each is valid until the next. Raises BrokenDelta."""
         entry, which = self.entry(number), self.changes(number)
         if entry.state is None:
             return
         state, lvc = memoryview(bytearray(entry.state.ljust(SMALL_BYTES, b"\0"))), entry.lvc + entry.changes
         yield lvc, int(self.heads[which.stop - 1, SIZE]) if entry.changes else len(entry.state), state
-        changes = zip(
-            self.heads[which, FLAGS].tolist(), self.heads[which, SIZE_BEFORE].tolist(), *self.images(which), strict=True
-        )
-        for flags, size, ranges, images in reversed([*changes]):
+        which = slice(which.start + max(0, oldest - entry.lvc), which.stop)
+        heads = self.heads[which, FLAGS].tolist(), self.heads[which, SIZE_BEFORE].tolist()
+        for flags, size, ranges, images in reversed([*zip(*heads, *self.images(which), strict=True)]):
             if not flags & UNDOES_SMALL:
                 return
             undo_small(state, ranges, images)

@@ -106,10 +106,9 @@ def small_state(runs: Runs, uid: int, lvc: int) -> tuple[int, bytes] | None:
     for run in [*runs.runs(uid, f"lvc <= ? {NEWEST_FIRST} LIMIT 2", lvc)][::-1]:  # the end of a run is found at once
         if run.flags & HAS_STATE and lvc <= (run.last if run.has_heads else run.lvc):
             block, number = runs.block_of(run)
-            epoch = _heads(runs, run)[max(0, lvc - run.lvc - 1), EPOCH] if run.has_heads else block.entry(number).epoch
-            for version, size, state in takewhile(lambda found: found[0] >= lvc, block.small_states(number)):
+            for version, size, state in block.small_states(number, lvc):
                 if version == lvc and size <= SMALL_BYTES:
-                    return int(epoch), bytes(state[:size])
+                    return block.epoch(number, lvc), bytes(state[:size])
     return None
 
 

@@ -118,11 +118,11 @@ def add_authors(authors: dict[K, Authored], more: Iterable[tuple[K, Authored]]) 
 
 def authors_in(heads: I64) -> dict[int, Authored]:
     """Counts consecutive changes of one space by author."""
-    numbers, times, first = heads[:, AUTHOR].tolist(), heads[:, AT_MS], int(heads[0, LVC])
+    numbers, times, first = heads[:, AUTHOR].tolist(), heads[:, AT_MS].tolist(), int(heads[0, LVC])
     found = {}
-    for author, changes in Counter(numbers).items():
+    for author in dict.fromkeys(numbers):
         oldest, newest = numbers.index(author), len(numbers) - 1 - numbers[::-1].index(author)
-        found[author] = Authored(changes, first + oldest, first + newest, int(times[oldest]), int(times[newest]))
+        found[author] = Authored(numbers.count(author), first + oldest, first + newest, times[oldest], times[newest])
     return found
 
 
@@ -492,12 +492,14 @@ class Runs(Database):
                     continue
                 if run.uid not in previous:
                     previous[run.uid] = self.run(run.uid, "lvc < ? ORDER BY lvc DESC", run.lvc)
-                for draft in _coarser(run, block, number):
-                    if (before := previous[run.uid]) is not None and _joins(before, draft.run):
+                parts = []
+                for part in _coarser(run, block, number):
+                    if (before := previous[run.uid]) is not None and _joins(before, part):
                         joined_runs[before.uid, before.lvc] = before
                     else:
-                        thinned.append(draft)
-                        previous[run.uid] = draft.run
+                        parts.append(part)
+                        previous[run.uid] = part
+                thinned += _with_states(parts, block, number)
             self._write(staying, spared=was_spared)
         self._write(spared, spared=True)
         self._put(run for run in joined_runs.values() if run.block)
@@ -526,25 +528,29 @@ def _unit(at_ms: Any, level: int) -> Any:
     return (at_ms - 1) // SPANS_MS[level]
 
 
-def _coarser(run: Run, block: Block, number: int) -> list[_Draft]:
-    """Returns what the next level keeps of a run: for each minute that it touches, the state before."""
-    if not run.has_heads:
-        run.level, run.block, entry = run.level + 1, 0, block.entry(number)
-        return [_Draft(run, entry.epoch, entry.state)]
+def _coarser(run: Run, block: Block, number: int) -> list[Run]:
+    """Returns a run as runs of the next level: one for each minute that it touches."""
+    if not run.has_heads or _unit(run.first_ms, 1) == _unit(run.last_ms, 1):
+        run.level, run.block = run.level + 1, 0
+        return [run]
     heads = block.heads[block.changes(number)]
-    starts = [0, *(np.flatnonzero(np.diff(_unit(heads[:, AT_MS], 1))) + 1).tolist()]
-    wanted = {run.lvc + start for start in starts}
-    states: dict[int, bytes] = {}
+    units, found, since_ms = _unit(heads[:, AT_MS], 1), [], run.since_ms
+    for start, stop in pairwise([0, *((units[1:] != units[:-1]).nonzero()[0] + 1).tolist(), len(heads)]):
+        found.append(Run.of(heads[start:stop], since_ms))
+        found[-1].level, since_ms = 1, found[-1].last_ms
+    return found
+
+
+def _with_states(parts: Sequence[Run], block: Block, number: int) -> list[_Draft]:
+    """Gives the thinned parts of a run the state before each, if that is small."""
+    states, wanted = dict[int, bytes](), {part.lvc for part in parts}
     with suppress(BrokenDelta):
-        for lvc, size, state in block.small_states(number):
+        for lvc, size, state in block.small_states(number, min(wanted)) if wanted else ():
             if lvc in wanted and size <= SMALL_BYTES:
                 states[lvc] = bytes(state[:size])
-    found, since_ms = [], run.since_ms
-    for start, stop in pairwise([*starts, len(heads)]):
-        part = Run.of(heads[start:stop], since_ms)
-        part.level, part.flags, since_ms = 1, HAS_STATE * (part.lvc in states), part.last_ms
-        found.append(_Draft(part, int(heads[max(0, start - 1), EPOCH]), states.get(part.lvc)))
-    return found
+    for part in parts:
+        part.flags = HAS_STATE * (part.lvc in states)
+    return [_Draft(part, block.epoch(number, part.lvc), states.get(part.lvc)) for part in parts]
 
 
 def _joins(before: Run, run: Run) -> bool:
