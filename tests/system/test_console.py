@@ -129,8 +129,11 @@ async def test_the_space_that_was_changed_last_is_found_by_a_click(page, endpoin
 
 async def test_a_space_goes_back_to_before_its_undo_window_by_clicks(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
-        room = await store.space("cellar", create=True, policy=lastgood.Policy(undo_bytes=0))
-        for bottles in range(4):
+        # A fork has no empty state, which would be the earliest or not, depending on when the first save comes.
+        await (await store.space("crate", create=True)).save({"bottles": 0})
+        room = await store.space("cellar", create=True, fork="crate", policy=lastgood.Policy(undo_bytes=0))
+        await asyncio.sleep(2.2)
+        for bottles in range(1, 4):
             await room.save({"bottles": bottles})
             await asyncio.sleep(1.1)  # one state of a second is kept
         await sign_in(page, endpoint, "write", "/#/spaces/cellar")
