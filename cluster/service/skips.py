@@ -161,16 +161,17 @@ class Skips:
         if max(self._machine.applied_index, replica.applied_index) >= entry:
             applied.append(self._me)
         halted = self._halted_at(entry)  # again: time has passed
+        unheard = [] if forwarded else sorted({self._me, *members} - {*applied, *halted, *args.without})
         known = self._machine.skips.get(entry)
         if not halted:
             if known is None and not (args.copy and applied):
                 raise self._not_halted(entry, applied)
-            if known is None and (silent := [name for name in members if name not in replica.linked]):
-                detail = f"no answer from {_names(silent)}. Start halted nodes, with 0.6.0 or later"
-                raise ProblemError("conflict", detail, silent=silent, soon=True)
+            if known is None:
+                _require_heard(args, unheard)
             reply(Answer(200, self._outcome(known or Skip(entry), "none" if known is None else "skipped_before")))
         elif args.copy:
             await self._copy(args, applied, [name for name in halted if name == self._me or not forwarded])
+            _require_heard(args, unheard)
             reply(Answer(200, answers.SkippedEntry(entry, "copy", sorted(halted))))
         elif applied:
             raise ProblemError(
@@ -286,6 +287,16 @@ class Skips:
 def _joined(skip: Skip, known: Skip | None) -> Skip:
     """Adds the updates of an earlier skip of the same entry: after it, the rollback of another update may fail."""
     return Skip(skip.entry, skip.term, tuple(sorted({*skip.updates, *(known.updates if known else ())})))
+
+
+def _require_heard(args: requests.SkipEntry, unheard: list[str]) -> None:
+    """Keeps a copy from being reported as done while a member may be left halted."""
+    if unheard:
+        detail = (
+            f"no answer from {_names(unheard)} about entry {args.entry}; other halted members copy a state anyway. "
+            f"Start halted nodes with 0.6.0 or later, and repeat this; or add --without {unheard[0]}"
+        )
+        raise ProblemError("conflict", detail, silent=unheard, soon=True)
 
 
 def _confirm(members: list[str]) -> str:

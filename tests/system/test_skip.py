@@ -127,9 +127,12 @@ def test_a_write_that_the_leader_acknowledged_is_not_skipped_but_copied(day) -> 
     assert not list(cluster.folder.glob("*/data/skip*"))
 
     cluster.start([leader])
-    assert user.json("skip", entry, "--copy", "--timeout", "2m")["halted"] == faulty
+    user.run("skip", entry, "--copy", "--timeout", "2m")
     today.serves(poison=None)
     assert user.json("skip", entry, "--copy")["action"] == "none"
+    cluster.kill(faulty[0])  # for all that the others know, it is still halted
+    assert f"no answer from {faulty[0]}" in user.run("skip", entry, "--copy", "--timeout", "3s", code=1)
+    user.run("skip", entry, "--copy", "--without", faulty[0])
 
 
 def test_a_member_that_was_left_out_follows_the_skip(day) -> None:

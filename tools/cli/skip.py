@@ -30,7 +30,7 @@ AGAIN_S: Final = 0.2
     multiple=True,
     metavar="ID",
     type=MEMBER,
-    help="Skip although this member can't tell whether it has applied the entry. What it acknowledged of it is lost.",
+    help="Go on although this member may have applied the entry. A skip then loses what it acknowledged of it.",
 )
 @click.option("--all-updates", is_flag=True, help="End every open update without a rollback.")
 @click.option("--dry-run", is_flag=True, help="Only tell what would happen.")
@@ -52,8 +52,8 @@ def skip(
     The halted nodes must have been started again; it starts those of a local cluster itself. It waits up to --timeout
     for them, and refuses if a member has applied the entry. It is safe to run it twice.
     """
-    if copy and (without or all_updates):
-        raise click.UsageError("--copy skips nothing, so it takes neither --without nor --all-updates")
+    if copy and all_updates:
+        raise click.UsageError("--copy skips nothing, so it takes no --all-updates")
     client = make_client(endpoints, token_file, cacert, timeout_s, as_json)
     asked = requests.SkipEntry(entry=entry, copy=copy, without=[*without], all_updates=all_updates, dry_run=dry_run)
     try:
@@ -75,7 +75,11 @@ async def _skip(client: Client, asked: requests.SkipEntry) -> answers.SkippedEnt
     while True:
         starting = _start_halted(asked.entry) if client.local else []
         try:
-            if asked.without and (await _ask(client, msgspec.structs.replace(asked, dry_run=True))).action == "skip":
+            if (
+                asked.without
+                and not asked.copy
+                and (await _ask(client, msgspec.structs.replace(asked, dry_run=True))).action == "skip"
+            ):
                 await _require_unapplied(client, asked.entry)
             done = await _ask(client, asked)
             if set(starting) <= set(done.halted) or done.action == "skip":
