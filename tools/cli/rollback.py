@@ -346,7 +346,8 @@ def _tell_authors(
     others = getattr(done, "other_authors", None) or []
     if any(one.program != OWN and (by is None or one.program in [None, *others]) for one in authors):
         is_dry = isinstance(done, lastgood.DryRun) or getattr(done, "dry_run", False)
-        out.say(f"to keep the good ones, {'use' if is_dry else 'undo this and use'} `lastgood repair` instead")
+        way = "use `lastgood repair`" if is_dry else "undo this and use `lastgood repair --rolled-back-too`"
+        out.say(f"to keep the good ones, {way} instead")
 
 
 @click.command(epilog="\b\nExample:\n  lastgood wal room-17 --limit 20\n  lastgood wal room-17 --json | head -1")

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from lastgood.connection.calls import if_there
-from lastgood.errors import Conflict, StaleEpoch
+from lastgood.errors import Conflict, NotFound, StaleEpoch, TooLarge
 from lastgood.memento.frame import Memento, memento_size
 from lastgood.names import is_space_name
 from lastgood.repair.outcome import RepairFailed
@@ -173,6 +173,8 @@ class Record:
             self._lvc = (await space.tx([(self._size, head + b"".join(raws))], if_lvc=self._lvc)).lvc
         except (Conflict, StaleEpoch):
             raise RepairFailed(f"another run of this repair is under way: it has written to {self._name}") from None
+        except (NotFound, TooLarge) as error:  # must not pass for a reason to leave one space
+            raise RepairFailed(f"the record {self._name} can't be written: {error}") from None
         self._size += len(head)
         for raw in raws:
             self._note(self._waiting.pop(0), len(raw))
