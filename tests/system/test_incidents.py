@@ -16,7 +16,7 @@ ROOMS, PAUSE_S = 6, 0.2
 
 
 async def test_five_incidents(started, tmp_path):
-    cluster = started(secure=True)
+    cluster = started(secure=True, settings={"undo_records_max": 3})  # so that only the archive has the incidents
     trust = cluster.trust("write")
     user = User(
         cluster, tmp_path, LASTGOOD_TOKEN_FILE=f"{cluster.folder}/token.write", LASTGOOD_CACERT=str(trust.cafile)

@@ -170,19 +170,22 @@ async def test_of_two_runs_at_once_one_is_refused(store):
     assert await scene.gold() == [10]
 
 
-async def test_a_save_that_nothing_tells_of_any_more_is_not_made_again(started, around):
-    cluster = started(nodes=1, settings={"undo_records_max": 2, "archive_bytes": 0})
+@pytest.mark.parametrize("has_archive", [False, True])
+async def test_a_save_that_the_undo_log_has_lost_is_not_made_again(started, around, has_archive):
+    cluster = started(nodes=1, settings={"undo_records_max": 2} | ({} if has_archive else {"archive_bytes": 0}))
     async with lastgood.connect(cluster.endpoints) as store:
-        scene = await Scene(store).begin(1)
-        scene.how |= {"since": "lvc:1", "until": None}
-        around(cut_at(1, is_written=True))
-        with pytest.raises(lastgood.UnknownOutcome):
-            await scene.repair()
-        around(None)
-        for _ in range(9):
-            await scene.earn(scene.rooms[0], 1)
-        assert "no longer known" in (await scene.repair()).left[scene.names[0]]
-        assert await scene.gold() == [19]
+        for is_written in (True, False):
+            scene = await Scene(store).begin(1)
+            scene.how |= {"since": "lvc:1", "until": "lvc:2"}
+            around(cut_at(1, is_written=is_written))
+            with pytest.raises(lastgood.UnknownOutcome):
+                await scene.repair()
+            around(None)
+            for _ in range(9):
+                await scene.earn(scene.rooms[0], 1)
+            done = await scene.repair()
+            assert ["no longer known" in why for why in done.left.values()] == [True] * (not has_archive)
+            assert await scene.gold() == [19 if is_written or has_archive else 109]
 
 
 # ------------------------------------------------------------ other writers
