@@ -165,7 +165,7 @@ class Game:
         await (await self.store.space(room.name, create=True)).save(room.right)
 
     async def _play(self, room: Room) -> None:
-        chance, now = random.Random(-room.number), asyncio.get_running_loop().time
+        chance, now = random.Random(f"{room.number} {room.turns.total()}"), asyncio.get_running_loop().time
         due = now()
         while True:
             due = max(due, now() - 10 * self._pause_s) + chance.expovariate(1 / self._pause_s)

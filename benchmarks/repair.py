@@ -105,18 +105,21 @@ async def _long(report: Report, cluster: LocalCluster, rooms: int, seconds: floa
         moments = await game.suffer(name, game.rooms, lambda: asyncio.sleep(seconds))
         steps = sum(room.turns.total() for room in game.rooms) - first
         report.add("long_steps", [steps], "steps")
-        game.longest_s, (node_s, _) = 0.0, _spent_s(cluster)
+        await game.stop()  # so that all processor time is that of the check
+        before, began = _spent_s(cluster), time.perf_counter()
+        await _repair(cluster, game, name, moments, "--dry-run")
+        report.add("long_check_at_rest", [time.perf_counter() - began], "s")
+        for who, now, then in zip(("node", "command_and_script"), _spent_s(cluster), before, strict=True):
+            report.add(f"long_check_processor_time_of_{who}", [1e6 * (now - then) / steps], "us/step")
+        report.note(f"load {os.getloadavg()[0]:.1f}")
+        game.start()
+        game.longest_s = 0.0
         await asyncio.sleep(10)
-        traffic = (_spent_s(cluster)[0] - node_s) / 10  # the node's share of a processor without a repair
         report.add("long_longest_turn_before", [1000 * game.longest_s], "ms")
         for what, more in (("check", ["--dry-run"]), ("repair", [])):
-            game.longest_s, before, began = 0.0, _spent_s(cluster), time.perf_counter()
+            game.longest_s, began = 0.0, time.perf_counter()
             done = await _repair(cluster, game, name, moments, *more)
-            took_s = time.perf_counter() - began
-            node_s, client_s = (now - then for now, then in zip(_spent_s(cluster), before, strict=True))
-            report.add(f"long_{what}", [took_s], "s")
-            report.add(f"long_{what}_node_without_traffic", [1e6 * (node_s - traffic * took_s) / steps], "us/step")
-            report.add(f"long_{what}_command_and_script", [1e6 * client_s / steps], "us/step")
+            report.add(f"long_{what}", [time.perf_counter() - began], "s")
             report.add(f"long_{what}_memory_of_the_command", [done["peak_mib"]], "MiB")
             report.add(f"long_{what}_longest_turn", [1000 * game.longest_s], "ms")
             report.note(f"load {os.getloadavg()[0]:.1f}")
