@@ -78,7 +78,8 @@ async def _incident(report: Report, cluster: LocalCluster, name: str, rooms: int
             else:
                 how: dict[str, Any] = INCIDENTS[name].rollback
                 done = await game.store.rollback(prefix, to=datetime.fromisoformat(moments[0]), **how)
-                report.add(f"{name}_changes_that_the_rollback_overwrote", [done.writes or 0], "changes")
+                unit = "changes at most" if done.at_most else "changes"
+                report.add(f"{name}_changes_that_the_rollback_overwrote", [done.writes or 0], unit)
             await game.stop()
             report.add(f"{name}_players_wrong_after_{prefix[:-1]}", [len(await game.wrong())], "players")
 
