@@ -151,7 +151,7 @@ class Node:
         return time.process_time() - started
 
 
-def _room(rng: random.Random) -> dict[str, Any]:
+def new_room(rng: random.Random) -> dict[str, Any]:
     """A game of 1 KB: four players with six items each."""
     players = {
         name: {
@@ -167,7 +167,7 @@ def _item(rng: random.Random) -> dict[str, Any]:
     return {"id": f"i{next(ITEMS)}", "kind": rng.choice(["sword", "potion", "shield"]), "level": rng.randrange(1, 9)}
 
 
-def _one_move(room: dict[str, Any], rng: random.Random) -> None:
+def one_move(room: dict[str, Any], rng: random.Random) -> None:
     (one, other), price = rng.sample([*room["players"].values()], 2), rng.randrange(5, 60)
     room["tick"] += 1
     match rng.choice(["quest", "quest", "walk", "walk", "loot", "trade", "trade", "buy"]):
@@ -187,11 +187,11 @@ def _one_move(room: dict[str, Any], rng: random.Random) -> None:
 async def _many_rooms(report: Report, root: str, many: int) -> None:
     """Games of 1 KB are saved at random. Measures five periods, and their thinning a day later."""
     node, rng = Node(root), random.Random(1)
-    rooms = {f"room-{number}": _room(rng) for number in range(many)}
+    rooms = {f"room-{number}": new_room(rng) for number in range(many)}
     names, contents = [*rooms], dict[str, bytes]()
 
     def save(name: str) -> Tx:
-        _one_move(rooms[name], rng)
+        one_move(rooms[name], rng)
         content = small_state.content_of(rooms[name]) or b""
         writes = [(at, memoryview(block)) for at, block in small_state.writes(content, contents.get(name))]
         contents[name] = content

@@ -36,7 +36,7 @@ COVER_S: Final = 300
 TICK_S: Final = 0.01
 BASE_ROW: Final = 5  # the cost of the last rows is compared with this one
 LAST_ROWS: Final = 3
-FILES: Final = ("undo", "archive", "heap", "checkpoint", "journal")
+FILES: Final = ("undo", "archive", "changes", "heap", "checkpoint", "journal")
 COLUMNS: Final = ("time", "saves/s", "deleted", "us", "private", *FILES, "change", "second", "minute", "failed")
 
 

@@ -30,14 +30,14 @@ from lastgood_server.node.archive.step import Back
 from lastgood_server.node.log.commands import RollbackOp
 from lastgood_server.node.log.results import Refusal, VersionRow, WalRow
 from lastgood_server.node.pages.damage import RottenPage
-from lastgood_server.node.reads.at_time import had
+from lastgood_server.node.reads.at_time import Unwritten, had, lvc_at
 from lastgood_server.node.reads.long_reads import STEPS_MAX
 from lastgood_server.node.reads.pinned import PinnedVersion, pin_live, pin_snapshot
 from lastgood_server.node.reads.queries import Glance, Order
 from lastgood_server.node.reads.small_spaces import read_small
 from lastgood_server.node.rollback.catch_up import find, pending_authors
 from lastgood_server.node.tables.lineage import JUMP
-from lastgood_server.node.tables.log_clock import EVER
+from lastgood_server.node.tables.log_clock import EVER, shown
 
 Found = TypeVar("Found")
 Versioned: TypeAlias = tuple[Found | Refusal, About | None]  # a result, and the version of the space
@@ -159,7 +159,7 @@ class Reads:
     async def pin_at_time(self, space: str, at_ms: int) -> PinnedVersion:
         """Pins the state of a space at a time. Asks other nodes if this one does not have it. Raises ProblemError."""
         lvc = await self._own_lvc_at(space, at_ms)
-        if lvc is not None:
+        if isinstance(lvc, int):
             with suppress(ProblemError):
                 return await self._pin_lvc(space, lvc)
         return await self.pin(space, rfc3339(at_ms), "linearizable")
@@ -167,13 +167,18 @@ class Reads:
     async def lvc_at_time(self, space: str, at_ms: int) -> int:
         """Version of a space at a time. Raises ProblemError if no node knows it."""
         lvc = await self._own_lvc_at(space, at_ms)
-        return (await self.pin_at_time(space, at_ms)).lvc if lvc is None else lvc
+        return lvc if isinstance(lvc, int) else (await self.pin_at_time(space, at_ms)).lvc
 
-    async def _own_lvc_at(self, space: str, at_ms: int) -> int | None:
-        """Version of a space at a time, if this node's archive knows it."""
-        archivist = self._host.archivist
-        found = None if archivist is None else await archivist.lvc_at(space, at_ms)
-        return found if isinstance(found, int) else None
+    async def _own_lvc_at(self, space: str, at_ms: int) -> int | Refusal:
+        """Version of a space at a time, as far as this node knows it."""
+        if (archivist := self._host.archivist) is not None:
+            return await archivist.lvc_at(space, at_ms)
+        found: int | Unwritten | Refusal = await self.sliced(lambda: lvc_at(self._host.machine.registry, space, at_ms))
+        if not isinstance(found, Unwritten):
+            return found
+        when, node = shown(at_ms), self._host.config.id
+        detail = f"the undo log no longer has space {space!r} as it was at {when}, and node {node} has no archive"
+        return Refusal("outside_window", detail, {"after_lvc": found.lvc_max})
 
     async def pin_or_before(self, space: str, at: str, consistency: Consistency) -> PinnedVersion:
         """Pins the state at a moment; if that is not stored, the nearest one before it."""
@@ -300,9 +305,7 @@ class Reads:
         if self._means_label(name, moment):
             return conditions.Moment(snapshot=moment.snapshot)
         at_ms = conditions.check_past(moment.at_ms, self._host.feed.wall_ms())
-        if self._host.archivist is None:
-            raise ProblemError("outside_window", "this node keeps no times: name an LVC")
-        return conditions.Moment(lvc=unwrap(await self._host.archivist.lvc_at(name, at_ms)))
+        return conditions.Moment(lvc=unwrap(await self._own_lvc_at(name, at_ms)))
 
     async def _find_version(self, consistency: Consistency, look: Callable[[], PinnedVersion]) -> PinnedVersion:
         """Returns the version that `look` finds when the read barrier allows it. Raises ProblemError."""

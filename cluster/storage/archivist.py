@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, starmap
 from typing import Any, Final, NamedTuple, TypeVar
@@ -78,6 +78,18 @@ def _fate(registry: Registry, uid: int) -> Fate:
     packed = registry.spaces.packed(uid)
     space = None if packed is not None and not packed.is_special else registry.look_up(uid)
     return Fate.LIVING if space is None or space.gone is None else Fate.DELETED
+
+
+def _in_windows(registry: Registry, names: Iterable[str], at_ms: int) -> Iterator[dict[str, object] | None]:
+    """Runs `pasts.lvc_at` for each space."""
+    found: dict[str, object] = {}
+    for name in names:
+        for answer in pasts.lvc_at(registry, name, at_ms):
+            found[name] = answer
+            yield None
+            if answer is not None:
+                break
+    yield found
 
 
 def _reference(pinned: PinnedVersion) -> StateRef:
@@ -233,22 +245,41 @@ class Archivist:
         """Ends the period if the changes up to that version are not in the archive yet."""
         await self._recorder.catch_up({uid: lvc})
 
-    async def _version_at(self, uid: int, then: Then, lvc_max: int) -> Between:
-        """Returns what is known of the version at that time, which was at most `lvc_max`."""
-        ask, has_watched = partial(run_lookup.version_at, uid=uid, then=then), self._recorder.has_watched(then.at_ms)
-        may_lack = self._recorder.lacks(uid)
-        low, high, is_stored = await self._of_changes(ask, UNKNOWN)
-        if high is None and may_lack and not is_same_state(low, lvc_max) and low < lvc_max:
-            await self._catch_up(uid, lvc_max)
-            low, high, is_stored = await self._of_changes(ask, UNKNOWN)
-        if high is None:  # no change is known since: there was none, or the archive missed it before it began to watch
-            is_unchanged = (
-                low >= lvc_max
-                or is_same_state(low, lvc_max)
-                or (has_watched and self._recorder.has_watched(then.at_ms))
-            )
-            return Between(lvc_max if is_unchanged else low, lvc_max)
-        return Between(min(low, lvc_max), min(high, lvc_max), is_stored)
+    async def _versions_at(self, lvcs_max: Mapping[int, int], then: Then) -> dict[int, Between]:
+        """Returns what is known of the versions of some spaces at that time. `lvcs_max`: uid -> the latest one that it
+        may have been. `high` is never None."""
+
+        def look(runs: Runs, uids: Iterable[int]) -> dict[int, Between]:
+            return {uid: run_lookup.version_at(runs, uid, then) for uid in uids}
+
+        recorder, found = self._recorder, dict.fromkeys(lvcs_max, UNKNOWN)
+        has_watched, lacking = recorder.has_watched(then.at_ms), [*filter(recorder.lacks, lvcs_max)]
+        found |= await self._of_changes(partial(look, uids=lvcs_max), {})
+        unsure = (uid for uid in lacking if found[uid].high is None and found[uid].low < lvcs_max[uid])
+        if later := {uid: lvcs_max[uid] for uid in unsure}:
+            await recorder.catch_up(later)
+            found |= await self._of_changes(partial(look, uids=later), dict.fromkeys(later, UNKNOWN))
+        has_watched &= recorder.has_watched(then.at_ms)
+        for uid, (low, high, is_stored) in found.items():
+            lvc_max = lvcs_max[uid]
+            # No later change is known: there was none, or the archive missed it before it began to watch.
+            if high is None and (has_watched or is_same_state(low, lvc_max)):
+                low = lvc_max
+            found[uid] = Between(min(low, lvc_max), min(lvc_max if high is None else high, lvc_max), is_stored)
+        return found
+
+    async def exact_lvcs_at(self, names: Sequence[str], at_ms: int) -> dict[str, int]:
+        """Returns the versions at a time of those of these spaces for which this node knows it, whether it has that
+        state or not. Faster than `lvc_at` for each."""
+        found: dict[str, int] = {}
+        for start in range(0, len(names), ASKED_AT_ONCE):
+            some = names[start : start + ASKED_AT_ONCE]
+            answers = await self._thread.drained(partial(_in_windows, self._machine.registry, some, at_ms))
+            found |= {name: lvc for name, lvc in answers.items() if isinstance(lvc, int)}
+            older = {name: one for name, one in answers.items() if isinstance(one, pasts.Unwritten)}
+            known = await self._versions_at(dict(older.values()), self._machine.registry.clock.when(at_ms))
+            found |= {name: known[uid].low for name, (uid, _) in older.items() if known[uid].low == known[uid].high}
+        return found
 
     async def lvc_at(self, name: str, at_ms: int) -> int | Refusal:
         """LVC of a space at a time, or a refusal with the nearest moments. Of a large state whose single changes are
@@ -257,7 +288,7 @@ class Archivist:
         if not isinstance(found, pasts.Unwritten):
             return found  # type: ignore[no-any-return]
         uid, lvc_max = found
-        low, high, is_stored = await self._version_at(uid, self._machine.registry.clock.when(at_ms), lvc_max)
+        low, high, is_stored = (await self._versions_at({uid: lvc_max}, self._machine.registry.clock.when(at_ms)))[uid]
         high = lvc_max if high is None else high
         if low == high and (is_stored or await self._is_readable(name, high)):
             return high
@@ -311,18 +342,17 @@ class Archivist:
         """Names of spaces that may have changed since a time. `unsure`: (name, uid, LVC) of spaces with an empty undo
         window."""
         then, found = self._machine.registry.clock.when(at_ms), list[str]()
+
+        def is_changed(uid: int, lvc: int) -> bool:
+            """An older release may have seen the last change."""
+            place = self._archive.of_samples(uid, partial(Samples.newest, uid=uid), None)
+            return place is None or place.lvc != lvc or place.made_ms > at_ms
+
         for start in range(0, len(unsure), ASKED_AT_ONCE):
-            some, has_watched = unsure[start : start + ASKED_AT_ONCE], self._recorder.has_watched(at_ms)
-            is_quiet = {uid: has_watched and not self._recorder.lacks(uid) for _, uid, _ in some}
-
-            def is_unchanged(uid: int, lvc: int, is_quiet: dict[int, bool] = is_quiet) -> bool:
-                low, high, _ = self._archive.changes.do(partial(run_lookup.version_at, uid=uid, then=then), UNKNOWN)
-                if (high in (None, low) and is_same_state(low, lvc)) or (high is None and is_quiet[uid]):
-                    return True
-                place = self._archive.of_samples(uid, lambda samples: samples.newest(uid), None)
-                return place is not None and place.lvc == lvc and place.made_ms <= at_ms
-
-            found += await self._thread.do(lambda some=some: [name for name, *one in some if not is_unchanged(*one)])  # type: ignore[misc]
+            some = unsure[start : start + ASKED_AT_ONCE]
+            known = await self._versions_at({uid: lvc for _, uid, lvc in some}, then)
+            some = [(name, uid, lvc) for name, uid, lvc in some if not is_same_state(known[uid].low, lvc)]
+            found += await self._thread.do(partial(list, (name for name, *one in some if is_changed(*one))))
         return found
 
     async def origin(self, uid: int, lvc: int) -> tuple[int | None, int]:

@@ -219,13 +219,11 @@ def versions(runs: Runs, uid: int, lvcs: range) -> list[VersionRow]:
 
 def authors(runs: Runs, uid: int, after: int, upto: int) -> dict[int, Authored]:
     """Counts the changes after one version, up to another, by author. Leaves out those whose author is not known."""
-    first = "lvc >= ifnull((SELECT max(lvc) FROM run WHERE uid = ? AND lvc <= ?), 0)"
-    found: dict[int, Authored] = {}
-    for run in runs.runs(uid, f"{first} AND lvc < ? ORDER BY lvc", uid, after, upto):
+    found = runs.authors(uid, after, upto)
+    ends = (_with_change(runs, uid, lvc) for lvc in (after + 1, upto))
+    for run in {run.lvc: run for run in ends if run is not None and not after <= run.lvc <= run.last <= upto}.values():
         low, high = max(after, run.lvc), min(upto, run.last)
-        if (low, high) == (run.lvc, run.last):
-            add_authors(found, run.authors.items())
-        elif low < high and run.has_heads:
+        if low < high and run.has_heads:
             add_authors(found, authors_in(_heads(runs, run)[low - run.lvc : high - run.lvc]).items())
         elif low < high and len(run.authors) == 1:  # the times are those of the whole run
             part = Authored(high - low, low + 1, high, run.first_ms, run.last_ms)

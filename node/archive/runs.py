@@ -172,17 +172,23 @@ class Run(msgspec.Struct, gc=False):
 
     @classmethod
     def read(cls, row: Sequence[Any]) -> Run | None:
-        """Inverse of `row`. None if it is damaged, which SQLite does not notice."""
-        uid, lvc, at_ms, index, level, flags, block, nbytes, facts, crc = row
-        if type(facts) is not bytes or crc != crc32(facts, _crc(row[:6])):
+        """Inverse of `row`. None if it is damaged."""
+        if not (numbers := _facts(row)):
             return None
-        changes, since_ms, last_ms, indexes, *rest = _unpack(facts)
+        uid, lvc, at_ms, index, level, flags, block, nbytes, _, _ = row
+        changes, since_ms, last_ms, indexes, *rest = numbers
         authors = {}
         for at in range(0, len(rest), 6):
             author, count, oldest, newest, first, last = rest[at : at + 6]
             authors[author] = Authored(count, lvc + oldest, lvc + newest, at_ms + first, at_ms + last)
         times = at_ms - since_ms, at_ms, index, at_ms + last_ms, index + indexes
         return cls(uid, lvc, lvc + changes, *times, authors, level, flags, block, nbytes)
+
+
+def _facts(row: Sequence[Any]) -> list[int]:
+    """Returns the facts of a run's row; none if it is damaged, which SQLite does not notice."""
+    facts = row[8]
+    return _unpack(facts) if type(facts) is bytes and row[9] == crc32(facts, crc32(_pack(row[:6]))) else []
 
 
 def _crc(numbers: Sequence[Any]) -> int:
@@ -279,6 +285,19 @@ class Runs(Database):
     def run(self, uid: int, which: str, *values: int) -> Run | None:
         """Returns the first matching run."""
         return next(self.runs(uid, f"{which} LIMIT 1", *values), None)
+
+    def authors(self, uid: int, after: int, upto: int) -> dict[int, Authored]:
+        """Counts by author the changes of the runs that lie between two versions. Takes a third of the time of
+        `runs`."""
+        sums: dict[int, list[int]] = {}
+        asked = "SELECT * FROM run WHERE uid = ? AND lvc >= ? AND lvc < ? ORDER BY lvc"
+        for row in self.ask(asked, (uid, after, upto)):
+            lvc, at_ms, numbers = row[1], row[2], _facts(row)
+            for at in range(4, len(numbers), 6) if numbers and lvc + numbers[0] <= upto else ():
+                author, changes, oldest, newest, first, last = numbers[at : at + 6]
+                own = sums.get(author) or sums.setdefault(author, [0, lvc + oldest, 0, at_ms + first, 0])
+                own[0], own[2], own[4] = own[0] + changes, lvc + newest, at_ms + last
+        return {author: Authored(*own) for author, own in sums.items()}
 
     def newest(self, uid: int) -> Newest | None:
         row = self.ask("SELECT lvc, made_ms, crc FROM space WHERE uid = ?", (uid,)).fetchone()

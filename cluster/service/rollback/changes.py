@@ -12,11 +12,11 @@ import msgspec
 
 from lastgood import requests
 from lastgood.answers import ChangedBy, ChangedSpace, Changes, StateDiff
-from lastgood_server.cluster.answer import Answer, ProblemError, Reply, rfc3339
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Differ
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.reads import Author, Reads, before_lvc
+from lastgood_server.cluster.service.reads import Author, Reads
 from lastgood_server.cluster.service.rollback.searches import Searches, each
 from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, is_by, names_below, others_than
 from lastgood_server.cluster.service.timeline import with_time
@@ -117,6 +117,10 @@ class ChangeReads:
         until = Then(EVER) if until_ms is None else registry.clock.when(until_ms)
         names = await self._keys_below(args.prefix, since)
         changed: list[_Changed] = []
+        known = {then: dict[str, int]() for then in (since, until)}  # nearly all versions, found in bulk
+        for then in known:
+            if (archivist := self._host.archivist) is not None and then.at_ms != EVER:
+                known[then] = await archivist.exact_lvcs_at(names, then.at_ms)
 
         async def compare(key: str) -> None:
             now = brief(registry, registry.spaces.uid_of(key) or 0)
@@ -125,8 +129,9 @@ class ChangeReads:
             was_gone, is_gone = _deleted_ms(now, since), _deleted_ms(now, until)
             if was_gone is not None and was_gone == is_gone:
                 return
-            after = await self._lvc_at(key, now, until)
-            before = await self._lvc_at(key, now, since) if after else 0
+            after, before = known[until].get(key), known[since].get(key)
+            after = await self._lvc_at(key, now, until, "after_lvc") if after is None else after
+            before = after and await self._lvc_at(key, now, since, "before_lvc") if before is None else before
             deleted, restored = is_gone is not None, is_gone is None and was_gone is not None
             if after > before or deleted or restored:
                 changed.append(_Changed(now.name, key, before, after, after - before, deleted, restored))
@@ -197,9 +202,9 @@ class ChangeReads:
             raise ProblemError("bad_request", f"{text!r} is no time (RFC 3339)")
         return conditions.check_past(moment.at_ms, self._host.feed.wall_ms())
 
-    async def _lvc_at(self, key: str, space: Brief | SpaceState, then: Then) -> int:
+    async def _lvc_at(self, key: str, space: Brief | SpaceState, then: Then, nearest: str) -> int:
         """Version of a space at a time: 0 if it was made later, its last one if it was deleted. If that moment is not
-        stored, the nearest state before it counts."""
+        stored, the state counts that the refusal names as `nearest`, so that no change is left out."""
         if then.at_ms == EVER or has_gone(space, then.has, then.at_ms):
             return space.lvc
         deleted_ms = _deleted_ms(space, then)
@@ -211,7 +216,7 @@ class ChangeReads:
         except ProblemError as refused:
             if refused.answer.status == 404:
                 return 0
-            lvc = before_lvc(refused)
+            lvc: int | None = refused.answer.body.get(nearest) if is_problem(refused.answer.body) else None
             if lvc is None:
                 raise
             return lvc

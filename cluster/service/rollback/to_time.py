@@ -32,11 +32,9 @@ from lastgood_server.node.archive.deltas import writes_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import NAMES
 from lastgood_server.node.log.results import Refusal
-from lastgood_server.node.reads.at_time import Unwritten, lvc_at
 from lastgood_server.node.reads.changed_since import RECALLED_MAX, Since, too_many
 from lastgood_server.node.reads.past_states import PastStates
 from lastgood_server.node.rollback.many_spaces import TOO_LATE, at_bulk_snapshot, restores_namesakes
-from lastgood_server.node.tables.log_clock import shown
 
 BYTES_MAX: Final = 1 << 30  # of pages that differ from now, in all spaces
 SPACES_AN_OPERATION: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
@@ -96,20 +94,9 @@ class ToTime:
         return Prepared(switch, self._states.earlier, self._targets)
 
     async def _find_target(self, name: str) -> None:
-        machine = self._host.machine
-        if self._host.archivist is not None:
-            lvc = await self._states.lvc(name)
-        else:
-            lvc = unwrap(await self._reads.sliced(lambda: lvc_at(machine.registry, name, self._states.at_ms)))
-            if isinstance(lvc, Unwritten):
-                raise self._not_kept(name)
-        if (uid := machine.registry.spaces.uid_of(name)) is not None:
+        lvc = await self._states.lvc(name)
+        if (uid := self._host.machine.registry.spaces.uid_of(name)) is not None:
             self._targets[uid] = lvc
-
-    def _not_kept(self, name: str) -> ProblemError:
-        when, node = shown(self._states.at_ms), self._host.config.id
-        detail = f"the undo log no longer has space {name!r} as it was at {when}, and node {node} has no archive"
-        return ProblemError("outside_window", detail)
 
     async def _prepare_some(self, submitter: _Submitter, names: list[str]) -> None:
         """Writes the old states of several spaces to the log. Most of them are in the undo log."""
@@ -124,8 +111,6 @@ class ToTime:
 
     async def _prepare(self, submitter: _Submitter, name: str) -> None:
         """Writes the old state of one space to the log, if it has changed since."""
-        if self._host.archivist is None:
-            raise self._not_kept(name)
         past = await self._states.find(name)
         registry = self._host.machine.registry
         space, take = registry.by_uid.get(past.uid), registry.bulk.at(self._snapshot_index)

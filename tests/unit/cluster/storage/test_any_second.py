@@ -129,12 +129,12 @@ async def test_times_around_bulk_rollbacks_that_spaces_follow_late(tmp_path, mon
             if rng.random() < 0.5:
                 await world.go_on()
             for name in names:
-                await world.check(name, rng.randrange(start_ms, world.wall_ms))
+                assert await world.check(name, rng.randrange(start_ms, world.wall_ms))
     await world.go_on()
     for name in names:
         assert all([await world.check(name, at_ms) for at_ms in bad_ms])
         for at_ms in range(start_ms, world.wall_ms, 7_000):
-            await world.check(name, at_ms)
+            assert await world.check(name, at_ms)
     world.archivist.stop()
 
 
@@ -324,7 +324,7 @@ async def test_an_archive_that_lags_does_not_take_a_changed_space_for_unchanged(
     world.rig.now_ms += 10_000
     for _ in range(2):
         kept = [await world.check("room", at_ms) for at_ms in range(good_ms, world.wall_ms, 2_500)]
-        assert kept[-1] and (kept[0] or archive == "began later" or (archive, changes) == ("has it on disk", 3))
+        assert all(kept)
         await world.go_on()
     world.archivist.stop()
 

@@ -91,6 +91,7 @@ class Days:
     async def check_reach(self, name: str) -> None:
         world = self.world
         _, *reach = await world.archivist.reach(name)
+        assert None not in reach and 2 * reach[-1] < self.start_ms + world.wall_ms, "it promises something"
         for since_ms, span_ms in zip(reach, SPANS_MS, strict=True):
             for at_ms in [] if since_ms is None else [self.rng.randint(since_ms, world.wall_ms) for _ in range(3)]:
                 if await world.check(name, at_ms):
