@@ -224,9 +224,10 @@ class Copied(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """Changes of a space that the archive has missed. `is_known`: it has earlier ones."""
+    """Changes of a space that the archive has missed, up to the version `lvc`. `is_known`: it has earlier ones."""
 
     uid: int
+    lvc: int
     is_known: bool
 
 
@@ -348,10 +349,12 @@ class Runs(Database):
                 run.since_ms = 0
             else:
                 run.since_ms = min(watched_ms, run.first_ms)
-                gaps.append(Gap(uid, known is not None))
+                gaps.append(Gap(uid, run.lvc, known is not None))
                 drafts += [] if known is None or uid in newest else self._last_before_gap(uid, known)
             state = copied.state if is_same_state(run.last, copied.lvc) else None
             drafts.append(_draft(run, some, state, has_images=copied.state is not None and uid not in too_large))
+            if uid in too_large:
+                self.shorten(uid, 0, run.last_ms)
             newest[uid] = Newest(run.last, run.last_ms)
         self._set_newest(newest)
         for level in (IMAGES, 0, 1):
@@ -367,7 +370,7 @@ class Runs(Database):
         self._write(
             [draft for uid, one in missed.items() if one for draft in self._last_before_gap(uid, one)], spared=False
         )
-        return [Gap(uid, one is not None) for uid, one in missed.items()]
+        return [Gap(uid, versions[uid], one is not None) for uid, one in missed.items()]
 
     def _last_before_gap(self, uid: int, newest: Newest) -> list[_Draft]:
         """Returns a thinned run without changes, which tells how long the newest state has lasted at least, and keeps

@@ -184,7 +184,12 @@ class Archive:
             return
         since_ms, levels = runs.recorded.until_ms, FINENESS
         older_ms = self.samples.do(lambda samples: samples.recorded_ms, 0)
-        if not since_ms and until_ms - older_ms <= MINUTE_MS:  # an older release has recorded until now
+
+        def has_sampled(samples: Samples) -> bool:
+            return all((newest := samples.newest(gap.uid)) is not None and newest.lvc >= gap.lvc for gap in gaps)
+
+        # An older release has recorded until now, or until the cluster came to rest.
+        if older_ms and not since_ms and (until_ms - older_ms <= MINUTE_MS or self.samples.do(has_sampled, False)):
             since_ms, levels = older_ms, FINENESS[:1]
             complete = self.samples.do(lambda samples: [*map(samples.complete_since_ms, (0, 1))], [])
             for level, at_ms in zip(FINENESS[1:], complete, strict=False):

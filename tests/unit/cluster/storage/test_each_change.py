@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import sqlite3
 from collections import Counter
+from contextlib import closing
 from typing import NamedTuple
 
 import pytest
@@ -178,6 +180,28 @@ async def test_a_large_state_keeps_its_single_changes_while_they_are_not_too_man
     await play.check_heads("world")
     kept = sum([await play.has("world", made.at_ms) for made in play.made["world"][2:]])
     assert kept == 80 if images_bytes_max > 1 << 20 else 20 <= kept < 30, "the last of each second is sampled"
+    assert [one.space for one in play.world.archivist.kept()] == [None if kept == 80 else "world", None, None]
+    play.world.archivist.stop()
+
+
+@pytest.mark.parametrize("has_missed", [False, True])
+async def test_a_cluster_that_rested_before_its_upgrade_has_no_gap(tmp_path, has_missed):
+    play = Play(tmp_path)
+    play.create("world")
+    for _ in range(5):
+        play.save("world", size=40_000)
+        await play.world.go_on()
+    play.world.archivist.stop()
+    (tmp_path / "changes.sqlite").unlink()  # as 0.5.0 leaves its files
+    with closing(sqlite3.connect(play.world.path)) as samples, samples:
+        samples.execute("INSERT OR REPLACE INTO recorded VALUES(1, ?)", (play.world.wall_ms,))
+    play.world.rig.now_ms += 10 * MINUTE_MS
+    for _ in range(3 * has_missed):
+        play.save("world", size=40_000)
+    play.world.open()
+    play.create("new")
+    await play.world.go_on()
+    assert [kept.seconds >= 600 for kept in play.world.archivist.kept()] == [False, not has_missed, not has_missed]
     play.world.archivist.stop()
 
 
