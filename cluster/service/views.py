@@ -134,7 +134,7 @@ class Views:
                     row["clock_ahead_s"] = round((ahead_ms[row["id"]] - median_ms) / 1000, 1)
                 row["safe_to_restart"] = restart_risk(host, row["id"]) is None
         refused_full, refused_busy = host.metrics.refused.sums()
-        archive_s, archive_space = (None, None) if host.archivist is None else host.archivist.kept()[1]
+        changes, seconds, minutes = [(None, None)] * 3 if host.archivist is None else host.archivist.kept()
         reply(
             Answer(
                 200,
@@ -148,11 +148,15 @@ class Views:
                     "cluster_version": host.machine.registry.level,
                     "refused_full": int(refused_full),
                     "refused_busy": int(refused_busy),
-                    "archive_s": archive_s,
-                    "archive_space": archive_space,
+                    "archive_s": seconds[0],
+                    "archive_space": seconds[1],
                     "tokens_differ": tokens_differ,
                     "identity": self.identity,
                     "others": host.succession.relatives(),
+                    "archive_changes_s": changes[0],
+                    "archive_changes_space": changes[1],
+                    "archive_minutes_s": minutes[0],
+                    "archive_minutes_space": minutes[1],
                 },
             )
         )

@@ -40,7 +40,7 @@ export function warnings({ nodes, others: apart, archive_space: space, archive_s
       ids.join(", ")}): only one can stay, see docs/recovery.md#two-clusters-run`);
   }
   if (space) {
-    found.push(`${space} has each second of the last ${seconds(kept)} only: it needs most of the room in the archive (archive_bytes)`);
+    found.push(`${space} has each second of the last ${seconds(kept)} only: it has a large share of the archive (archive_bytes)`);
   }
   for (const id of cluster.tokens_differ) {
     found.push(`${id}: its token file is not that of the others: one that was taken out may still work`);
@@ -104,6 +104,17 @@ function Node({ node }) {
   </tr>`;
 }
 
+/** How far back the leader's archive has all spaces. Nodes before 0.6.0 report only the seconds. */
+function Kept({ cluster }) {
+  const rows = [
+    ["each change", cluster.archive_changes_s, cluster.archive_changes_space],
+    ["each second", cluster.archive_s, cluster.archive_space],
+    ["each minute", cluster.archive_minutes_s, cluster.archive_minutes_space],
+  ].filter(([, kept]) => Number.isFinite(kept));
+  const text = ([what, kept, space]) => `${what} of the last ${seconds(kept)}${space ? ` (limited by ${space})` : ""}`;
+  return rows.length > 0 && html`<p>All spaces have ${rows.map(text).join(", ")}.</p>`;
+}
+
 export function Cluster({ cluster }) {
   const { value } = useLoad(checks, [], 5000);
   const wrong = Array.isArray(value) ? value.filter((one) => !one.ok) : [];
@@ -118,6 +129,7 @@ export function Cluster({ cluster }) {
           <th>Console</th></tr></thead>
         <tbody>${cluster.nodes.map((one) => html`<${Node} key=${one.id} node=${one} />`)}</tbody>
       </table></div>
+      <${Kept} cluster=${cluster} />
       <p class="dim">${cluster.cluster_id} · term ${count(cluster.term)} ·${" "}
         log ${count(cluster.applied_index)} of ${count(cluster.commit_index)} · feature level ${cluster.cluster_version}</p>`}`;
 }

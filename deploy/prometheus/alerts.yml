@@ -173,16 +173,22 @@ groups:
           description: >-
             Writes are refused when the leader's disk is full. Enlarge it, or delete what others keep there: deleted
             spaces and snapshots only make room for new ones. See docs/limits.md#disk-space
-      # The archive keeps each second for a day where it has room. An hour is what it takes to notice most damage.
+      # Set the three `hours * 3600` to how far back you want each change, each second and each minute of all spaces.
+      # An hour is what it takes to notice most damage. The best node counts, because the others ask it. `offset` gives
+      # a cluster that was upgraded from 0.5.0 an hour to collect single changes.
       - alert: LastgoodArchiveShort
-        expr: lastgood_archive_seconds < 3600 and lastgood_archive_bytes > 0
+        expr: >-
+          (max by (job) (lastgood_archive_changes_seconds and lastgood_archive_changes_seconds offset 1h) < 1 * 3600
+          or max by (job) (lastgood_archive_seconds) < 1 * 3600
+          or max by (job) (lastgood_archive_minutes_seconds) < 1 * 3600)
+          and max by (job) (lastgood_archive_bytes) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} keeps each second of some space for {{ $value | humanizeDuration }} only"
+          summary: "{{ $labels.job }} keeps the past as finely as you want for {{ $value | humanizeDuration }} only"
           description: >-
-            Older states of it are kept by the minute. Run lastgood status to see which space it is, and raise
-            archive_bytes or let it write less. See docs/concepts.md#how-far-back-a-space-can-go
+            Run lastgood status to see how far back all spaces can go, and whether one space is the cause. Raise
+            archive_bytes, or let that space write less. See docs/concepts.md#how-far-back-a-space-can-go
       - alert: LastgoodHistoryLost
         expr: increase(lastgood_archive_losses_total[1h]) > 0
         labels: {severity: warning}

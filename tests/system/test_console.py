@@ -467,6 +467,8 @@ async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
         refused_busy=4,
         archive_s=7200,
         archive_space="busy",
+        archive_changes_s=600,
+        archive_minutes_s=7 * 86_400,
         tokens_differ=["n3"],
         others=[lastgood.OtherCluster("game-2", successor=True, nodes=["m1", "m2"])],
     )
@@ -483,6 +485,9 @@ async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
     )
     await page.until(shown("Now: 3 nodes, 9 warnings"))
     assert await page.value(shown("n3: its token file is not that of the others"))
+    await page.value("location.hash = '#/cluster'")
+    kept = "each change of the last 10 min, each second of the last 2 h (limited by busy), each minute of the last 7 d"
+    await page.until(shown(kept))
 
 
 async def test_a_key_goes_back_to_what_it_was(page, endpoint):

@@ -33,15 +33,17 @@ from lastgood_server.tools.probe import why_not_ready
 
 SOON_S: Final = 86_400  # warn if a disk will be full by then
 CLOCK_S: Final = 5
+KEPT: Final = "all_spaces_have for_the_last limited_by"
 
 
 @click.command(epilog="\b\nExample:\n  lastgood status --endpoints 127.0.0.1:7801,127.0.0.1:7802")
 @client_options
 def status(client: Client) -> None:
-    """Show the leader, the state of each node and its disk, and what needs attention.
+    """Show the leader, the state of each node and its disk, how far back spaces can go, and what needs attention.
 
     FREE is the free space on the node's disk. FULL IN is the time until it runs out, at the rate of the last ten
-    minutes. RESTART is "yes" where the others can store writes without the node.
+    minutes. RESTART is "yes" where the others can store writes without the node. The last table is about the
+    leader's archive; LIMITED BY names a space that has less history than the others.
     """
     clusters: dict[str, lastgood.ClusterStatus] = {}
     open_steps: list[str] = []
@@ -68,6 +70,8 @@ def status(client: Client) -> None:
         client.out.show(cluster, members)
         members = "node=id role state reachable free full_in restart lag=lag_entries http version level"
         client.out.show([_row(node) for node in cluster.nodes], members)
+        if kept := _kept(cluster):
+            client.out.show(kept, KEPT)
         for warning in _warnings(cluster, Secrets(client.cacert)):
             client.out.say(warning)
 
@@ -86,6 +90,8 @@ def _show_fleet(
     def human() -> None:
         rows = [{"cluster": name, **_row(node)} for name, one in clusters.items() for node in one.nodes]
         client.out.show(rows, "cluster node=id role state reachable free full_in restart lag=lag_entries http version")
+        if kept := [{"cluster": name, **row} for name, one in clusters.items() for row in _kept(one)]:
+            client.out.show(kept, f"cluster {KEPT}")
         for name, one in clusters.items():
             for warning in _warnings(one, Secrets(client.cacert)):
                 client.out.say(f"cluster {name}: {warning}")
@@ -116,6 +122,20 @@ def _row(node: lastgood.NodeStatus) -> dict[str, Any]:
         "full_in": disk and disk.full_in_s and span_text(disk.full_in_s),
         "restart": None if node.safe_to_restart is None else "yes" if node.safe_to_restart else "no",
     }
+
+
+def _kept(cluster: lastgood.ClusterStatus) -> list[dict[str, Any]]:
+    """Rows that tell how far back all spaces can go. Nodes before 0.6.0 report only the seconds."""
+    rows = (
+        ("each change", cluster.archive_changes_s, cluster.archive_changes_space),
+        ("each second", cluster.archive_s, cluster.archive_space),
+        ("each minute", cluster.archive_minutes_s, cluster.archive_minutes_space),
+    )
+    return [
+        {"all_spaces_have": what, "for_the_last": span_text(seconds), "limited_by": space}
+        for what, seconds, space in rows
+        if seconds is not None
+    ]
 
 
 def _copy_text(copy: lastgood.Transfer) -> str:
@@ -159,8 +179,8 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
         )
     if cluster.archive_space is not None and cluster.archive_s is not None:
         yield (
-            f"{cluster.archive_space} has each second of the last {span_text(cluster.archive_s)} only: it needs most "
-            "of the room in the archive (archive_bytes)"
+            f"{cluster.archive_space} has each second of the last {span_text(cluster.archive_s)} only: it has a "
+            "large share of the archive (archive_bytes)"
         )
     for node_id in cluster.tokens_differ:
         yield f"{node_id}: its token file is not that of the others: one that was taken out may still work"

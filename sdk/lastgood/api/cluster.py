@@ -115,11 +115,15 @@ class ClusterStatus(Struct, frozen=True):
     cluster_version: Feature level that all members agreed on.
     refused_full: Requests that the leader refused within five minutes because too few disks had room.
     refused_busy: Requests that it refused within five minutes because there were too many.
-    archive_s: For how many seconds back it has each second of every space, at most a day; null without an archive.
-    archive_space: The space that has less than a day, because it needs most of the room; null if there is none.
+    archive_s: For how many seconds back it has each second of all spaces, at most a day; null without an archive.
+    archive_space: The space that limits this time, because it has a large share of the archive; else null.
     tokens_differ: Nodes whose token file differs from the majority's. A token may then work on some nodes only.
     identity: Unique key of the cluster, even among clusters of the same name; empty until the cluster is open.
     others: Running clusters that were recovered from this one, or the reverse. Only one of the two can stay.
+    archive_changes_s: Like `archive_s`, for each change.
+    archive_changes_space: The space that limits this time, because it writes so much; else null.
+    archive_minutes_s: Like `archive_s`, for each minute, and at most 7 days.
+    archive_minutes_space: The space that limits this time, because it has a large share of the archive; else null.
 
     >>> status = await store.cluster()
     >>> len(status.nodes), status.commit_index >= status.applied_index
@@ -140,6 +144,10 @@ class ClusterStatus(Struct, frozen=True):
     tokens_differ: list[str] = []
     identity: str = ""
     others: list[OtherCluster] = []
+    archive_changes_s: int | None = None
+    archive_changes_space: str | None = None
+    archive_minutes_s: int | None = None
+    archive_minutes_space: str | None = None
 
 
 @operation("GET", "/v1/cluster", Role.READ, ClusterStatus)

@@ -665,7 +665,7 @@ class GetWal(SpaceQuestion, kw_only=True):
 
 
 class Version(Struct, frozen=True):
-    """A change that the undo log still has: a transaction or a rollback.
+    """A change that the undo log or the archive has: a transaction or a rollback.
 
     kind: What made the version.
     tx_id: Name of the transaction, null for a rollback.
@@ -694,7 +694,7 @@ class Version(Struct, frozen=True):
 
 @operation("GET", f"{SPACE}/versions", Role.READ, list[Version])
 class ListVersions(SpaceQuestion, kw_only=True):
-    """Lists the versions that the undo log can bring back, newest first, without their bytes.
+    """Lists the versions that the undo log and the archive have, newest first, without their bytes.
 
     before: Return only versions below this one.
     step: Return only every nth version, for an overview of a long time.

@@ -235,7 +235,7 @@ async def _rollbacks(space: Space, lvc: int, time: datetime | None = None) -> li
 
 
 async def _versions(space: Space, after: int, upto: int) -> list[answers.Version]:
-    """Lists some of the versions between two, newest first, as far as the undo log has them."""
+    """Lists some of the versions between two, newest first, as far as the node has them."""
     found = await space.store.ask(ListVersions(space=space.name, before=upto + 1, limit=min(PAGE, upto - after)))
     return [one for one in found if one.lvc > after]
 

@@ -25,7 +25,9 @@ HEALTHY = {
     "lastgood_raft_voters_reachable": "3+0xN",
     "lastgood_disk_free_ratio": "0.5+0xN",
     "lastgood_disk_full": OFF,
+    "lastgood_archive_changes_seconds": "86400+0xN",
     "lastgood_archive_seconds": "86400+0xN",
+    "lastgood_archive_minutes_seconds": "604800+0xN",
     "lastgood_archive_bytes": "9+0xN",
     "lastgood_archive_losses_total": OFF,
     "lastgood_refused_full_total": OFF,
@@ -46,6 +48,7 @@ HEALTHY = {
 }
 NODES = ("n1", "n2", "n3")
 GONE = dict.fromkeys(HEALTHY, "1+0x9 stale") | {"up": "1+0x9 0+0xN"}
+CHANGES, SECONDS, MINUTES = KEPT = [f"lastgood_archive_{what}seconds" for what in ("changes_", "", "minutes_")]
 
 
 def bucket(histogram: str, le: object) -> str:
@@ -91,9 +94,13 @@ CASES = {
     "rollbacks fail": ({"n1": {"sync_rollback_success_rate": "0.5+0xN"}}, 16, "RollbacksFail"),
     "memory": ({"n1": {"lastgood_memory_private_bytes": "90+0xN"}}, 16, "MemoryHigh"),
     "disk full": ({"n3": {"lastgood_disk_free_ratio": "0.05+0xN"}}, 16, "DiskLow"),
-    "archive too small": ({"n3": {"lastgood_archive_seconds": "900+0xN"}}, 16, "ArchiveShort"),
+    "too few changes": ({node: {CHANGES: "900+0xN"} for node in NODES}, 75, "ArchiveShort"),
+    "too few seconds": ({node: {SECONDS: "900+0xN"} for node in NODES}, 16, "ArchiveShort"),
+    "too few minutes": ({node: {MINUTES: "900+0xN"} for node in NODES}, 16, "ArchiveShort"),
+    "a new node": ({"n3": dict.fromkeys(KEPT, "0+STEPxN")}, 16, ""),
+    "upgraded from 0.5.0": ({node: {CHANGES: "0+STEPxN"} for node in NODES}, 30, ""),
     "a gap in the archive": ({"n3": {"lastgood_archive_losses_total": "0+0x9 1+0xN"}}, 16, "HistoryLost"),
-    "no archive": ({"n3": {"lastgood_archive_seconds": OFF, "lastgood_archive_bytes": OFF}}, 16, ""),
+    "no archive": ({node: dict.fromkeys([*KEPT, "lastgood_archive_bytes"], OFF) for node in NODES}, 75, ""),
     "no room on one disk": ({"n3": {"lastgood_disk_full": "0+0x9 1+0xN"}}, 12, "DiskFull"),
     "refused writes": ({"n1": {"lastgood_refused_full_total": "0+0x9 1+0xN"}}, 10, "WritesRefused"),
     "somebody tries tokens": ({"n2": {"lastgood_unauthorized_total": "0+50xN"}}, 16, "StrangersRefused"),

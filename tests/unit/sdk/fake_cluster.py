@@ -93,6 +93,7 @@ class FakeCluster:
         self.level = 2  # feature level, where that makes a difference
         self.down: set[int] = set()  # nodes that the others do not reach
         self.node_facts: dict[str, dict[str, Any]] = {}  # more about some of them
+        self.facts: dict[str, Any] = {}  # and about the cluster
         self.urls: list[str] = []
         self.events: list[dict[str, Any]] = []
         self.updates: list[dict[str, Any]] = []
@@ -472,7 +473,8 @@ class FakeCluster:
             for at, url in enumerate(self.urls)
         ]
         leader = f"n{self.leader + 1}"
-        return {"cluster_id": "c", "leader": leader, "term": 3, "commit_index": 10, "applied_index": 10, "nodes": nodes}
+        indexes = {"commit_index": 10, "applied_index": 10}
+        return {"cluster_id": "c", "leader": leader, "term": 3, **indexes, "nodes": nodes, **self.facts}
 
     def op_listTransfers(self) -> Any:
         return []

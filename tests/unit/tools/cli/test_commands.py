@@ -341,6 +341,18 @@ def test_what_is_no_time_is_refused(written: str) -> None:
         Duration().convert(written, None, None)
 
 
+def test_status_says_how_far_back_all_spaces_can_go(run: Run, cluster: FakeCluster) -> None:
+    assert "ALL SPACES HAVE" not in run("status").text
+    cluster.facts = {"archive_changes_s": 0, "archive_changes_space": "world", "archive_s": 7200}
+    cluster.facts["archive_minutes_s"] = 7 * 86_400
+    assert [" ".join(line.split()) for line in run("status").text.splitlines()[-4:]] == [
+        "ALL SPACES HAVE FOR THE LAST LIMITED BY",
+        "each change 0 s world",
+        "each second 2 h -",
+        "each minute 7 d -",
+    ]
+
+
 def test_status_says_what_needs_attention(run: Run, cluster: FakeCluster) -> None:
     full = {"path": "/data", "free_bytes": 1 << 20, "total_bytes": 1 << 30, "needed_bytes": 1 << 26, "full": True}
     cluster.node_facts["n1"] = {"disk": full, "clock_ahead_s": 3600.0, "safe_to_restart": False}
