@@ -59,6 +59,7 @@ BYTES_MAX: Final = 10 << 30  # and at most this
 # node needs.
 FREE_SHARE: Final = 0.05
 FREE_BYTES: Final = 1 << 30
+KEPT_GAUGES: Final = ("archive_changes_seconds", "archive_seconds", "archive_minutes_seconds")
 UNKNOWN: Final = Between(0, FOREVER_MS)
 
 T = TypeVar("T")
@@ -136,14 +137,15 @@ class Archivist:
             tasks.create_task(self._each_second(self._sampler.tick))
 
     async def _each_second(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Begins at once, so that the files are open before the first read."""
         while True:
-            await asyncio.sleep((LOOK_MS - (self._wall_ms() - self._tick_ms()) % LOOK_MS) / 1000)
             try:
                 await work()
             except Exception as error:  # no error of the archive may stop the node
                 log.error("archive.failed", error=error)
                 self._sampler.forget()
                 await asyncio.sleep(FAILED_S)
+            await asyncio.sleep((LOOK_MS - (self._wall_ms() - self._tick_ms()) % LOOK_MS) / 1000)
 
     def _tick_ms(self) -> int:
         """Time of this node's tick within each second. It differs between nodes, because writes wait for a majority."""
@@ -530,4 +532,5 @@ class Archivist:
     def sample(self, metrics: Metrics) -> None:
         metrics.set("archive_bytes", self._archive.nbytes)
         metrics.add("archive_losses", self._archive.losses - metrics.counters["archive_losses"])
-        metrics.set("archive_seconds", self.kept()[1].seconds)
+        for name, kept in zip(KEPT_GAUGES, self.kept(), strict=True):
+            metrics.set(name, kept.seconds)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import re
 import subprocess
 import sys
 import zipfile
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
 from dataclasses import fields
 from pathlib import Path
 from typing import Final
@@ -21,13 +19,12 @@ import lastgood
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.node.log.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import MANUAL, WHEELS, change, downgrades, today
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
 from tests.waiting import until
 
-WHEELS: Final = {path.name.split("-")[1]: path for path in Path(__file__).parent.glob("*/*.whl")}
 LAST: Final = max(WHEELS, key=lambda release: tuple(map(int, release.split("."))))
-MANUAL: Final = Path(__file__).parents[2] / "docs" / "operations.md"
 COMMAND: Final = (sys.executable, "-P", "-c", "import lastgood_server; lastgood_server.main()")
 WRITER: Final = """
 import itertools, sys, lastgood.sync
@@ -37,23 +34,6 @@ with lastgood.sync.connect(sys.argv[1]) as store:
         room.write(8 * count, b"%08d" % count)
         print(count, flush=True)
 """
-
-
-@contextmanager
-def today(old: LocalCluster) -> Iterator[LocalCluster]:
-    """The same nodes, as this release starts them."""
-    cluster = LocalCluster(old.folder)
-    try:
-        yield cluster
-    finally:
-        cluster.stop()
-
-
-def change(cluster: LocalCluster, node_id: str) -> None:
-    """The node goes on as the release that `cluster` starts."""
-    cluster.stop([node_id])
-    cluster.start([node_id])
-    cluster.wait_ready(timeout_s=60, node_ids=[node_id])
 
 
 @pytest.mark.cluster
@@ -130,12 +110,6 @@ def test_nodes_of_the_last_release_and_of_this_one_copy_each_other(tmp_path: Pat
                 assert [row.state for row in there.transfers() if row.direction == "in"][:1] == ["done"]
             api = Client({receiver: old.node(receiver).http})
             assert api.raw("GET", f"/v1/spaces/room-0/data?at_lvc={lvc}", node=receiver).body == content
-
-
-def downgrades() -> dict[str, tuple[int, set[str]]]:
-    """The manual's table: release -> its feature level, and the settings to remove."""
-    rows = re.findall(r"^\| (\d+\.\d+\.\d+) \| (\d+) \|(.*)\|$", MANUAL.read_text(), re.M)
-    return {release: (int(level), set(re.findall(r"`(\w+)`", names))) for release, level, names in rows}
 
 
 def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:

@@ -1,0 +1,179 @@
+"""The archive that real nodes of 0.5.0 have filled is read after an upgrade, a downgrade, and another upgrade."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import time
+import zipfile
+from datetime import UTC, datetime
+from itertools import product
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import pytest
+
+import lastgood.sync
+from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import WHEELS, change, downgrades, today
+from tests.system.contract_client import send
+from tests.waiting import until
+
+RELEASE: Final = "0.5.0"  # the last one that sampled all states
+SIZES: Final = {"small": 1_000, "large": 40_000, "resting-small": 1_000, "resting-large": 40_000}
+BUSY: Final = ("small", "large")  # the others are saved only before the first upgrade
+EARLIER_S: Final = 2.0  # a time may mean a sample that had ended so long before
+LATER_S: Final = 1.0  # and in 0.5.0 one that began so much later
+
+
+class Save(NamedTuple):
+    """A version. It was made between the two times, and was still current at `current_s`."""
+
+    content: bytes
+    sent_s: float
+    answered_s: float
+    current_s: float
+
+
+class Moment(NamedTuple):
+    """A version that a node is asked for, by its number or by a time at which it was current."""
+
+    node: str
+    space: str
+    lvc: int
+    by_time: bool
+
+
+Answers = dict[Moment, int]  # the version that came back; refused moments are left out
+
+
+class Game:
+    """Saves states, and reads them back from each node's own archive."""
+
+    def __init__(self, cluster: LocalCluster, store: lastgood.sync.Store) -> None:
+        self._urls = {node.id: node.http for node in cluster.nodes}
+        self._spaces = {name: store.space(name, create=True) for name in SIZES}
+        self.saves: dict[str, dict[int, Save]] = {name: {} for name in SIZES}
+        for name in SIZES:
+            policy = b'{"policy": {"undo_bytes": 1}}'
+            done = send(
+                "PATCH", f"{self._urls['n1']}/v1/spaces/{name}", policy, {"Content-Type": "application/json"}, 60
+            )
+            assert done.status == 200, done
+
+    def play(self, rounds: int, names: tuple[str, ...] = BUSY) -> None:
+        for _ in range(rounds):
+            for name in names:
+                before = self.saves[name].get(len(self.saves[name]))
+                piece, sent_s = os.urandom(64 if before else SIZES[name]), time.time()
+                lvc = self._spaces[name].write(0, piece).lvc
+                content, answered_s = piece + (before.content[64:] if before else b""), time.time()
+                self.saves[name][lvc] = Save(content, sent_s, answered_s, answered_s + 0.05)
+            time.sleep(0.25)
+
+    def _get(self, node: str, space: str, at: str) -> bytes | None:
+        reply = send("GET", f"{self._urls[node]}/v1/spaces/{space}/data?consistency=stale&at={at}", None, None, 60)
+        assert reply.status == 200 or reply.code == "outside_window", (node, space, at, reply)
+        return reply.content if reply.status == 200 else None
+
+    def moments(self, node: str) -> list[Moment]:
+        return [
+            Moment(node, name, lvc, by_time) for name in SIZES for lvc in self.saves[name] for by_time in (False, True)
+        ]
+
+    def read(self, node: str, *, later_s: float) -> Answers:
+        """Asks a node for all moments, and checks each answer. `later_s`: how much too late a state may be."""
+        for name, saves in self.saves.items():
+            last = saves[len(saves)].content
+            until(lambda name=name, last=last: self._get(node, name, "live") == last, f"{node} lacks the last save")
+        answers: Answers = {}
+        for moment in self.moments(node):
+            saves = self.saves[moment.space]
+            at_s = saves[moment.lvc].current_s
+            at = f"{datetime.fromtimestamp(at_s, UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3] + "Z"
+            content = self._get(node, moment.space, at if moment.by_time else f"lvc:{moment.lvc}")
+            if content is None:
+                continue
+            lvc = next((lvc for lvc, save in saves.items() if save.content == content), None if content else 0)
+            assert lvc is not None, f"{moment}: a state that was never saved"
+            assert moment.by_time or lvc == moment.lvc, f"{moment}: version {lvc}"
+            began_s = saves[lvc].sent_s if lvc else 0
+            ended_s = saves[lvc + 1].answered_s if lvc + 1 in saves else math.inf
+            assert began_s - later_s <= at_s <= ended_s + EARLIER_S, f"{moment}: version {lvc}"
+            answers[moment] = lvc
+        return answers
+
+    def archived(self, answers: Answers) -> Answers:
+        """Leaves out the last two versions. The undo window has them, and 0.5.0 may never sample them."""
+        return {moment: lvc for moment, lvc in answers.items() if moment.lvc < len(self.saves[moment.space]) - 1}
+
+
+def check_kept(game: Game, before: Answers, after: Answers) -> None:
+    """Each moment is answered as before, or more exactly. One that was answered with a later state is now answered
+    with the sample before it, unless that is too old."""
+    for moment, lvc in before.items():
+        saves = game.saves[moment.space]
+        if lvc <= moment.lvc:
+            assert lvc <= after.get(moment, -1) <= moment.lvc, f"{moment} was version {lvc}, is {after.get(moment)}"
+            continue
+        sampled = [one for one in range(1, moment.lvc + 1) if moment._replace(lvc=one, by_time=False) in before]
+        if sampled and saves[lvc].answered_s - saves[sampled[-1]].sent_s <= EARLIER_S:
+            assert sampled[-1] <= after.get(moment, -1), f"{moment} was version {lvc}, is {after.get(moment)}"
+        assert after.get(moment, -1) <= moment.lvc, f"{moment} is still a later version"
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+def test_nothing_stored_is_lost(tmp_path: Path) -> None:
+    with zipfile.ZipFile(WHEELS[RELEASE]) as wheel:
+        wheel.extractall(tmp_path / "old")
+    made = LocalCluster.create(tmp_path / "c", env={"PYTHONPATH": str(tmp_path / "old")})
+    with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
+        game, level_max = Game(old, store), f"level_max = {downgrades()[RELEASE][0]}\n"
+        files = {node: old.folder / node / "node.toml" for node in old.ids}
+        store.move_leader("n1")
+        for node, rounds in (("n2", 4), ("n3", 8)):  # 0.5.0 answers the last second of a gap with a later state
+            game.play(5, tuple(SIZES))
+            old.pause(node)
+            game.play(rounds, tuple(SIZES))
+            old.resume(node)
+        game.play(5, tuple(SIZES))
+        of_old = {node: game.archived(game.read(node, later_s=LATER_S)) for node in old.ids}
+        assert any(lvc > moment.lvc for answers in of_old.values() for moment, lvc in answers.items())
+        for node, name, by_time in product(old.ids, SIZES, (False, True)):
+            assert sum((one.space, one.by_time) == (name, by_time) for one in of_old[node]) >= 3, (node, name, by_time)
+
+        for node in old.ids:
+            files[node].write_text(level_max + files[node].read_text())
+            change(new, node)
+            check_kept(game, of_old[node], game.read(node, later_s=0))
+            game.play(1)
+        upgraded = len(game.saves["small"])
+        game.play(8)
+        of_new = {node: game.read(node, later_s=0) for node in old.ids}
+        for node in old.ids:
+            check_kept(game, of_old[node], of_new[node])
+            since = [one for one in game.moments(node) if one.space in BUSY and one.lvc > upgraded]
+            assert [of_new[node].get(one) for one in since] == [one.lvc for one in since], "each change is kept"
+        told = store.cluster()
+        assert 0 < told.archive_changes_s < told.archive_s <= told.archive_minutes_s, "0.5.0 kept no single changes"
+        metrics = send("GET", f"{old.node(told.leader).http}/metrics", None, None, 60).content.decode()
+        gauges = dict(re.findall(r"^lastgood_archive_(\w*)seconds (.+)", metrics, re.M))
+        assert 0 < float(gauges["changes_"]) < float(gauges[""]) <= float(gauges["minutes_"])
+
+        for node in old.ids:
+            change(old, node)
+        game.play(8)
+        of_downgraded = {node: game.archived(game.read(node, later_s=LATER_S)) for node in old.ids}
+
+        old.stop()
+        for path in files.values():
+            path.write_text(path.read_text().replace(level_max, ""))
+        new.start()
+        new.wait_ready(timeout_s=60)
+        game.play(3)
+        for node in old.ids:
+            answers = game.read(node, later_s=0)
+            for before in (of_old, of_new, of_downgraded):
+                check_kept(game, before[node], answers)
