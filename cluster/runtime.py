@@ -530,6 +530,8 @@ class NodeRuntime:
     def _state_lost(self) -> None:
         """Stops answering and sending from a lost state. The node becomes ready again later."""
         self.auditing.state_lost()
+        if self.archivist is not None:
+            self.archivist.state_lost()
         self.transfers.stop_serving()
         self.host.pipeline.lost_leadership()
         if self.host.caught_up:

@@ -11,7 +11,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, starmap
+from itertools import chain, starmap, takewhile
 from typing import Any, Final, NamedTuple, TypeVar
 
 from lastgood_server.cluster.storage.archive_thread import ArchiveThread, Changed
@@ -31,7 +31,7 @@ from lastgood_server.node.archive.sampling import Room, Samples
 from lastgood_server.node.archive.shelves import DAY_MS, FOREVER_MS, KEPT_MS, Fate
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.archive.store import Place
-from lastgood_server.node.archive.worker import FINENESS, LEAST_BYTES, NOWHERE, Archive, Loss
+from lastgood_server.node.archive.worker import FINENESS, LEAST_BYTES, NOWHERE, Archive, Loss, some_steps
 from lastgood_server.node.log.results import Refusal, VersionRow
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads import at_time as pasts
@@ -222,6 +222,10 @@ class Archivist:
         free = disk.free_bytes - spared
         return Room(min(wanted, self._archive.nbytes + free), free)
 
+    def state_lost(self) -> None:
+        """See `Recorder.distrust`."""
+        self._recorder.distrust()
+
     async def finish(self) -> None:
         """Writes the last period before the node stops, after `run` has ended. The next start would do so too, but
         `lastgood recover` or an older release would not."""
@@ -405,18 +409,13 @@ class Archivist:
         space = self._machine.registry.by_name.get(name)
         if space is None:
             return unknown_space(name)
-        uid, base = space.uid, StateRef(space.uid, space.name, lvc, 0, 0, 0, space.heap, {})
+        uid = space.uid
         if self._pinned_of is self._machine.registry and (known := self._pinned.get((uid, lvc))) is not None:
             return self._keep_pinned(known[0])
         await self._catch_up(uid, min(lvc + 1, space.window.from_lvc))
-
-        def look(runs: Runs) -> tuple[tuple[int, bytes] | None, bool]:
-            return run_lookup.small_state(runs, uid, lvc), run_lookup.has_images(runs, uid, lvc + 1)
-
-        small, has_images = await self._of_changes(look, (None, False))
-        if small is not None:
-            epoch, content = small
-            return await self.take(Past(base, lvc, epoch, len(content), {0: content.ljust(base.heap.page_size, b"\0")}))
+        if small := await self.pin_small(name, lvc):
+            return small
+        has_images = await self._of_changes(partial(run_lookup.has_images, uid=uid, lvc=lvc + 1), False)
         if has_images and (later := (await self.beside(name, lvc - 1))[1]) is not None and later.lvc > lvc:
             pinned = await self._thread.drained(lambda: self._machine.past_slices(name, later.lvc))
             if isinstance(pinned, Refusal) and pinned.code == "outside_window":
@@ -426,6 +425,19 @@ class Archivist:
             past = await self._of_changes(partial(run_lookup.undone, base=_reference(pinned), lvc=lvc), None)
             return None if past is None else await self.take(past)
         return await self._pin_sample(name, space, lvc)
+
+    async def pin_small(self, name: str, lvc: int) -> PinnedVersion | Refusal | None:
+        """Pins a small state, if a period that has ended has it."""
+        await self._thread.quiet()
+        space = self._machine.registry.by_name.get(name)
+        if space is None:
+            return None
+        base = StateRef(space.uid, space.name, lvc, 0, 0, 0, space.heap, {})
+        small = await self._of_changes(partial(run_lookup.small_state, uid=base.uid, lvc=lvc), None)
+        if small is None:
+            return None
+        epoch, content = small
+        return await self.take(Past(base, lvc, epoch, len(content), {0: content.ljust(base.heap.page_size, b"\0")}))
 
     async def _pin_sample(self, name: str, space: SpaceState, lvc: int) -> PinnedVersion | Refusal | None:
         """Pins a sampled state, or that of a snapshot."""
@@ -471,6 +483,17 @@ class Archivist:
         await self._catch_up(pinned.uid, pinned.lvc)
         bounds = {"steps_max": steps_max, "bytes_max": STEPS_BYTES_MAX}
         return await self._thread.do(partial(self._archive.steps_back, _reference(pinned), **bounds))
+
+    async def single_steps_back(self, pinned: PinnedVersion, steps_max: int) -> list[Back]:
+        """Like `steps_back`, as far as periods that have ended have each change."""
+
+        def look(runs: Runs) -> list[Back]:
+            steps = takewhile(
+                lambda step: step.lvc + 1 == step.newer_lvc, run_lookup.steps_back(runs, _reference(pinned))
+            )
+            return some_steps(steps, steps_max, STEPS_BYTES_MAX)
+
+        return await self._of_changes(look, [])
 
     async def signed(self, uid: int, step: Back) -> Back:
         """See `Archive.signed`."""

@@ -70,6 +70,7 @@ class Recorder:
         self._changed, self._wall_ms = changed, wall_ms
         self.watched_ms = FOREVER_MS  # no change since this time was missed
         self._registry = machine.registry  # that the next records lead to
+        self._distrusted: Registry | None = None  # none of its records is written
         self._follower: UndoFollower | None = undo.follow(0)  # until the file tells from where on
         self._first_position = undo.tail  # earlier records are of earlier runs of the node
         self._runs: Runs | None = None  # the file that the follower is for
@@ -105,6 +106,13 @@ class Recorder:
     def _missed(self) -> None:
         """Notes that changes may have been missed until now."""
         self.watched_ms, self._writing, self._unmet, self._meeting = FOREVER_MS, None, None, []
+
+    def distrust(self) -> None:
+        """Gives up the changes that are not written yet, because the node's state is damaged or differs from the
+        others'."""
+        self._distrusted = self._machine.registry
+        if self._follower is not None:
+            self._follower = self._undo.follow(self._undo.tail)
 
     def stop(self) -> None:
         """Lets the undo log drop its segments."""
@@ -162,10 +170,11 @@ class Recorder:
         if self._registry is not self._machine.registry:  # the last records of the old state still lead to it
             await self._write(self._registry)
             self._registry = self._machine.registry
+            self._distrusted = self._distrusted if self._distrusted is self._registry else None
             self._missed()
             await self._thread.quiet()
         machine, follower, runs, registry = self._machine, self._follower, self._runs, self._registry
-        if follower is None or runs is None or registry is not machine.registry:
+        if follower is None or runs is None or registry is not machine.registry or registry is self._distrusted:
             return
         self._ended_ms, self._is_behind = self._wall_ms(), False
         self._changed.collect()
@@ -193,7 +202,7 @@ class Recorder:
     async def _write(self, registry: Registry) -> tuple[list[int], bool]:
         """Writes the records from the follower's position on, as far as they lead to this state. Returns the spaces of
         these records, and whether some were lost."""
-        if self._follower is None:
+        if self._follower is None or registry is self._distrusted:
             return [], True
         gatherer = Gatherer()
         position = await self._read(gatherer, self._follower.position)

@@ -31,13 +31,14 @@ from lastgood_server.node.archive.runs import (
     HAS_IMAGES,
     HAS_STATE,
     Authored,
+    Newest,
     Run,
     Runs,
     add_authors,
     authors_in,
     is_same_state,
 )
-from lastgood_server.node.archive.shelves import FOREVER_MS, LEVELS, SPANS_MS
+from lastgood_server.node.archive.shelves import FOREVER_MS, SPANS_MS
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.log.results import VersionRow
@@ -241,27 +242,43 @@ def origin(runs: Runs, uid: int, lvc: int) -> tuple[int, int] | None:
     return next(((one.last_ms, author) for author, one in authors if one.newest == lvc), None)
 
 
+def lasted_ms(runs: Runs, uid: int, lvc: int) -> int:
+    """Returns a time until which that version was current, 0 if none is known."""
+    if (run := runs.run(uid, "lvc = ?", lvc)) is not None:
+        return run.first_ms - 1
+    if (ended := origin(runs, uid, lvc + 1)) is not None:
+        return ended[0] - 1
+    newest = runs.newest(uid)
+    return runs.recorded.until_ms if newest is not None and newest.lvc == lvc else 0
+
+
 def reach(runs: Runs, uid: int, lvc: int, sampled: list[int | None], sampled_lvc: int) -> list[int | None]:
     """Returns since when the states before the version `lvc` are kept: each one, and one of each second, minute, hour
     and day. `sampled`: the last four of the sampled states, the newest of which is `sampled_lvc`."""
-    since: list[int | None] = [None] * (1 + len(LEVELS))
-    samples, spans_ms, going_on = [None, *sampled], [-1, *SPANS_MS], set(range(len(since)))
-    newest = runs.newest(uid)
-    lvc, made_ms = (lvc, FOREVER_MS) if newest is None or newest.lvc < lvc else newest
+    samples, spans_ms, newest = [None, *sampled], [-1, *SPANS_MS], runs.newest(uid)
+    # For each fineness the oldest state so far, and those for which the walk goes on.
+    oldest = [Newest(lvc, FOREVER_MS) if newest is None or newest.lvc < lvc else newest] * len(spans_ms)
+    going_on = [*range(len(spans_ms))]
 
-    def by_samples(level: int, lvc: int, at_ms: int) -> bool:
-        return (first_ms := samples[level]) is not None and first_ms <= at_ms and lvc <= sampled_lvc
+    def is_sampled(fineness: int, lvc: int, at_ms: int) -> bool:
+        return (since_ms := samples[fineness]) is not None and since_ms <= at_ms and lvc <= sampled_lvc
 
-    for run in runs.runs(uid, f"true {NEWEST_FIRST}"):
-        gap_ms = -1 if is_same_state(run.last, lvc) else made_ms - run.last_ms
-        finest = 0 if run.flags & ALL_IMAGES else run.level + 1 if not run.has_heads and run.flags else len(since)
-        ended = {level for level in going_on if gap_ms > spans_ms[level] and not by_samples(level, lvc, run.last_ms)}
-        ended |= {level for level in going_on if level < finest and not by_samples(level, run.last, run.first_ms)}
-        for level in ended:
-            since[level] = min(filter(None, (made_ms, samples[level] if lvc <= sampled_lvc else None)))
-        if not (going_on := going_on - ended):
-            break
-        lvc, made_ms = run.lvc, run.since_ms or 1
-    for level in going_on:
-        since[level] = min(filter(None, (made_ms, samples[level] if lvc <= sampled_lvc else None)))
-    return [None if at_ms == FOREVER_MS else at_ms for at_ms in since]
+    for run in takewhile(lambda _: going_on, runs.runs(uid, f"true {NEWEST_FIRST}")):
+        is_mixed = run.has_heads and run.flags & HAS_STATE and not run.flags & ALL_IMAGES
+        finest = 0 if run.flags & ALL_IMAGES else run.level + 1 if not run.has_heads and run.flags else len(spans_ms)
+        places = _places(runs, run)[::-1] if is_mixed else []
+        for fineness in [*going_on]:
+            later = oldest[fineness]
+            follows = is_same_state(run.last, later.lvc) or is_sampled(fineness, later.lvc, run.last_ms)
+            if not follows and later.made_ms - run.last_ms > spans_ms[fineness]:
+                going_on.remove(fineness)
+            elif fineness >= finest or is_sampled(fineness, run.last if run.has_heads else run.lvc, run.first_ms):
+                oldest[fineness] = Newest(run.lvc, run.since_ms or 1)
+            else:
+                for place in places if fineness else ():
+                    if oldest[fineness].made_ms - place.until_ms <= spans_ms[fineness]:
+                        oldest[fineness] = Newest(place.lvc, place.made_ms or 1)
+    found = (
+        samples[fineness] if is_sampled(fineness, *state) else state.made_ms for fineness, state in enumerate(oldest)
+    )
+    return [None if at_ms == FOREVER_MS else at_ms for at_ms in found]

@@ -170,8 +170,15 @@ class Archive:
     def sample(self, pairs: list[Pair]) -> None:
         """See `Samples.record`."""
 
+        def with_end(samples: Samples, first: Pair) -> Pair:
+            """Adds until when the last sample before a new chain has lasted."""
+            uid, newest = first.newer.uid, samples.newest(first.newer.uid)
+            if newest is None or newest.lvc == first.newer.lvc:
+                return first
+            return first._replace(until_ms=self.changes.do(partial(run_lookup.lasted_ms, uid=uid, lvc=newest.lvc), 0))
+
         def work(samples: Samples) -> list[tuple[int, int, int]]:
-            samples.record(pairs)
+            samples.record([pair if pair.older is not None else with_end(samples, pair) for pair in pairs])
             gaps, samples.gaps = samples.gaps, []
             return gaps
 
@@ -322,12 +329,14 @@ class Archive:
     def steps_back(self, base: StateRef, *, steps_max: int, bytes_max: int) -> list[Back]:
         """Returns the shortest steps from `base` on, as far as one file has them. Raises RottenSlot."""
         uid = base.uid
-        found = self.changes.do(lambda runs: _some(run_lookup.steps_back(runs, base), steps_max, bytes_max), [])
+        found = self.changes.do(lambda runs: some_steps(run_lookup.steps_back(runs, base), steps_max, bytes_max), [])
         if found:
             return found
         if self.changes.do(lambda runs: run_lookup.has_images(runs, uid, base.lvc), False):
             steps_max = 1  # behind one change that can't be undone, the next ones are finer than the samples
-        sampled = self.of_samples(uid, lambda samples: _some(_sampled_steps(samples, base), steps_max, bytes_max), [])
+        sampled = self.of_samples(
+            uid, lambda samples: some_steps(_sampled_steps(samples, base), steps_max, bytes_max), []
+        )
         return [self.signed(uid, step) for step in sampled]
 
 
@@ -368,7 +377,8 @@ def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[Back]:
         yield Back(delta.newer_lvc, delta.newer_ms, None, delta.lvc, delta.size, list(pages.items()), author)
 
 
-def _some(steps: Iterator[Back], steps_max: int, bytes_max: int) -> list[Back]:
+def some_steps(steps: Iterator[Back], steps_max: int, bytes_max: int) -> list[Back]:
+    """Takes steps until a bound is reached."""
     found = []
     for step in islice(steps, steps_max):
         found.append(step)

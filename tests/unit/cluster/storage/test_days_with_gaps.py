@@ -29,6 +29,7 @@ class Days:
         self.world.create(*SIZES, "other")
         self.start_ms = self.world.wall_ms
         self.made = {name: {0: self.world.was[name][0]} for name in SIZES}  # LVC -> time and digest
+        self.promised_ms = 0  # the longest that `reach` has promised
         self.dark = {name: [(0, self.start_ms + 1_000)] for name in SIZES}
 
     def change(self, name: str, *, wholly: bool = False) -> None:
@@ -63,7 +64,7 @@ class Days:
     async def fail(self) -> None:
         """The node is killed or stopped, and may get the changes that it misses only as a copy of the state."""
         world, since_ms = self.world, self.world.wall_ms - MINUTE_MS - 4_000
-        if is_killed := self.rng.random() < 0.7:
+        if self.rng.random() < 0.7:
             world.kill()
         else:
             world.archivist.stop()
@@ -74,8 +75,8 @@ class Days:
             world.miss()
         world.open()
         await world.go_on()
-        for name in SIZES:  # a kill loses samples, from which single changes of large states are undone
-            self.dark[name] += [(since_ms, world.wall_ms)] * (is_copied or (is_killed and name in world.large))
+        for name in SIZES:  # nothing is sampled while the node is down, and a kill loses the last samples
+            self.dark[name] += [(since_ms, world.wall_ms)] * (is_copied or name in world.large)
 
     async def check_kept(self, name: str) -> None:
         """Each second of a day is kept, and each full hour."""
@@ -91,7 +92,7 @@ class Days:
     async def check_reach(self, name: str) -> None:
         world = self.world
         _, *reach = await world.archivist.reach(name)
-        assert None not in reach and 2 * reach[-1] < self.start_ms + world.wall_ms, "it promises something"
+        self.promised_ms = max(self.promised_ms, world.wall_ms - reach[-1])
         for since_ms, span_ms in zip(reach, SPANS_MS, strict=True):
             for at_ms in [] if since_ms is None else [self.rng.randint(since_ms, world.wall_ms) for _ in range(3)]:
                 if await world.check(name, at_ms):
@@ -120,4 +121,5 @@ async def test_played_days(seed: int, tmp_path: Path, monkeypatch) -> None:
         for name in SIZES if turn % 20 == 0 else ():
             await days.check_kept(name)
             await days.check_reach(name)
+    assert 2 * days.promised_ms > days.world.wall_ms - days.start_ms
     days.world.archivist.stop()

@@ -305,3 +305,22 @@ async def test_a_space_that_rests_is_known_to_be_unchanged_after_each_start(tmp_
     play.save("room")
     assert await play.has("room", then_ms) and not await play.has("room", then_ms - HOUR_MS)
     play.world.archivist.stop()
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_copied_state_ends_the_period_unless_the_old_one_was_wrong(tmp_path, is_lost):
+    play = Play(tmp_path)
+    play.create("room")
+    await play.world.go_on(10)
+    for _ in range(5):
+        play.save("room")
+        await play.world.go_on()
+    if is_lost:
+        play.world.archivist.state_lost()
+    play.machine.restore(play.machine.freeze(whole=True))
+    for _ in range(5):
+        await play.world.go_on()
+        play.save("room")
+    kept = [await play.has("room", made.at_ms) for made in play.made["room"][1:]]
+    assert kept == [not is_lost] * 5 + [True] * 5
+    play.world.archivist.stop()
