@@ -38,10 +38,12 @@ from lastgood_server.node.reads.small_spaces import read_small
 from lastgood_server.node.rollback.catch_up import find, pending_authors
 from lastgood_server.node.tables.lineage import JUMP
 from lastgood_server.node.tables.log_clock import EVER, shown
+from lastgood_server.node.undo.record import SMALL_BYTES
 
 Found = TypeVar("Found")
 Versioned: TypeAlias = tuple[Found | Refusal, About | None]  # a result, and the version of the space
 Author: TypeAlias = tuple[str | None, str | None]  # token and program
+UNDONE_CHANGES_FEW: Final = 32  # of a small state; the archive reads more of them faster than the undo log
 LISTED_CHANGES_MAX: Final = 1_024  # for the authors of more, the archive is faster than the undo log
 READ_WHOLE_BYTES_MAX: Final = 1024 * 1024  # longer answers are read in pieces from a pinned version
 PIECE_BYTES: Final = 256 * 1024
@@ -314,12 +316,20 @@ class Reads:
 
     async def _pin_lvc(self, space: str, lvc: int) -> PinnedVersion:
         """Pins the state right after that LVC, from the undo window or the archive. Raises ProblemError."""
-        found = await self.sliced(partial(self._host.machine.past_slices, space, lvc))
         archivist = self._host.archivist
+        if archivist is not None and self._is_far_back(space, lvc) and (small := await archivist.pin_small(space, lvc)):
+            return unwrap(small)
+        found = await self.sliced(partial(self._host.machine.past_slices, space, lvc))
         if isinstance(found, Refusal) and found.code == "outside_window" and archivist is not None:
             found = await archivist.pin(space, lvc) or await archivist.not_kept(space, lvc)
         pinned: PinnedVersion = unwrap(found)
         return pinned
+
+    def _is_far_back(self, name: str, lvc: int) -> bool:
+        """Tells whether the archive is the faster way to a version, if it has that yet."""
+        registry = self._host.machine.registry
+        space = None if self._host.machine.busy else registry.look_up(registry.spaces.uid_of(name))
+        return space is not None and space.size <= SMALL_BYTES and space.lvc - lvc > UNDONE_CHANGES_FEW
 
     async def caught_up(self) -> None:
         """Waits until this node has everything that was acknowledged before. Raises ProblemError."""
@@ -334,9 +344,12 @@ class Reads:
     async def back_from(self, pinned: PinnedVersion, *, steps_max: int = STEPS_MAX) -> list[Back]:
         """Returns some states before a pinned one, newest first; none if this node has no older one. Raises
         ProblemError."""
-        slices = partial(self._host.machine.back_slices, pinned.space, pinned.lvc, steps_max=steps_max)
-        found: list[Back] = unwrap(await self.sliced(slices))
-        archivist = self._host.archivist
+        archivist, found = self._host.archivist, list[Back]()
+        if archivist is not None and self._is_far_back(pinned.space, pinned.lvc - steps_max):
+            found = await archivist.single_steps_back(pinned, steps_max)
+        if not found:
+            slices = partial(self._host.machine.back_slices, pinned.space, pinned.lvc, steps_max=steps_max)
+            found = unwrap(await self.sliced(slices))
         if found or archivist is None:
             return found
         found = await archivist.steps_back(pinned, steps_max)
