@@ -17,6 +17,7 @@ def leader(now_s: list[float]) -> Any:
     replica.core = SimpleNamespace(
         role="leader",
         membership=SimpleNamespace(is_majority=lambda others: False, accepting_writes=True),
+        applier=SimpleNamespace(halted_at=0),
         proposals=["on its way"],
         journal=SimpleNamespace(durable_index=7, last_index=7),
     )
