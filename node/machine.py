@@ -225,11 +225,12 @@ class StateMachine(StateReader):
     def _expire(self) -> Iterator[None]:
         """Rolls back the updates that are due. An error gets a note that names the update."""
         updates, now_ms = self.registry.updates, self.registry.now_ms
-        first = next(updates.due(now_ms))
+        first = next(updates.due(now_ms), None)
         try:
             yield from self.applier.updater.expire()
         except Exception as error:
-            error.add_note(FAILED_ROLLBACK.format(next(updates.due(now_ms), first).id))
+            if (failed := next(updates.due(now_ms), first)) is not None:
+                error.add_note(FAILED_ROLLBACK.format(failed.id))
             raise
 
     def _skipped_slices(self, skip: Skip, empty: Command, operations: list[Any], outcomes: list[Outcome]) -> Slices:
