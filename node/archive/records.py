@@ -99,8 +99,9 @@ def joined(parts: Sequence[Records]) -> Records:
 
 
 def in_order(records: Records) -> Records:
-    """Sorts by space and version, and leaves out repetitions."""
-    order = np.lexsort((records.heads[:, LVC], records.heads[:, UID]))
+    """Sorts by space and version, and leaves out repetitions. Of those, the one that undoes most stays: the compactor
+    copies a rollback's record without its images."""
+    order = np.lexsort((records.heads[:, FLAGS], records.heads[:, LVC], records.heads[:, UID]))
     keys = records.heads[order, :2]
     return records.take(order[np.diff(keys, axis=0, append=[[-1, -1]]).any(axis=1)])
 

@@ -8,6 +8,7 @@ from collections import Counter
 from contextlib import closing
 from typing import NamedTuple
 
+import numpy as np
 import pytest
 
 from lastgood.api.operation import Author
@@ -155,6 +156,14 @@ async def test_each_small_state_and_each_author_is_kept_whatever_happens(tmp_pat
     assert await world.archivist.reach("small") == [made[0].at_ms] * 5
     assert world.archivist.kept()[0].seconds == 86_400
     world.archivist.stop()
+
+
+@pytest.mark.parametrize("images", [(b"before", b""), (b"", b"before")])
+def test_a_rollback_keeps_its_image_when_the_compactor_has_copied_its_record(images):
+    heads, nothing = np.zeros((2, records.COLUMNS), np.int64), records.objects([b"", b""])
+    heads[:, records.FLAGS] = [records.ROLLBACK | records.UNDOES_SMALL * bool(image) for image in images]
+    both = records.Records(heads, nothing, nothing, records.objects(images))
+    assert records.in_order(both).images.tolist() == [b"before"]
 
 
 @pytest.mark.parametrize("images_bytes_max", [16 << 20, 50_000])
