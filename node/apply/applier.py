@@ -61,6 +61,7 @@ from lastgood_server.node.log.commands import (
     WithCaller,
 )
 from lastgood_server.node.log.levels import (
+    ALIKE,
     AUTHORS,
     CONDITIONS,
     DOWNTIME,
@@ -328,8 +329,9 @@ class Applier:
         moment = self.moment
         for _ in apply_slices(space, tx, writes, registry.book, moment, position):
             yield None
-        if space.baseline:
-            self._automatic_snapshot(space)
+        if space.baseline:  # without an author, as in `_small`: another node may take that way for the same transaction
+            with registry.made_by(None if registry.level >= ALIKE else registry.events.by):
+                self._automatic_snapshot(space)
         yield TxDone(space.lvc, space.epoch, space.log_seq, tx.tx_id or f"{moment.index}-{position}")
 
     def _automatic_snapshot(self, space: SpaceState) -> None:

@@ -12,7 +12,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from lastgood_server.node.log.commands import Replacement, writes_of
-from lastgood_server.node.log.levels import PREPARED, ROLLBACKS, UNDONE
+from lastgood_server.node.log.levels import ALIKE, PREPARED, ROLLBACKS, UNDONE
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone
 from lastgood_server.node.pages.damage import Repairable
@@ -20,7 +20,7 @@ from lastgood_server.node.pages.page_table import Bools, Leaf, Table, pages_sinc
 from lastgood_server.node.rollback.count import WHOLE, changes_since, remember
 from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_back
 from lastgood_server.node.snapshots.take import Moment, resolve_kind, take_snapshot
-from lastgood_server.node.state.space import SnapshotState, SpaceState
+from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.undo.record import (
     AUTHOR,
@@ -79,7 +79,10 @@ class Reverter:
         facts = target.facts
         past = PastState(Table(space.heap, target.leaves), facts.size, facts.pages, target.after)
         left = self._keep_left(space, facts.lvc, moment, target)
-        return self._finish(space, past, left, facts.lvc, target.id, moment, key, reason, update=update, epoch=epoch)
+        # A prepared state was made from a later one. A leaf that both share may have later versions: skip none.
+        is_prepared = facts.reason == MOMENT and moment.level >= ALIKE
+        changed = pages_since(left.taken.leaves, {}, facts.lvc) if is_prepared else None
+        return self._finish(space, past, left, facts.lvc, target.id, moment, key, reason, changed, update, epoch)
 
     def to_foreign(
         self,
