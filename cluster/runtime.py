@@ -11,7 +11,6 @@ from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
-from time import thread_time
 from typing import TYPE_CHECKING, Any, Final
 
 from lastgood_server.cluster.api.access import Access, NodePass
@@ -208,20 +207,20 @@ class NodeRuntime:
 
     def _make_archivist(self, loop: asyncio.AbstractEventLoop) -> Archivist | None:
         bytes_max = self.config.archive_bytes
-        if bytes_max == 0 or not self.system.keeps_archive:
+        if bytes_max == 0:
             return None
         return Archivist(
             member=self.config.id,
             machine=self.machine,
             undo=self.storage.stored.undo,
-            archive=Archive(self.system.disk, self._folder),
+            archive=Archive(self.system.disk, self._folder, self.system.open_sqlite),
             bytes_max=bytes_max,
             disks=self.disks,
             threads=self.system.threads,
             post=loop.call_soon_threadsafe,
             now=self.system.now,
             wall_ms=self.system.wall_ms,
-            work_s=thread_time,
+            work_s=self.system.work_s,
         )
 
     async def begin(self) -> None:
@@ -373,6 +372,7 @@ class NodeRuntime:
             disks=self.disks,
             repairs=self.repairs,
             succession=self.succession,
+            rng=self.system.rng,
             search_sandbox=self.system.search_sandbox,
             archivist=self.archivist,
             skips=Skips(

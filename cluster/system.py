@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import random
+import sqlite3
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -48,7 +49,8 @@ class System:
     knock: Knock | None = None  # None: the addresses of other members are not tried
     build: Build = THIS
     search_sandbox: Callable[[], SearchSandbox] = real_sandbox
-    keeps_archive: bool = True  # False without a real disk: the archive is a SQLite file
+    open_sqlite: Callable[[str], sqlite3.Connection] = sqlite3.connect  # a file of `disk`
+    work_s: Callable[[], float] = time.thread_time  # processor time of the calling thread
 
 
 def wall_ms() -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -53,6 +54,7 @@ class NodeParts:
     repairs: NodeRepairs
     succession: Succession
     skips: Skips
+    rng: random.Random
     search_sandbox: Callable[[], SearchSandbox]
     archivist: Archivist | None = None  # None: this node has no archive
     caught_up: bool = False  # this node has applied everything that was committed when it started

@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster.command import SIMULATOR, ClusterJob, run_one
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
-from tests.effort import some
+from tests.effort import first, some
 
 SEEDS = range(100)
 # Seeds that show it, tried first: these runs are long.
@@ -95,7 +95,15 @@ HISTORIES = {
     "fixed-dead-time": "10 leadership",
     "overtaken-votes": "10 majority",
 }
-RULES = QUICK | HISTORIES
+ARCHIVE = {
+    "next-author": "6 old authors",
+    "later-state": "6 old times",
+    "unknown-unchanged": "6 old",
+    "dead-rooms-stay": "6 kept",
+    "period-unsynced": "6 kept",
+    "hold-forgotten": "6 kept",
+}
+RULES = QUICK | HISTORIES | ARCHIVE
 
 
 @pytest.mark.parametrize("name", sorted(PLANTS))
@@ -104,7 +112,7 @@ def test_every_plant_still_finds_its_place_in_the_product(name: str) -> None:
         PLANTS[name].plant(stack)
 
 
-@pytest.mark.parametrize("name", some([*sorted(QUICK), *HISTORIES]))
+@pytest.mark.parametrize("name", [*some([*sorted(QUICK), *HISTORIES]), *first(1, ARCHIVE)])
 def test_a_planted_bug_is_found(name: str) -> None:
     """Any change of the product shifts the seeds. Another one then shows the bug, or this one shows it otherwise."""
     others = []

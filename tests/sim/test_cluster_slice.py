@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lastgood_server.chaos.sim.cluster.run import run_seed
+from tests.effort import first
 
 
 @pytest.mark.parametrize("seed", range(100, 102))
@@ -18,3 +19,15 @@ def test_five_nodes_hold() -> None:
     """This seed rolls a prefix back to an update of named spaces, while another one of them is in an open update."""
     verdict = run_seed(1, 5)
     assert not verdict.violations and verdict.counts["acks"]
+
+
+@pytest.mark.parametrize("seed", first(1, (10, 5, 3, 7)))
+def test_old_moments_hold_on_one_node(seed: int) -> None:
+    assert not run_seed(seed, 1, archive=True).violations
+
+
+@pytest.mark.full
+def test_old_moments_hold_on_three_nodes_and_a_seed_is_one_run() -> None:
+    verdict = run_seed(2, 3, archive=True)
+    assert not verdict.violations and verdict.counts["went back"]
+    assert run_seed(2, 3, archive=True) == verdict

@@ -74,7 +74,8 @@ class SimCalls:
             reply(refusal)
         else:
             if isinstance(asked, Seated):
-                asked.author = Author(None, op, self._node.name)  # as the API has it
+                program = op if asked.author is msgspec.UNSET else asked.author.program
+                asked.author = Author(None, program, self._node.name)  # as the API has it
             service.dispatch(op, asked, reply)
 
     async def _collect(self, number: int, answer: Answer) -> None:

@@ -20,6 +20,7 @@ class Timeline:
     def __init__(self) -> None:
         self.now = 0.0
         self.events = 0
+        self.leapt_ms = 0  # by which all wall clocks were set forward
         self.running = "-"  # whose code runs now, for the trace
         self._heap: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._count = 0
@@ -56,9 +57,11 @@ class Timeline:
 class NodeClock:
     """One node's monotonic clock: it has its own origin and runs a little fast or slow, but never backwards."""
 
-    def __init__(self, timeline: Timeline, *, origin_s: float, rate: float) -> None:
+    def __init__(self, timeline: Timeline, *, origin_s: float, rate: float, is_set: bool = False) -> None:
+        """`is_set`: its wall clock is right."""
         self._timeline = timeline
         self._origin_s = origin_s
+        self._wall_origin_s = 0.0 if is_set else origin_s * 3600
         self.rate = rate
         self._event = -1
         self._looks = 0
@@ -81,4 +84,4 @@ class NodeClock:
 
     def wall_ms(self) -> int:
         """For display and downtime; an hour off on some nodes."""
-        return int((self._origin_s * 3600 + self._timeline.now) * 1000) + 1_700_000_000_000
+        return int((self._wall_origin_s + self._timeline.now) * 1000) + self._timeline.leapt_ms + 1_700_000_000_000

@@ -4,6 +4,7 @@ python -m lastgood_server.chaos.sim.cluster --seeds 0:500 --nodes 3 [--jobs 2] [
 python -m lastgood_server.chaos.sim.cluster --trace 17 --nodes 3
 python -m lastgood_server.chaos.sim.cluster --fleet --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --history --seeds 0:500
+python -m lastgood_server.chaos.sim.cluster --archive --seeds 0:500
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Final, NamedTuple
 from lastgood_server.chaos.sim.cluster.fleet import run_fleet
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.run import Verdict, run_seed
-from lastgood_server.chaos.sim.cluster.scenario import FOUNDERS
+from lastgood_server.chaos.sim.cluster.scenario import ARCHIVE_NODES, FOUNDERS
 from lastgood_server.chaos.sim.cluster.seeds import seed_range
 
 SHOWN: Final = (
@@ -34,6 +35,7 @@ SHOWN: Final = (
     "down power",
     "changes",
     "moved",
+    "archived",
 )
 SHOWN_BAD_MAX: Final = 5
 SIMULATOR: Final = "simulator"  # the rule that a fault of the simulator itself breaks
@@ -41,18 +43,21 @@ SEEDS_A_PROCESS: Final = 100
 
 
 class ClusterJob(NamedTuple):
-    """One seed to run. `fleet`: on two clusters of so many nodes each. `history`: about changes of members."""
+    """One seed to run. `fleet`: on two clusters of so many nodes each. `history`: about changes of members.
+    `archive`: about old moments."""
 
     seed: int
     nodes: int
     plant: str | None = None
     fleet: bool = False
     history: bool = False
+    archive: bool = False
 
     @property
     def command(self) -> str:
         """Returns the command that reproduces this run."""
-        more = " --fleet" * self.fleet + " --history" * self.history + (f" --plant {self.plant}" if self.plant else "")
+        more = " --fleet" * self.fleet + " --history" * self.history + " --archive" * self.archive
+        more += f" --plant {self.plant}" if self.plant else ""
         return f"python -m lastgood_server.chaos.sim.cluster --trace {self.seed} --nodes {self.nodes}{more}"
 
 
@@ -62,7 +67,8 @@ def run_one(job: ClusterJob, *, loud: bool = False) -> Verdict:
     try:
         if job.fleet or layer == "fleet":
             return run_fleet(job.seed, job.nodes, plant=job.plant, loud=loud)
-        return run_seed(job.seed, job.nodes, plant=job.plant, history=job.history or layer == "history", loud=loud)
+        history, archive = job.history or layer == "history", job.archive or layer == "archive"
+        return run_seed(job.seed, job.nodes, plant=job.plant, history=history, archive=archive, loud=loud)
     except Exception as error:
         if loud:
             raise
@@ -152,11 +158,15 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument(
         "--history", action="store_true", help="many changes of members while clients write; default: 1 to 5 founders"
     )
+    parser.add_argument(
+        "--archive", action="store_true", help="nodes keep archives, clients ask for old moments; default: 3 or 1 nodes"
+    )
     arguments = parser.parse_args(argv)
 
     def job(seed: int, nodes: int | None) -> ClusterJob:
         usual = FOUNDERS[seed % len(FOUNDERS)] if arguments.history else 1 if arguments.fleet else 3
-        return ClusterJob(seed, nodes or usual, arguments.plant, arguments.fleet, arguments.history)
+        usual = ARCHIVE_NODES[seed % len(ARCHIVE_NODES)] if arguments.archive else usual
+        return ClusterJob(seed, nodes or usual, arguments.plant, arguments.fleet, arguments.history, arguments.archive)
 
     wanted = arguments.nodes or [None]
     if arguments.trace is not None:

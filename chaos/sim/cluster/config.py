@@ -60,6 +60,7 @@ def config_of(name: str, file: SettingsFile, scenario: Scenario) -> SimConfig:
         peers=tuple(peer(other) for other in file.peers),
         join=file.join,
         insecure=True,
+        archive_bytes=scenario.archive_bytes,
         journal_bytes_max=scenario.journal_bytes_max,
         segment_bytes=scenario.segment_bytes,
         checkpoint_bytes=scenario.checkpoint_bytes,

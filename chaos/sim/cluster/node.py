@@ -40,7 +40,8 @@ class SimNode:
         self.switched_off = False  # nothing starts it
         scenario = world.scenario
         drift = scenario.clock_drift
-        self.clock = NodeClock(world.timeline, origin_s=rng.uniform(0, 1000), rate=1 + rng.uniform(-drift, drift))
+        origin_s, rate = rng.uniform(0, 1000), 1 + rng.uniform(-drift, drift)
+        self.clock = NodeClock(world.timeline, origin_s=origin_s, rate=rate, is_set=scenario.archive_bytes > 0)
         self.disk = self._new_disk()
         self.up = False
         self.paused = self.stopping = False
@@ -48,6 +49,8 @@ class SimNode:
         self.halted: BaseException | None = None
         self.excused = False  # a disk fault that may end the process was injected in this life
         self.rotten = False
+        self.is_sound = True  # its disk has never been full, rotten or lost, and no sync has failed
+        self.installed_ms = 0  # wall time at which it got its last copy of the state
         self.sync_s = 0.0  # added to every fdatasync
         self.runtime: NodeRuntime | None = None
         self.life: Life | None = None
@@ -162,7 +165,7 @@ class SimNode:
 
         def installed(run: InstallRun) -> None:
             finish_install(run)
-            base = keeper.checkpointer.base
+            base, self.installed_ms = keeper.checkpointer.base, self.clock.wall_ms()
             self.world.trace(f"{self.name} installed {run.base.index}")
             watch.installed(self, base if base is not None else Base(run.base.index, run.base.term, 0, 0, b""))
 
@@ -344,7 +347,7 @@ class SimNode:
         """The machine comes back with an empty disk under the old name, or with that copy of an earlier one."""
         self.crash(power=True)
         self.world.trace(f"{self.name} has lost its disk{' and gets an older copy' if copy else ''}")
-        self.rotten = False
+        self.rotten = self.is_sound = False
         self.disk = copy or self._new_disk()
         self._without_power = False
         self.world.network.power_back(self.name)
@@ -353,14 +356,14 @@ class SimNode:
         """Flips a bit of a file and says where. Returns None if there is nothing to rot."""
         found = self.disk.rot(rng, prefix)
         if found is not None:
-            self.rotten = self.excused = True
+            self.rotten, self.excused, self.is_sound = True, True, False
             self.world.trace(f"{self.name}: a bit rots at {found}")
         return found
 
     def fill_disk(self, left_bytes: int = 0) -> None:
         """Others took the room."""
         self.world.trace(f"{self.name} has {left_bytes} bytes of room left")
-        self.disk.capacity_bytes = self.disk.used_bytes() + left_bytes
+        self.disk.capacity_bytes, self.is_sound = self.disk.used_bytes() + left_bytes, False
 
     def free_disk(self) -> None:
         self.disk.capacity_bytes = self.world.scenario.disk_bytes
@@ -369,7 +372,7 @@ class SimNode:
         """From now on every fdatasync of this life fails, and what it should have written is gone."""
         if self.up:
             self.world.trace(f"{self.name} gets I/O errors")
-            self.excused = True
+            self.excused, self.is_sound = True, False
             self.disk.fail_sync = lambda path: True
 
     def slow_disk(self, seconds: float) -> None:

@@ -14,6 +14,7 @@ CRASHES: Final = {
     "power": 2.0, "power_all": 1.0, "power_leader": 1.0, "power_in_checkpoint": 3.0, "kill": 0.5, "cut_short": 1.0,
     "lag": 0.5, "mend": 1.0,
 }  # fmt: skip
+KILLS: Final = {"kill": 1.0, "power": 1.0, "power_in_checkpoint": 1.0, "stop": 0.5, "slow_disk": 0.3, "pause": 0.3}
 LAGGARDS: Final = {"lag": 3.0, "power": 1.0, "kill": 0.5, "bad_page": 1.0, "power_in_install": 3.0, "mend": 1.0}
 COUPS: Final = {"coup": 3.0, "mend": 1.0}
 STRANDED: Final = {"strand": 3.0, "kill": 0.3, "reset": 0.5}

@@ -10,6 +10,7 @@ from typing import Final
 
 from lastgood_server.chaos.sim.cluster import (  # noqa: F401 - they declare their plants
     guards,
+    plants_archive,
     plants_consensus,
     plants_fleet,
     plants_history,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import NamedTuple
@@ -12,13 +13,15 @@ from lastgood_server.chaos.sim.cluster.judge import incomplete, judge_history, j
 from lastgood_server.chaos.sim.cluster.members import Operator
 from lastgood_server.chaos.sim.cluster.nemesis import Nemesis
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.chaos.sim.cluster.planting import INSTALLS, SHORT
+from lastgood_server.chaos.sim.cluster.planting import INSTALLS, KILLS, SHORT
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
-from lastgood_server.chaos.sim.cluster.scenario import Scenario, draw, draw_history
+from lastgood_server.chaos.sim.cluster.rooms import RoomsWorkload
+from lastgood_server.chaos.sim.cluster.scenario import Scenario, draw, draw_archive, draw_history
 from lastgood_server.chaos.sim.cluster.trials import Trials
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.consensus.replica import ReplicaConfig
+from lastgood_server.node.archive import runs, store, worker
 from lastgood_server.node.state import freeze_ahead as preparing
 from lastgood_server.node.state import space_cache as spaces
 
@@ -26,10 +29,12 @@ STEP_S = 0.25
 LOOK_S = 0.05  # while something is waited for: time without load or faults finds little, and costs as much
 OPEN_S = 6.0  # for the first leader
 INSTALLS_SHARE = 0.2  # of the seeds are about installs that are hit
+KILLS_SHARE = 0.4  # of the runs with an archive have no faults that excuse a gap in it
 EARLY_SHARE = 0.15  # of the histories have faults while the cluster is founded
 RESTART_SHARE = 0.25  # of the histories end with the restart of all, as every other run does
 LOAD_ON_S = (0.3, 1.0)  # load goes on after the heal: at least so long, and until no node is missing, but no longer
 WRITES_S = 4.0  # faults and changes of members go on for so much longer if a history lacks writes
+FIRST_PERIOD_S = 1.3
 QUIET_S = 0.5  # of rest before everything is compared
 
 
@@ -43,15 +48,21 @@ class Verdict(NamedTuple):
     trace_hash: str
 
 
-def run_seed(seed: int, nodes: int, *, plant: str | None = None, history: bool = False, loud: bool = False) -> Verdict:
-    """Runs one seed on `nodes` founders, with a planted bug if one is named. `history`: about changes of members."""
+def run_seed(
+    seed: int, nodes: int, *, plant: str | None = None, history: bool = False, archive: bool = False, loud: bool = False
+) -> Verdict:
+    """Runs one seed on `nodes` founders, with a planted bug if one is named. `history`: about changes of members.
+    `archive`: about old moments."""
     with ExitStack() as stack:
-        scenario = (draw_history if history else draw)(seed, nodes, plant)
+        scenario = (draw_archive if archive else draw_history if history else draw)(seed, nodes, plant)
         if plant is not None:
             PLANTS[plant].plant(stack)
             scenario = replace(scenario, **PLANTS[plant].sizes)
         aim = PLANTS[plant].aim if plant is not None else None
-        if plant is None and not history and random.Random(f"installs/{seed}/{nodes}").random() < INSTALLS_SHARE:
+        draw_installs = random.Random(f"installs/{seed}/{nodes}").random()
+        if plant is None and archive and draw_installs < KILLS_SHARE:
+            aim = KILLS
+        elif plant is None and not (history or archive) and draw_installs < INSTALLS_SHARE:
             scenario, aim = replace(scenario, **SHORT), INSTALLS
         checker = Checker()
         world = stack.enter_context(World(scenario, seed, checker, loud=loud))
@@ -61,6 +72,7 @@ def run_seed(seed: int, nodes: int, *, plant: str | None = None, history: bool =
         patches.set(preparing, "SPACES_AHEAD", scenario.spaces_ahead)
         patches.set(spaces, "OBJECTS_MAX", scenario.objects_max)
         _size_appends(patches, scenario)
+        _size_archive(patches, world)
         run.nemesis.damage_pages(patches)
         checker.transfers.observe(patches)
         run.go()
@@ -75,13 +87,31 @@ def _size_appends(patches: Patches, scenario: Scenario) -> None:
     patches.set(ReplicaConfig, "settings", lambda config: replace(settings(config), **sizes))
 
 
+def _size_archive(patches: Patches, world: World) -> None:
+    """Lets a small archive work like a large one. It hides its failures, so each one is a violation here."""
+    patches.set(worker, "LEAST_BYTES", 160 << 10)
+    for module in (runs, store):
+        patches.set(module, "BATCH_BYTES", 4 << 10)
+    lose = worker.Archive.lose
+
+    def watched(archive: worker.Archive, loss: worker.Loss) -> None:
+        node = world.nodes.get(world.timeline.running)
+        if loss.reason == "damaged" and node is not None and node.is_sound:
+            world.bad("9 damage", f"{node.name} found its archive damaged, and nothing has rotted: {sys.exception()!r}")
+        lose(archive, loss)
+
+    patches.set(worker.Archive, "lose", watched)
+
+
 class SimRun:
     """The phases of one run. Each ends early when a violation was found."""
 
     def __init__(self, world: World, checker: Checker, seed: int, aim: dict[str, float] | None) -> None:
         self.world, self.checker = world, checker
         rng = random.Random(f"run/{seed}/{len(world.names)}")
-        self.workload = Workload(world, checker, random.Random(rng.random()))
+        self.workload = (RoomsWorkload if world.scenario.archive_bytes else Workload)(
+            world, checker, random.Random(rng.random())
+        )
         self.nemesis = Nemesis(world, checker, random.Random(rng.random()), aim=aim)
         self.workload.at_step = self.nemesis.at_step
         self.restarted = False  # all nodes, for the last time: updates that are still open come to their deadline now
@@ -112,6 +142,8 @@ class SimRun:
         stop_s = world.time_s + OPEN_S
         while unsettled(world, self.checker) and world.time_s < stop_s and self._run(STEP_S):
             pass
+        if world.scenario.archive_bytes:  # a new archive has nothing from before its first period
+            self._run(FIRST_PERIOD_S)
         self.workload.start()
         self._run(0.1 if world.scenario.history else 0.4)
         if not early:
@@ -214,4 +246,8 @@ class SimRun:
         self._settle("after the last restart")
 
     def _judge(self) -> None:
-        judge_history(self.workload, self.checker)
+        if isinstance(self.workload, RoomsWorkload):
+            self.workload.look_back()
+            self._settle("after the look back")
+        else:
+            judge_history(self.workload, self.checker)

@@ -31,6 +31,10 @@ FEW_WRITES: Final[dict[str, Any]] = {"client_count": 2, "think_s": 0.1, "writes_
 UPDATES: Final = (0.0, 0.0, 0.0, 3.0, 12.0)
 MANY: Final = (0.0, 0.0, 3.0, 8.0)
 PLANNED: Final = (0.0, 0.0, 8.0, 25.0)
+ARCHIVE_NODES: Final = (3, 1)  # of the runs with an archive, by seed
+AMPLE_BYTES: Final = 8 * MIB  # of an archive that no run fills
+FILLED: Final[dict[str, Any]] = {"archive_bytes": 192 * KIB, "save_bytes": 3_000, "turnover": 18.0}
+SPANS_MS: Final = (20_000, 1_800_000, 40 * 86_400_000)
 
 
 @dataclass(frozen=True)
@@ -60,6 +64,7 @@ class Scenario:
     objects_max: int = 1_000  # spaces that stay objects; all others are packed as soon as they are not in use
     transfer_frame_bytes: int = 8 * KIB
     disk_bytes: int = 32 << 20
+    archive_bytes: int = 0  # with an archive, the clients are those of `rooms.py`
     batch_bytes_max: int = 8 * KIB
     batch_operations_max: int = 32
     batches_in_flight_max: int = 2
@@ -80,6 +85,9 @@ class Scenario:
     space_count: int = 3
     client_count: int = 4
     padding_bytes: int = 0  # of every write: few writes then fill the journal
+    save_bytes: int = 600  # of the larger saves of a room
+    turnover: float = 3.0  # share of the requests that replace a room, the others are about 80
+    span_ms: int = 0  # by which the wall clock leaps during the load
     think_s: float = 0.05
     patience_s: tuple[float, ...] = (0.6, 1.2, 2.5)  # a client waits one of these for an answer
     updates: float = 0.0  # share of commit-confirmed updates among what clients ask, the others are about 100
@@ -185,3 +193,29 @@ def draw_history(seed: int, node_count: int, plant: str | None = None) -> Scenar
         trials=rng.choices([(), ("old_files",), ("slow_leader",), ("slow_election",)], [12, 6, 1, 1])[0],
     )
     return replace(scenario, **PATIENT) if rng.random() < PATIENT_SHARE else scenario
+
+
+def draw_archive(seed: int, node_count: int, plant: str | None = None) -> Scenario:
+    """The scenario of a seed that is about the archive: short undo windows, and a wall clock that leaps."""
+    rng = random.Random(f"archive/{seed}/{node_count}")
+    return replace(
+        draw(seed, node_count, plant),
+        **rng.choice([FILLED, {"archive_bytes": AMPLE_BYTES}, {"archive_bytes": AMPLE_BYTES}]),
+        span_ms=rng.choice(SPANS_MS),
+        load_s=4.0,
+        undo_records_max=rng.choice([1, 3]),
+        journal_bytes_max=rng.choice([32 * KIB, 2 * MIB]),
+        segment_bytes=16 * KIB,
+        undo_segment_bytes=32 * KIB,  # the images of one entry have to fit
+        checkpoint_bytes=20 * KIB,
+        heartbeat_ms=100,
+        timer_s=0.05,
+        sync_s=rng.choice([(0.0005, 0.002, 0.002, 0.03), (0.001,)]),
+        hop_s=rng.choice([(0.0002, 0.001), (0.0005, 0.003)]),
+        work_s=rng.choice([(0.0, 0.0005), (0.0001, 0.004), (0.001, 0.02)]),
+        space_count=rng.choice([2, 4]),
+        client_count=4,
+        think_s=0.03,
+        operator=0.0,
+        builds=False,
+    )

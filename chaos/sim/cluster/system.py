@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lastgood_server.chaos.sim.cluster.life import Life
 from lastgood_server.chaos.sim.cluster.loop import NodeLoop
 from lastgood_server.chaos.sim.cluster.network import SimNetwork
 from lastgood_server.chaos.sim.cluster.sockets import SimSockets
+from lastgood_server.chaos.sim.cluster.sqlite import SimConnection
 from lastgood_server.chaos.sim.cluster.store import SimCheckpointStore
 from lastgood_server.chaos.sim.cluster.streams import SimApi, SimDialler
 from lastgood_server.chaos.sim.cluster.threads import SimThreads
@@ -67,7 +69,8 @@ def sim_system(
         return SimApi(network, loop, service, listen, metrics, access, outbox)
 
     return System(
-        keeps_archive=False,
+        open_sqlite=partial(SimConnection, disk),
+        work_s=lambda: 0.0,
         search_sandbox=InProcess,
         disk=disk,
         now=clock.monotonic,

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from lastgood_server.chaos.sim.cluster.digest import Look, Memory, encoded_crc
 from lastgood_server.chaos.sim.cluster.keys import KeysTruth
 from lastgood_server.chaos.sim.cluster.many import ManyTruth
+from lastgood_server.chaos.sim.cluster.past import PastTruth
 from lastgood_server.chaos.sim.cluster.planned import PlannedTruth
 from lastgood_server.chaos.sim.cluster.updates import UpdatesTruth
 from lastgood_server.chaos.verdict.history import Op
@@ -50,6 +51,7 @@ from lastgood_server.node.log.commands import (
     PrepareSpacesOp,
     PurgeOp,
     RaiseLevel,
+    RecallOp,
     RecallSpacesOp,
     ReplaceSpacesOp,
     RestoreSpaceOp,
@@ -133,6 +135,7 @@ class Truth:
         self.many = ManyTruth(self)
         self.planned = PlannedTruth(self)
         self.keys = KeysTruth(self)
+        self.past: PastTruth | None = None  # in runs with an archive
         self.spaces: dict[int, SpaceTruth] = {}
         self.living: dict[str, SpaceTruth] = {}
         self.transactions: dict[str, tuple[int, int]] = {}  # tx_id -> uid, lvc
@@ -165,6 +168,8 @@ class Truth:
         touched.update(self._touched)
         for operation, outcome in zip(command.operations, outcomes, strict=True):
             self._touched = set()
+            if self.past is not None:
+                self.past.begin(operation, command.wall_ms, machine)
             self._operation(index, operation, outcome, machine)
             touched.update(self._touched.union(_names(operation, outcome)))
         self._touched = set()
@@ -289,6 +294,8 @@ class Truth:
             self._tx(index, operation, outcome)
         elif kind is RollbackOp:
             self._rollback(index, operation, outcome, machine)
+        elif kind is RecallOp and isinstance(outcome, RollbackDone):
+            self._recall(index, operation, outcome)
         elif kind is CreateSpaceOp and isinstance(outcome, SpaceDone) and outcome.created:
             self._create(index, operation, outcome)
         elif kind is DeleteSpaceOp and not isinstance(outcome, Refusal):
@@ -375,6 +382,8 @@ class Truth:
         args = {"values": changed, "epoch": tx.epoch, "if_lvc": tx.lvc}
         self._step(index, truth, "write", args, {"lvc": outcome.lvc, "epoch": outcome.epoch})
         truth.tx_ids[outcome.lvc] = outcome.tx_id
+        if self.past is not None:
+            self.past.wrote(truth, writes, tx.size)
         if outcome.tx_id in self.transactions:
             there = self.transactions[outcome.tx_id]
             text = f"entry {index} applies {outcome.tx_id} at lvc {outcome.lvc}, it is at {there} already"
@@ -393,6 +402,8 @@ class Truth:
             return
         truth.state = state
         self._note(truth)
+        if self.past is not None and kind != "write":
+            self.past.went_back(truth, args["lvc"] if "lvc" in args else result["to_lvc"])
 
     def _note(self, truth: SpaceTruth) -> None:
         lvc, epoch = truth.lvc, truth.state.epoch
@@ -422,6 +433,14 @@ class Truth:
         if expected is not None:
             self._expected[truth.uid] = expected
         self._step(index, truth, "rollback", {**args, "epoch": rollback.epoch, "if_lvc": rollback.if_lvc}, done)
+
+    def _recall(self, index: int, recall: RecallOp, outcome: RollbackDone) -> None:
+        """A rollback to a state from an archive."""
+        truth = self.living[recall.space]
+        if self.past is not None:
+            self.past.recalled(index, truth, recall.lvc, self.living[recall.from_space])
+        done = {"lvc": outcome.lvc, "epoch": outcome.epoch, "from_lvc": outcome.from_lvc, "to_lvc": outcome.to_lvc}
+        self._step(index, truth, "rollback", {"lvc": recall.lvc, "epoch": recall.epoch, "if_lvc": recall.if_lvc}, done)
 
     def go_back(self, index: int, truth: SpaceTruth, snapshot: int, lvc: int) -> None:
         """The end of an update brought the space back to that snapshot, which is of that LVC."""
@@ -484,6 +503,8 @@ class Truth:
         truth = SpaceTruth(info.name, info.uid, model, start, (values, info.lvc, info.epoch))
         self.spaces[info.uid] = self.living[info.name] = truth
         self._note(truth)
+        if self.past is not None:
+            self.past.created(truth, self.living.get(create.from_space or ""))
 
     def _snapshot_of(self, name: str, ref: str, lvc: int) -> tuple[int, ...] | None:
         """Values of a space's snapshot; a label names one of that LVC."""

@@ -171,6 +171,8 @@ class LogLines:
         self._world = world
 
     def write(self, line: str) -> int:
+        if "archive.failed" in line:  # the node goes on
+            self._world.bad("unhandled", f"{self._world.timeline.running}: {line.rstrip()}")
         if self._world.loud:
             self._world.trace(f"{self._world.timeline.running}: {line.rstrip()[:400]}")
         return len(line)

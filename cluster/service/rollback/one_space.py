@@ -7,7 +7,6 @@ transactions, and then one entry copies that space into the target: on all nodes
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -148,7 +147,7 @@ class OneSpace:
     async def _written_down(self, name: str, past: PinnedVersion) -> AsyncIterator[dict[str, str]]:
         """Writes an older state into a hidden space, which all nodes have while the block runs. Yields its name and
         snapshot."""
-        hidden = RESTORED + secrets.token_hex(12)
+        hidden = RESTORED + self._host.rng.randbytes(12).hex()
         try:
             yield {"from_space": hidden, "from_snapshot": str(await self.write_down(name, past, hidden))}
         finally:  # if this node fails before that, the hidden space expires

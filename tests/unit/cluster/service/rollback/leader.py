@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -77,7 +78,7 @@ class Leader:
             pipeline=SimpleNamespace(submit=self.submit, deferring=self.deferring),
             feed=SimpleNamespace(wall_ms=lambda: self.wall_ms), repairs=None,
             config=SimpleNamespace(id="n1", request_timeout_ms=60_000, batch_bytes_max=1 << 20, repair_wait_ms=0),
-            writers=SimpleNamespace(spaces=[], of=lambda *spaces: []),
+            writers=SimpleNamespace(spaces=[], of=lambda *spaces: []), rng=random.Random(0),
         )  # fmt: skip
         self.reads, writes = Reads(host, Barrier(host), asyncio.ensure_future), Writes(host)
         searches = Searches(lambda: SimpleNamespace(do=self.do))

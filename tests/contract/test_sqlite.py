@@ -1,0 +1,45 @@
+"""The simulation's SQLite keeps what a real file keeps."""
+
+from __future__ import annotations
+
+import sqlite3
+
+import pytest
+
+from lastgood_server.chaos.sim.cluster.sqlite import SimConnection
+from lastgood_server.chaos.sim.disk import SimDisk
+from lastgood_server.node.archive.database import Database
+
+TABLES = "CREATE TABLE space(uid INTEGER PRIMARY KEY, body BLOB);"
+
+
+def add(file: Database, uid: int, nbytes: int = 0) -> None:
+    file.ask("INSERT INTO space VALUES(?, zeroblob(?))", (uid, nbytes))
+
+
+@pytest.mark.parametrize("kind", ["real", "killed", "power cut"])
+def test_only_committed_rows_survive_and_free_pages_are_given_back(tmp_path, kind):
+    disk = SimDisk()
+    for life in range(1, 4):
+        connection = sqlite3.connect(tmp_path / "file") if kind == "real" else SimConnection(disk, "/file")
+        file = Database(connection, TABLES, 1)
+        file.ask("PRAGMA synchronous=FULL")
+        assert file.uids(0, 10) == [*range(1, life)]
+        add(file, 9, 100_000)
+        file.commit()
+        file.ask("DELETE FROM space WHERE uid = 9")
+        file.give_back()
+        assert file.sizes()[1] < 20_000 and disk.used_bytes() < 20_000
+        add(file, life)
+        file.commit()
+        add(file, 8)
+        connection.close()
+        if kind == "power cut":
+            disk.restart(keep=0.0)
+
+
+def test_a_commit_fails_on_a_full_disk():
+    file = Database(SimConnection(SimDisk(capacity_bytes=50_000), "/file"), TABLES, 1)
+    add(file, 1, 100_000)
+    with pytest.raises(sqlite3.OperationalError, match="No space"):
+        file.commit()
