@@ -216,9 +216,11 @@ class RoomsWorkload(Workload):
         each_change, _, each_minute = (kept.seconds * 1_000 for kept in node.runtime.archivist.kept())
         for space in self._all_rooms():
             reaches = [(1, now_ms - each_change), (MINUTE_MS, now_ms - each_minute)]
-            if node.is_sound and (is_ample or space.name == QUIET):
-                reaches += [(unit_ms, max(node.installed_ms, now_ms - kept_ms)) for unit_ms, kept_ms in PROMISED_MS]
             versions = self.past.versions[space.uid]
+            # A node may not know since when a copied state has been current.
+            own_ms = next((made.at_ms - 1 for made in versions if made.at_ms > node.installed_ms), now_ms)
+            if node.is_sound and (is_ample or space.name == QUIET):
+                reaches += [(unit_ms, max(own_ms, now_ms - kept_ms)) for unit_ms, kept_ms in PROMISED_MS]
             for made in versions[1:] if self.past.is_small(space.uid) and not space.away else ():
                 for unit_ms, since_ms in reaches:
                     if max(since_ms, versions[0].at_ms) < (at_ms := (made.at_ms - 1) // unit_ms * unit_ms):
