@@ -213,8 +213,9 @@ async def _many_rooms(report: Report, root: str, many: int) -> None:
     node.now_ms += DAY_MS + MINUTE_MS
     node.apply()
     thinning = await node.tick()
+    (states,) = node.archive.changes.do(lambda runs: runs.ask("SELECT count(*) FROM run").fetchone(), (0,))
     report.add(f"archive_{many}_rooms_bytes_a_save", [changes_bytes / saves], "B")
-    report.add(f"archive_{many}_rooms_bytes_a_minute", [(node.used_bytes() - before_bytes) / many / 5], "B")
+    report.add(f"archive_{many}_rooms_bytes_a_minute", [node.used_bytes() / states], "B")
     report.add(f"archive_{many}_rooms_us_a_save", [ticking / saves * 1e6], "µs")
     report.add(f"archive_{many}_rooms_thinning_us_a_save", [thinning / saves * 1e6], "µs")
     node.archivist.stop()
