@@ -61,6 +61,7 @@ HEIRS: Final = 6  # a space that a rollback restores gets the owner of the space
 LAST_CHANGE: Final = 6  # each space knows when it changed last, also without undo records
 DELETED_FIRST: Final = 6  # long deleted spaces lose their undo records first; others an eighth of theirs at once
 HOLES: Final = 6  # nodes store blobs of undo records without the evicted ones
+RETURNED: Final = 6  # a rollback to a time is too late if one of its spaces was restored while it was being prepared
 ALIKE: Final = 6  # reverted pages and the author of an automatic snapshot don't depend on what a node has in memory
 
 

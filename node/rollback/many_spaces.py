@@ -3,6 +3,7 @@ space follows later (node/tables/bulk.py)."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from itertools import islice
@@ -22,7 +23,7 @@ from lastgood_server.node.log.commands import (
     Tx,
     writes_of,
 )
-from lastgood_server.node.log.levels import CUTS, HEIRS, INVERSE, NAMES, RESOLVED, SELECTIVE, UNDONE
+from lastgood_server.node.log.levels import CUTS, HEIRS, INVERSE, NAMES, RESOLVED, RETURNED, SELECTIVE, UNDONE
 from lastgood_server.node.log.results import (
     NoResult,
     Refusal,
@@ -342,9 +343,24 @@ def _prepared(registry: Registry, asked: RollbackSpacesOp, then: PastMoment) -> 
         return
     # Stands for a bulk snapshot before all others. Spaces that were deleted then and restored since stay.
     past = BulkSnapshot(seq=0, prefix=asked.prefix or "", counter=then.counter, index=0, now_ms=then.now_ms, wall_ms=0)
+    if take is not None and registry.level >= RETURNED and (yield from _any_returned(registry, take)):
+        yield TOO_LATE
+        return
     yield from _together(
         registry, asked, Together(asked.to, [] if take is None else [take]), Together(asked.to, [past])
     )
+
+
+def _any_returned(registry: Registry, take: BulkOperation) -> Generator[None, None, bool]:
+    """Tells whether a space was restored since that bulk snapshot, and so has passed it without a snapshot."""
+    deleted = registry.gone[bisect_left(registry.gone, (take.now_ms, 0, "")) :]
+    for number, uid in enumerate([*registry.returned, *(uid for _, uid, _ in deleted)], 1):
+        space = registry.look_up(uid)
+        if space is not None and space.seen >= take.seq and take.seq not in dict(space.taken) and take.covers(space):
+            return True
+        if number % LOOKED_AT_A_SLICE == 0:
+            yield None
+    return False
 
 
 def _together(

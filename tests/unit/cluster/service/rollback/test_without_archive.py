@@ -73,3 +73,25 @@ async def test_quiet_rooms_without_records_stay_and_just_deleted_ones_come_back(
     planned, done = await leader.ask(at=at, dry_run=True), await leader.ask(at=at)
     assert (planned.changed, planned.restored) == (done.changed, done.restored) and done.restored == 4
     assert contents(leader) == [b"good"] * 10
+
+
+@pytest.mark.parametrize("is_deleted_again", [False, True])
+async def test_a_room_that_comes_back_and_changes_during_a_rollback_is_not_skipped(leader, is_deleted_again):
+    at = shown(leader.wall_ms)
+    write(leader, "a1", b"bad!")
+    leader.one(ops.DeleteSpaceOp("a0"))
+
+    def restore_and_spoil() -> None:
+        if leader.submitted:  # the bulk snapshot
+            leader.between = lambda: None
+            leader.one(ops.RestoreSpaceOp("a0"))
+            write(leader, "a0", b"bad!")
+            if is_deleted_again:
+                leader.one(ops.DeleteSpaceOp("a0"))
+
+    leader.between = restore_and_spoil
+    with pytest.raises(ProblemError) as refused:
+        await leader.ask(at=at)
+    assert refused.value.answer.status == 429 and leader.bytes_of("a1") == b"bad!"
+    await leader.ask(at=at)
+    assert contents(leader) == [b"good"] * 10
