@@ -153,12 +153,16 @@ class Barrier:
         except Repairable as damage:
             self._after_repair(damage, str(damage), {}, work, reply, deadline_s)
         except (LocalCorruption, Corrupt) as damage:
-            log.error("read.damaged", error=damage)
-            self._host.repairs.on_damage(damage)
-            reply(problem("internal", f"what this node has stored is damaged: {damage}; ask another node"))
+            reply(self.damaged(damage))
         except Exception as error:
             log.error("read.failed", error=error)
             reply(problem("internal", "the read failed; see the node's log"))
+
+    def damaged(self, damage: LocalCorruption | Corrupt) -> Answer:
+        """Begins the repair of what a read has found, and returns the answer to that read."""
+        log.error("read.damaged", error=damage)
+        self._host.repairs.on_damage(damage)
+        return problem("internal", f"what this node has stored is damaged: {damage}; ask another node")
 
     def _after_repair(
         self,

@@ -47,6 +47,8 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.node.log.commands import StagePart, Tx
 from lastgood_server.node.log.levels import AUTHORS, HOLDERS
 from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.pages.damage import LocalCorruption
+from lastgood_server.wal.checks import Corrupt
 
 log = get_log("cluster.service")
 Handler = Callable[[Any, Reply], Coroutine[Any, Any, None] | asyncio.Future[Any] | None]
@@ -65,7 +67,7 @@ class NodeService:
 
     def __init__(self, host: NodeParts) -> None:
         self._host = host
-        barrier = Barrier(host)
+        barrier = self._barrier = Barrier(host)
         self._gate = Gate(host, barrier)
         self._reads = Reads(host, barrier, self._spawn)
         self._holding = Holding(host, barrier)
@@ -144,7 +146,7 @@ class NodeService:
             else:
                 reply(problem("not_found", f"there is no operation {op!r}"))
         except Exception as error:
-            reply(_answer_to(op, error))
+            reply(self._answer_to(op, error))
         return None
 
     async def subscribe_events(self, args: requests.GetEvents) -> AsyncIterator[bytes] | Answer:
@@ -290,7 +292,7 @@ class NodeService:
         def ended(task: asyncio.Task[None]) -> None:
             error = None if task.cancelled() else task.exception()
             if error is not None:
-                reply(_answer_to(op, error))
+                reply(self._answer_to(op, error))
 
         task = self._spawn(work)
         task.add_done_callback(ended)
@@ -330,12 +332,13 @@ class NodeService:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-
-def _answer_to(op: str, error: BaseException) -> Answer:
-    if isinstance(error, ProblemError):
-        return error.answer
-    log.error("service.failed", op=op, error=error)
-    return problem("internal", f"{op} failed; see the node's log")
+    def _answer_to(self, op: str, error: BaseException) -> Answer:
+        if isinstance(error, ProblemError):
+            return error.answer
+        if isinstance(error, LocalCorruption | Corrupt):  # the archive reads the undo log too
+            return self._barrier.damaged(error)
+        log.error("service.failed", op=op, error=error)
+        return problem("internal", f"{op} failed; see the node's log")
 
 
 def _handlers(*parts: object) -> dict[str, Handler]:
