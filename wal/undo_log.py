@@ -220,6 +220,8 @@ class UndoLog:
         active = self._active
         if active is None or not self._parts:
             return
+        if self.failed is not None:  # a reader's flush has lost records, and these would take their place
+            raise FailStop("the undo log has failed before", first=self.failed)
         parts, self._parts = self._parts, []
         try:
             active.file.pwrite(b"".join(parts), self._written)

@@ -26,12 +26,12 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.rebuild import Past, Rebuild
 from lastgood_server.node.archive.run_lookup import Between
-from lastgood_server.node.archive.runs import Authored, Runs, is_same_state
+from lastgood_server.node.archive.runs import FINENESS, Authored, Runs, is_same_state
 from lastgood_server.node.archive.sampling import Room, Samples
 from lastgood_server.node.archive.shelves import DAY_MS, FOREVER_MS, KEPT_MS, Fate
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.archive.store import Place
-from lastgood_server.node.archive.worker import FINENESS, LEAST_BYTES, NOWHERE, Archive, Loss, some_steps
+from lastgood_server.node.archive.worker import LEAST_BYTES, NOWHERE, Archive, Loss, some_steps
 from lastgood_server.node.log.results import Refusal, VersionRow
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads import at_time as pasts
@@ -41,6 +41,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.tables.log_clock import Then, shown
 from lastgood_server.node.writes.catalogue import unknown_space
+from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.undo_log import UndoLog
 
 log = get_log("cluster.archivist")
@@ -122,7 +123,7 @@ class Archivist:
         self._bytes_max, self._now, self._wall_ms = bytes_max, now, wall_ms
         self._thread, changed = ArchiveThread(machine, threads, post, now, work_s), Changed(machine)
         self._recorder = Recorder(machine, undo, archive, self._thread, changed, wall_ms)
-        self._sampler = Sampler(machine, archive, self._thread, changed)
+        self._sampler = Sampler(machine, archive, self._thread, changed, wall_ms)
         self._pinned: OrderedDict[tuple[int, int], tuple[PinnedVersion, float]] = OrderedDict()
         self._pinned_of = machine.registry
         self._beginnings = self._losses = 0  # of the archive, as far as they are logged
@@ -132,15 +133,20 @@ class Archivist:
     # ------------------------------------------------------------ keeping
 
     async def run(self) -> None:
-        async with asyncio.TaskGroup() as tasks:  # samples must not wait for a period
-            tasks.create_task(self._each_second(self._keep))
-            tasks.create_task(self._each_second(self._sampler.tick))
+        try:
+            async with asyncio.TaskGroup() as tasks:  # samples must not wait for a period
+                tasks.create_task(self._each_second(self._keep))
+                tasks.create_task(self._each_second(self._sampler.tick))
+        except ExceptionGroup as failed:
+            raise failed.exceptions[0] from None
 
     async def _each_second(self, work: Callable[[], Awaitable[None]]) -> None:
         """Begins at once, so that the files are open before the first read."""
         while True:
             try:
                 await work()
+            except FailStop:  # of the undo log, whose buffer it has flushed
+                raise
             except Exception as error:  # no error of the archive may stop the node
                 log.error("archive.failed", error=error)
                 self._sampler.forget()
@@ -164,7 +170,7 @@ class Archivist:
         while True:
             await self._thread.do(partial(self._archive.fit, room := self._room()))
             self._recorder.follow(room)
-            if self._recorder.is_due(PERIOD_END_MS + PERIOD_TICKS * self._tick_ms()):
+            if not self._archive.is_behind and self._recorder.is_due(PERIOD_END_MS + PERIOD_TICKS * self._tick_ms()):
                 await self._recorder.end_period()
             if not (self._machine.wall_ms and (await self._forget_some() or await self._recorder.meet_some())):
                 break
@@ -176,7 +182,8 @@ class Archivist:
 
     async def _forget_some(self) -> bool:
         """Does a part of the due thinning. Returns whether there was any."""
-        archive, thread, now_ms = self._archive, self._thread, self._machine.wall_ms
+        archive, thread = self._archive, self._thread
+        now_ms = min(self._machine.wall_ms, self._wall_ms())  # a leader whose clock is ahead must not expire it all
         if abs(now_ms - self._purged_ms) > DAY_MS:
             self._purged_ms, self._purging = now_ms, [(0, 0), (1, 0)]
         if self._purging:

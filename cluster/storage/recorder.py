@@ -86,8 +86,9 @@ class Recorder:
     def follow(self, room: Room) -> None:
         """Takes note of the archive's file, which may have been opened or deleted, and of the disk's room."""
         runs, undo = self._archive.changes.opened, self._undo
-        if runs is None:
-            self._follower = None
+        if runs is None:  # nothing is written, so nothing is held
+            self._follower, self._registry, self._changed.unwritten = None, self._machine.registry, set()
+            self._distrusted = self._distrusted if self._distrusted is self._registry else None
         elif self._follower is None:
             self._follower = undo.follow(undo.tail)
         elif not self._follower.position:

@@ -87,7 +87,15 @@ class KnownStates:
 class Sampler:
     """Loop thread only."""
 
-    def __init__(self, machine: StateMachine, archive: Archive, thread: ArchiveThread, changed: Changed) -> None:
+    def __init__(
+        self,
+        machine: StateMachine,
+        archive: Archive,
+        thread: ArchiveThread,
+        changed: Changed,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self._wall_ms = wall_ms
         self._machine, self._archive, self._thread, self._changed = machine, archive, thread, changed
         self._registry, self._samples = machine.registry, archive.samples.opened  # that the known states belong to
         self._known = KnownStates()
@@ -137,7 +145,7 @@ class Sampler:
             pass
         samples = self._archive.samples.opened
         for _ in range(0 if samples is None else -(-samples.merges_due // MERGE_TICKS)):
-            await self._write(partial(Samples.merge_some, now_ms=self._at_ms), None)
+            await self._write(partial(Samples.merge_some, now_ms=min(self._at_ms, self._wall_ms())), None)
         await self._quiet()
         if self._samples is None:
             self._changed.take_unsampled()

@@ -106,6 +106,7 @@ class Block:
     def __init__(self, encoded: Encoded, decompressor: zstandard.ZstdDecompressor) -> None:
         self._encoded, self._decompressor = encoded, decompressor
         raw = self._unpack(encoded.heads)
+        self.nbytes = sum(len(part) for part in encoded if type(part) is bytes)
         version, many, _ = BLOCK.unpack_from(raw)
         if version != BLOCK_VERSION:
             raise DamagedBlock(f"a block of version {version}, known is {BLOCK_VERSION}")

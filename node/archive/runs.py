@@ -76,6 +76,7 @@ CREATE TABLE recorded(id INTEGER PRIMARY KEY, position INTEGER NOT NULL, until_m
     until_index INTEGER NOT NULL, crc INTEGER NOT NULL);
 """
 SHARE_OF: Final = dict(zip((IMAGES, *LEVELS), ("images", "changes", "minutes", "hours", "days"), strict=True))
+EACH_CHANGE, EACH_SECOND, EACH_MINUTE = FINENESS = range(3)  # levels of `Runs.reach`
 
 # Flags of a run.
 HAS_STATE: Final = 1  # some of its states are small, and can be read from it alone
@@ -88,6 +89,7 @@ CHANGE_BYTES: Final = 64  # counted for a change, beside its images
 ROW_BYTES: Final = 80  # of a run, beside its block
 BATCH_BLOCKS_MAX: Final = 32
 CACHED_BLOCKS_MAX: Final = 32
+CACHED_BYTES_MAX: Final = 4 << 20  # as they are stored
 ZSTD_LEVEL: Final = 3
 
 K = TypeVar("K")
@@ -312,15 +314,17 @@ class Runs(Database):
         return block, block.numbers[run.uid, run.lvc]
 
     def _block(self, key: int) -> Block:
-        block = self._cached.pop(key, None)
+        is_cached, block = key in self._cached, self._cached.pop(key, None)
         if block is None:
             row = self.ask("SELECT heads, ids, ranges, images FROM block WHERE id = ?", (key,)).fetchone()
             if row is None:
                 raise DamagedBlock(f"block {key} is missing")
             block = Block(Encoded(*row), self._decompressor)
         self._cached[key] = block
-        if len(self._cached) > CACHED_BLOCKS_MAX:
-            self._cached.popitem(last=False)
+        if not is_cached:
+            nbytes = sum(one.nbytes for one in self._cached.values())
+            while len(self._cached) > CACHED_BLOCKS_MAX or (nbytes > CACHED_BYTES_MAX and len(self._cached) > 1):
+                nbytes -= self._cached.popitem(last=False)[1].nbytes
         return block
 
     # ------------------------------------------------------------ writing
@@ -484,6 +488,9 @@ class Runs(Database):
         except DamagedBlock:
             for uid, level, nbytes in self.ask("SELECT uid, level, bytes FROM run WHERE block = ?", (key,)).fetchall():
                 self._count(level, [(-nbytes, uid)])
+            (until_ms,) = self.ask("SELECT until_ms FROM block WHERE id = ?", (key,)).fetchone() or (0,)
+            for level in FINENESS:
+                self.shorten(0, level, until_ms)
             self.ask("DELETE FROM run WHERE block = ?", (key,))
             self.ask("DELETE FROM block WHERE id = ?", (key,))
             raise

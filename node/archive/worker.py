@@ -24,7 +24,7 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import BrokenDelta, Chain, Pair, StateRef
 from lastgood_server.node.archive.forgetting import Forgetting
 from lastgood_server.node.archive.rebuild import Past, Rebuild
-from lastgood_server.node.archive.runs import Authored, Gap, Runs, add_authors
+from lastgood_server.node.archive.runs import EACH_MINUTE, FINENESS, Authored, Gap, Runs, add_authors
 from lastgood_server.node.archive.sampling import GAP_MS, Room, Samples
 from lastgood_server.node.archive.shelves import DAYS, IMAGES, LEVELS, MINUTE_MS, Batch, Cut, Fate, Shares, Shelves
 from lastgood_server.node.archive.step import Back
@@ -37,7 +37,6 @@ SAMPLES_FILE: Final = "archive.sqlite"
 LEAST_BYTES: Final = 4 << 20  # with less disk space the node keeps no archive
 SLACK: Final = 8  # one part in this many of a file may stay free for new rows
 NOWHERE: Final[tuple[Place | None, Place | None]] = (None, None)
-EACH_CHANGE, EACH_SECOND, EACH_MINUTE = FINENESS = range(3)  # see `Runs.reach`
 APART_MS_MAX: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)  # a longer gap ends that fineness
 
 T = TypeVar("T")
@@ -124,6 +123,9 @@ class Archive:
         self._files = self.changes, self.samples
         self._forgetting = Forgetting()
         self._room = Room(0, 0)
+        self._changes_bytes = 0  # in use, when it was last looked at
+        self._samples_beginnings = 0  # as far as `Runs.reach` tells of them
+        self._owed_bytes = 0  # to be thinned for the last period
         self._thinning: Shelves | None = None  # the file of the last batch
 
     def lose(self, loss: Loss) -> None:
@@ -140,6 +142,11 @@ class Archive:
         """Bytes on the disk."""
         return self.changes.nbytes + self.samples.nbytes
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether thinning must go on before the next period is written, or the files would grow and grow."""
+        return self._owed_bytes > 0 and self.nbytes > self._room.nbytes
+
     def fit(self, room: Room) -> None:
         """Opens the files, or deletes them if there is no room."""
         self._room = room
@@ -151,6 +158,8 @@ class Archive:
         for file in self._files:
             file.open()
         used, self.changes.nbytes = self.changes.do(Database.sizes, (0, 0))
+        self._owed_bytes += len(LEVELS) * max(0, used - self._changes_bytes) if self._changes_bytes else 0
+        self._changes_bytes = used
         _, self.samples.nbytes = self.samples.do(Database.sizes, (0, 0))
         if self.samples.opened is not None:
             self.samples.opened.room, self.samples.opened.others_bytes = room, used
@@ -220,23 +229,29 @@ class Archive:
         runs, samples, room_bytes = self.changes.opened, self.samples.opened, self._room.nbytes
         if runs is None or samples is None:
             return None
+        if self._samples_beginnings != self.samples.beginnings:
+            self._samples_beginnings = self.samples.beginnings
+            self._shorten(0, [*FINENESS], now_ms)
         if self.nbytes > room_bytes:
             self.samples.do(
                 lambda _: runs.sizes()[0] + samples.sizes()[0] > room_bytes and samples.give_anchor(), False
             )
         files = [_Guarded(self.changes), _Guarded(self.samples)]
         self._thinning, batch = self._forgetting.next_batch(files, now_ms, room_bytes, living) or (None, None)
+        self._owed_bytes = 0 if batch is None else max(0, self._owed_bytes - batch.nbytes)
         return batch
 
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> None:
         """Thins the batch that `next_batch` has returned last."""
         lost_ms, cut = 0 if self._thinning is None else self._thinning.thin(batch, fates, now_ms), batch.cut
-        if lost_ms and not cut.expired_ms:
+        if lost_ms:
             self._shorten(cut.uid, [*FINENESS[: cut.level - IMAGES + 1]], lost_ms)
-            if cut.level == DAYS:
+            if cut.level == DAYS and not cut.expired_ms:
                 self.lose(Loss("no_room", cut.uid, 0, lost_ms))
         for file in self._files:
             file.do(Database.commit, None)
+        if self.nbytes > self._room.nbytes + self._room.nbytes // SLACK:  # the room has shrunk: the disk may be filling
+            self.give_back()
 
     def give_back(self) -> bool:
         """Returns some free space of a file to the disk, if there is much. Returns whether it did."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import random
 import sqlite3
 from collections import Counter
 from contextlib import closing
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import numpy as np
@@ -25,8 +27,10 @@ from lastgood_server.node.log.commands import (
     Tx,
 )
 from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.undo import window
+from lastgood_server.wal.checks import FailStop
 from tests.effort import first
 from tests.unit.cluster.storage.archiving import HOUR_MS, World
 from tests.unit.node.undo.trails import followed
@@ -332,4 +336,59 @@ async def test_a_copied_state_ends_the_period_unless_the_old_one_was_wrong(tmp_p
         play.save("room")
     kept = [await play.has("room", made.at_ms) for made in play.made["room"][1:]]
     assert kept == [not is_lost] * 5 + [True] * 5
+    play.world.archivist.stop()
+
+
+async def test_a_leader_whose_clock_is_a_year_ahead_expires_nothing_here(tmp_path):
+    play = Play(tmp_path)
+    play.create("room")
+    for _ in range(20):
+        play.save("room")
+        await play.world.go_on(7)
+    own_ms = play.world.wall_ms
+    play.world.archivist._wall_ms = lambda: own_ms
+    play.world.rig.ahead_ms += 400 * DAY_MS
+    await play.pass_time(0)
+    play.world.rig.ahead_ms -= 400 * DAY_MS
+    await play.pass_time(0)
+    assert all([await play.world.archivist.pin("room", lvc) for lvc in range(1, 19)])
+    play.world.archivist.stop()
+
+
+async def test_thinning_keeps_up_with_periods_that_follow_each_other(tmp_path):
+    play, names = Play(tmp_path, limits=StateLimits(undo_bytes_total=1 << 20)), [f"room-{at}" for at in range(100)]
+    keeper, sizes = play.world.archivist, []
+    keeper._bytes_max, end_period = 4 << 20, keeper._recorder.end_period
+    play.create(*names)
+
+    async def end_and_fill_the_next() -> None:
+        await end_period()
+        sizes.append(play.world.archive.nbytes)
+        if len(sizes) < 35:
+            play.world.rig.now_ms += 1_000
+            play.save(*names, size=3_000)
+
+    keeper._recorder.end_period = end_and_fill_the_next
+    while len(sizes) < 35:
+        await play.world.go_on()
+    assert 3 << 20 < max(sizes) < 5 << 20
+    keeper.stop()
+
+
+async def test_a_failed_write_of_the_undo_log_ends_the_node_also_if_the_archive_meets_it(tmp_path):
+    play = Play(tmp_path)
+    play.create("room")
+    play.save("room")
+
+    def fail(*_) -> None:
+        raise OSError(errno.EIO, "planted")
+
+    undo = play.world.rig.undo
+    file, undo._active.file = undo._active.file, SimpleNamespace(pwrite=fail)
+    with pytest.raises(FailStop):
+        await play.world.archivist.run()
+    undo._active.file = file
+    play.world.rig.apply(Tx("room", [(0, b"later")]))
+    with pytest.raises(FailStop):
+        undo.flush()
     play.world.archivist.stop()
