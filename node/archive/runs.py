@@ -76,7 +76,7 @@ CREATE TABLE recorded(id INTEGER PRIMARY KEY, position INTEGER NOT NULL, until_m
     until_index INTEGER NOT NULL, crc INTEGER NOT NULL);
 """
 SHARE_OF: Final = dict(zip((IMAGES, *LEVELS), ("images", "changes", "minutes", "hours", "days"), strict=True))
-EACH_CHANGE, EACH_SECOND, EACH_MINUTE = FINENESS = range(3)  # levels of `Runs.reach`
+FINENESS: Final = range(3)  # levels of `Runs.reach`: each change, second and minute
 
 # Flags of a run.
 HAS_STATE: Final = 1  # some of its states are small, and can be read from it alone

@@ -24,7 +24,7 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import BrokenDelta, Chain, Pair, StateRef
 from lastgood_server.node.archive.forgetting import Forgetting
 from lastgood_server.node.archive.rebuild import Past, Rebuild
-from lastgood_server.node.archive.runs import EACH_MINUTE, FINENESS, Authored, Gap, Runs, add_authors
+from lastgood_server.node.archive.runs import FINENESS, Authored, Gap, Runs, add_authors
 from lastgood_server.node.archive.sampling import GAP_MS, Room, Samples
 from lastgood_server.node.archive.shelves import DAYS, IMAGES, LEVELS, MINUTE_MS, Batch, Cut, Fate, Shares, Shelves
 from lastgood_server.node.archive.step import Back
@@ -215,7 +215,7 @@ class Archive:
 
     def _missed(self, levels: range, uid: int, since_ms: int, until_ms: int, *, is_loss: bool) -> None:
         self._shorten(0, [level for level in levels if until_ms - since_ms > APART_MS_MAX[level]], until_ms)
-        if is_loss and until_ms - since_ms > APART_MS_MAX[EACH_MINUTE]:
+        if is_loss and until_ms - since_ms > APART_MS_MAX[-1]:
             self.lose(Loss("gap", uid, since_ms, until_ms))
 
     def _shorten(self, uid: int, levels: list[int], since_ms: int) -> None:
