@@ -7,6 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
+import tarfile
+import time
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +20,25 @@ import lastgood
 from lastgood_server.node.log.levels import LEVEL
 from tests.compat.stored import compare, opened
 
+NODE = """
+import sys
+from dataclasses import replace
+from lastgood_server.cluster import runtime, system
+from lastgood_server.cluster.node_main import main
+runtime.real_system = lambda: replace(system.real_system(), wall_ms=lambda: system.wall_ms() - {behind_ms})
+sys.exit(main())
+"""
+
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("level", range(3, LEVEL + 1))
 def test_what_a_level_stored_goes_on(level: int, tmp_path: Path) -> None:
-    with opened(Path(__file__).parent / f"level-{level}", tmp_path) as (stored, cluster):
-        facts = json.loads((stored / "facts.json").read_text())
+    """The nodes start an hour after they were stopped: the archive keeps single seconds for a day."""
+    files = Path(__file__).parent / f"level-{level}"
+    with tarfile.open(files / "data.tar.xz") as archive:
+        facts = json.load(archive.extractfile("facts.json"))
+    behind_ms = round((time.time() - datetime.fromisoformat(max(facts["moments"])).timestamp() - 3_600) * 1_000)
+    with opened(files, tmp_path, command=(sys.executable, "-c", NODE.format(behind_ms=behind_ms))) as (_, cluster):
         for endpoint in cluster.endpoints:
             asyncio.run(compare(endpoint, facts))
             asyncio.run(look_back(endpoint, facts["moments"]))

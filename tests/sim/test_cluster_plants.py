@@ -16,7 +16,7 @@ LATE = {
     "cut-early": 1,
     "done-forgotten": 3,
     "empty-nodes-elect": 4,
-    "end-forgotten": 2,
+    "end-forgotten": 3,
     "fork-epoch": 2,
     "freed-early": 2,
     "greater-name-dials": 10,
