@@ -59,8 +59,10 @@ class Repaired(Struct, frozen=True):
 
     >>> saved = await room.save({"gold": 170})
     >>> done = await store.repair("tenfold", lambda case: {"gold": 17}, names=[room], since="1h ago")
-    >>> done.changed == [room.name], done.left, done.examples[0].changes
-    (True, {}, [FieldChange(path='/gold', before=170, after=17)])
+    >>> done.changed == [room.name], done.left
+    (True, {})
+    >>> [(one.path, one.before, one.after) for one in done.examples[0].changes]
+    [('/gold', 170, 17)]
     """
 
     seen: int

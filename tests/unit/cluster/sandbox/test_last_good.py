@@ -96,7 +96,9 @@ def test_as_somebody_would_do_it_by_hand(seed: int) -> None:
                 made, new = mended(job, where, only)
                 assert unpack_anything(read_placed(new).memento) == twin(history, where, only), (where, only, history)
                 changed += not made.same and not made.without
-                assert made.why in (None, SAME, NOT_THERE)
+                gone = {f"players/{name}" for old in history for name in old["players"] if name not in state["players"]}
+                named = (made.why or "").removesuffix(" (gone since, and * brings back none)").replace("~1", "/")
+                assert made.why in (None, SAME, NOT_THERE) or set(named.split(", ")) <= gone
     assert changed
 
 
