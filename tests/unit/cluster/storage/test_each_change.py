@@ -147,6 +147,7 @@ async def test_each_small_state_and_each_author_is_kept_whatever_happens(tmp_pat
             world.open()
             open_with_writes_between()
     del world.archivist._thread.do_gently
+    await world.go_on()  # a node that has just started opens its files
     for name, made in play.made.items():
         await play.check_heads(name)
         for lvc in (lvc for lvc, one in enumerate(made) if len(one.content) <= SMALL):
