@@ -1,4 +1,4 @@
-"""What both SQLite files of the archive share. They give disk space back, and survive a power cut."""
+"""Base of both SQLite files of the archive, which give disk space back and survive a power cut."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class Shares(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """What to thin, oldest first."""
+    """The rows of one level that are thinned, oldest first."""
 
     level: int
     uid: int = 0  # of this space only
