@@ -64,6 +64,10 @@ def check_put_data(asked: requests.PutData) -> Answer | None:
     return _check_match(asked.if_match) or check_identity(asked)
 
 
+def check_delete_space(asked: requests.DeleteSpace) -> Answer | None:
+    return _check_match(None if asked.if_match is UNSET else asked.if_match) or check_identity(asked)
+
+
 def check_put_state(asked: requests.PutState) -> Answer | None:
     if not asked.data:
         return _bad("the body is empty, expected the state as JSON")
@@ -217,6 +221,7 @@ def check_keys_rollback(asked: requests.PostKeysRollback) -> Answer | None:
 
 CHECKS: Final[dict[str, Check]] = {
     **{row.id: check_identity for row in OPERATIONS if row.changing},
+    "deleteSpace": check_delete_space,
     "putData": check_put_data,
     "putState": check_put_state,
     "postTx": check_post_tx,

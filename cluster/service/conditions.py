@@ -89,11 +89,13 @@ def _plain_values(value: Any) -> Any:
     return {shown: _plain_values(member) for shown, member in members.items() if member is not msgspec.UNSET}
 
 
-def live_etag(args: requests.PutData | requests.PostTx, registry: Registry) -> tuple[int, int, int] | None:
+def live_etag(
+    args: requests.PutData | requests.PostTx | requests.DeleteSpace, registry: Registry
+) -> tuple[int, int, int] | None:
     """Returns the If-Match condition as (uid, epoch, lvc), which apply checks. Among several tags it prefers the one of
     the present state. Returns None without a condition, and for `*`, because the space must exist anyway."""
     text = args.if_match
-    if text is None or text == ranges.ANY:
+    if text is None or text is UNSET or text == ranges.ANY:
         return None
     tags = ranges.parse_live(text)
     if not tags:

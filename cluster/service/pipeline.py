@@ -76,6 +76,7 @@ RESULTS: Final[dict[type, type]] = {
     ops.SetPolicyOp: SpaceDone,
     ops.DeleteSpaceOp: NoResult,
     ops.DeleteCopyOp: NoResult,
+    ops.DeleteUnchangedOp: NoResult,
     ops.TakeSnapshotsOp: SnapshotsDone,
     ops.RestoreSpaceOp: SpaceDone,
     ops.RollbackSpacesOp: SpacesRolledBack,

@@ -100,7 +100,8 @@ def parse_page_ranges(text: str) -> list[tuple[int, int]]:
 
 ANY: Final = "*"
 _LIVE: Final = re.compile(r'"([0-9]{1,19})-([0-9]{1,19})-([0-9]{1,19})"')
-_TAG: Final = re.compile(r'(W/)?"[\x21\x23-\x7e\x80-\xff]*"')
+_CODING: Final = re.compile(r'--?(?:gzip|br|zstd|deflate)"\Z')
+_TAG: Final = re.compile(r'(?:W/)?"[\x21\x23-\x7e\x80-\xff]*"')
 _LIST: Final = re.compile(rf"[ \t,]*(?:{_TAG.pattern})(?:[ \t]*,[ \t,]*(?:{_TAG.pattern}))*[ \t,]*")
 
 
@@ -119,26 +120,28 @@ def is_tag_list(text: str) -> bool:
 
 def parse_live(header: str) -> list[tuple[int, int, int]]:
     """Parses live tags as (uid, epoch, lvc). Leaves out others, which no live state can match."""
-    found = [_LIVE.fullmatch(tag) for weak, tag in _tags(header) if not weak]
+    found = [_LIVE.fullmatch(tag) for tag in _versions(header)]
     return [(int(match[1]), int(match[2]), int(match[3])) for match in found if match]
 
 
 def if_match_holds(header: str, etag: str | None) -> bool:
-    """Strong comparison (RFC 9110 13.1.1). `etag` None: there is no content."""
+    """Strong comparison (RFC 9110 13.1.1) for reads, whose ranges may be joined. `etag` None: there is no content."""
     if etag is None:
         return False
-    return header == ANY or any(weak == "" and tag == etag for weak, tag in _tags(header))
+    return header == ANY or any(tag[0] == etag for tag in _TAG.finditer(header))
 
 
 def if_none_match_holds(header: str, etag: str | None) -> bool:
     """Weak comparison (RFC 9110 13.1.2). For a read, False means 304."""
     if etag is None:
         return True
-    return header != ANY and all(tag != etag for _, tag in _tags(header))
+    return header != ANY and etag not in _versions(header)
 
 
-def _tags(header: str) -> list[tuple[str, str]]:
-    return [(match[1] or "", match[0].removeprefix("W/")) for match in _TAG.finditer(header)]
+def _versions(header: str) -> list[str]:
+    """Returns the tags as a node has sent them. A proxy that compresses an answer puts `W/` before its tag, or the name
+    of the coding at its end; the tag still names the same version."""
+    return [_CODING.sub('"', tag[0].removeprefix("W/")) for tag in _TAG.finditer(header)]
 
 
 # ------------------------------------------------------------------

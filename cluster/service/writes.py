@@ -24,7 +24,7 @@ from lastgood_server.cluster.service.keys import (
 )
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log import results
-from lastgood_server.node.log.levels import CONDITIONS, FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
+from lastgood_server.node.log.levels import CLOSING, CONDITIONS, FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
 from lastgood_server.node.log.results import Outcome, Refusal, Replayed
 from lastgood_server.node.reads.at_time import change
 from lastgood_server.node.rollback.catch_up import resolved
@@ -89,7 +89,13 @@ class Writes:
         self._submit(operation, self._space_answer, reply)
 
     def delete_space(self, args: requests.DeleteSpace, reply: Reply) -> None:
-        self._submit(operation_of(ops.DeleteSpaceOp, args), lambda done: Answer(204, None), reply)
+        etag = conditions.live_etag(args, self._host.machine.registry)
+        if etag is None:
+            operation = operation_of(ops.DeleteSpaceOp, args)
+        else:
+            self.need(CLOSING, "a delete with a condition")
+            operation = operation_of(ops.DeleteUnchangedOp, args, etag=etag)
+        self._submit(operation, lambda done: Answer(204, None), reply)
 
     def delete_copy(self, args: requests.DeleteCopy, reply: Reply) -> None:
         self.need(FLEETS, "to split a cluster")

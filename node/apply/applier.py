@@ -26,6 +26,7 @@ from lastgood_server.node.log.commands import (
     DeleteCopyOp,
     DeleteSnapshotOp,
     DeleteSpaceOp,
+    DeleteUnchangedOp,
     ExtendUpdateOp,
     GrowUpdateOp,
     Ident,
@@ -138,6 +139,7 @@ class Applier:
             SetPolicyOp: self.catalogue.set_policy,
             DeleteSpaceOp: self.catalogue.delete_space,
             DeleteCopyOp: self.catalogue.delete_space,
+            DeleteUnchangedOp: self.catalogue.delete_space,
             PurgeOp: self.catalogue.purge,
             TakeSnapshotsOp: self.catalogue.take_snapshots,
             DeleteSnapshotOp: self.catalogue.delete_snapshot,
@@ -323,7 +325,7 @@ class Applier:
                 yield None
         registry.stages.drop(tx.stage or "")
         if refused is not None:
-            yield with_new_epoch(refused, space, tx) if registry.level >= CONDITIONS else refused
+            yield with_new_epoch(refused, space, tx.etag) if registry.level >= CONDITIONS else refused
             return
         registry.changed.add(space.uid)
         moment = self.moment

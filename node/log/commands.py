@@ -158,6 +158,12 @@ class DeleteCopyOp(DeleteSpaceOp, tag="dc"):
     """Deletes a space for good, because another cluster of the fleet has it. Known from level FLEETS on."""
 
 
+class DeleteUnchangedOp(DeleteSpaceOp, tag="du"):
+    """Deletes a space if it is at `etag`: (uid, epoch, lvc) of an If-Match. Known from level CLOSING on."""
+
+    etag: tuple[int, int, int] = (0, 0, 0)
+
+
 class RestoreSpaceOp(Struct, array_like=True, tag="rs"):
     """Brings back the space of that name that was deleted last, or the one with that `uid`.
 
@@ -579,6 +585,7 @@ LogOperation: TypeAlias = (
     | SetPolicyOp
     | DeleteSpaceOp
     | DeleteCopyOp
+    | DeleteUnchangedOp
     | RestoreSpaceOp
     | PurgeOp
     | TakeSnapshotsOp

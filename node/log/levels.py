@@ -63,6 +63,7 @@ DELETED_FIRST: Final = 6  # long deleted spaces lose their undo records first; o
 HOLES: Final = 6  # nodes store blobs of undo records without the evicted ones
 RETURNED: Final = 6  # a rollback to a time is too late if one of its spaces was restored while it was being prepared
 ALIKE: Final = 6  # reverted pages and the author of an automatic snapshot don't depend on what a node has in memory
+CLOSING: Final = 6  # the deletion of a space can have an If-Match
 
 
 def _release() -> str:

@@ -15,6 +15,7 @@ from lastgood_server.node.log.commands import (
     DeleteCopyOp,
     DeleteSnapshotOp,
     DeleteSpaceOp,
+    DeleteUnchangedOp,
     PinSnapshotOp,
     PurgeOp,
     RequestId,
@@ -40,7 +41,7 @@ from lastgood_server.node.state.registry import GONE_MS, SNAPSHOT_INTERVAL, Regi
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.tables.bulk import PINNED_MAX, BulkSnapshot
 from lastgood_server.node.tables.events import EventType
-from lastgood_server.node.writes.transact import stale_epoch
+from lastgood_server.node.writes.transact import check_etag, stale_epoch, with_new_epoch
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 RECEIVING: Final = re.compile(r"\.receive-[0-9a-f]{32}")  # spaces that receive a stream; hidden in lists
@@ -274,6 +275,8 @@ class Catalogue:
         wide = self.registry.level >= WIDE and not copy
         if isinstance(space, Refusal):
             yield space
+        elif isinstance(delete, DeleteUnchangedOp) and (changed := check_etag(space, delete.etag)) is not None:
+            yield with_new_epoch(changed, space, delete.etag)
         elif (update := self.registry.update_over(space)) and not (wide and self.registry.can_cover(space)):
             full = ", and there is no room to keep that once it is deleted" if wide else ""
             yield in_progress(update, f"space {space.name!r}{full}")

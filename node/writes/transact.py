@@ -58,6 +58,14 @@ def check_owner(space: SpaceState, owner: int) -> Refusal | None:
     )
 
 
+def check_etag(space: SpaceState, etag: tuple[int, int, int]) -> Refusal | None:
+    """Refuses a change whose If-Match names another (uid, epoch, lvc) than the space has."""
+    if etag == (space.uid, space.epoch, space.lvc):
+        return None
+    present = f"{space.uid}-{space.epoch}-{space.lvc}"
+    return Refusal("precondition_failed", f"If-Match names {'-'.join(map(str, etag))}, the ETag is {present}")
+
+
 def lacks_condition(space: SpaceState, tx: Tx) -> bool:
     """Tells whether the policy refuses a transaction, because nothing in it would fail after a rollback."""
     return bool(space.policy.conditional) and (tx.epoch, tx.lvc, tx.etag) == (None, None, None) and not tx.pages
@@ -75,9 +83,8 @@ def check_tx(space: SpaceState, tx: Tx, writes: Writes, limits: StateLimits) -> 
         return Refusal("precondition_required", detail)
     if tx.lvc is not None and tx.lvc != space.lvc:
         return Refusal("conflict", f"if.lvc is {tx.lvc}, the space stands at {space.lvc}")
-    if tx.etag is not None and tx.etag != (space.uid, space.epoch, space.lvc):
-        present = f"{space.uid}-{space.epoch}-{space.lvc}"
-        return Refusal("precondition_failed", f"If-Match names {'-'.join(map(str, tx.etag))}, the ETag is {present}")
+    if tx.etag is not None and (refused := check_etag(space, tx.etag)) is not None:
+        return refused
     if tx.pages:
         for page, version in tx.pages.items():
             present_version = space.table.version(page)
@@ -113,10 +120,10 @@ def _check_bounds(space: SpaceState, tx: Tx, writes: Writes, limits: StateLimits
     return None
 
 
-def with_new_epoch(refused: Refusal, space: SpaceState, tx: Tx) -> Refusal:
+def with_new_epoch(refused: Refusal, space: SpaceState, etag: tuple[int, int, int] | None) -> Refusal:
     """Adds to the refusal of an If-Match that the tag is of another epoch, if it is. The client's state may be the bad
     one then, and must not be saved with a newer tag."""
-    if refused.code != "precondition_failed" or tx.etag is None or tx.etag[:2] == (space.uid, space.epoch):
+    if refused.code != "precondition_failed" or etag is None or etag[:2] == (space.uid, space.epoch):
         return refused
     detail = f"{refused.detail}. The space has a new epoch, as after a rollback: drop your state, and load it again"
     return Refusal(refused.code, detail, {"epoch": space.epoch})

@@ -39,7 +39,7 @@ from lastgood.api.operation import DATA_BYTES_MAX as WRITE_BYTES_MAX
 from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.bisecting import Search
 from lastgood.connection.calls import PAGE, listed
-from lastgood.errors import BadRequest, Conflict, NotFound, StaleEpoch, TooLarge
+from lastgood.errors import BadRequest, Conflict, NotFound, PreconditionFailed, StaleEpoch, TooLarge
 from lastgood.loaded_states import Memory, known_of
 from lastgood.memento import small
 from lastgood.memento.anything import pack_anything, unpack_anything
@@ -668,9 +668,25 @@ class Space:
     import_file = files.import_file
     export_file = files.export_file
 
-    def delete(self) -> Awaitable[None]:
-        """Deletes the space with its snapshots. `Store.restore_space` can bring it back. Raises Pinned, StaleEpoch."""
-        return self._ask(requests.DeleteSpace(space=self.name, epoch=self._own_epoch))
+    def delete(self, *, if_unchanged: bool = False, if_lvc: int | None = None) -> Awaitable[None]:
+        """Deletes the space with its snapshots. `Store.restore_space` can bring it back. Raises Pinned, StaleEpoch.
+
+        `if_unchanged`: only if the space is as this handle last loaded or saved it, or else opened it. `if_lvc`: only
+        if it has that LVC. Raises Conflict where these do not hold, and while the cluster is below feature level 6.
+        """
+        args = requests.DeleteSpace(space=self.name, epoch=self._own_epoch)
+        if if_unchanged:
+            if if_lvc is not None:
+                raise ValueError("name if_unchanged or if_lvc, not both")
+            if_lvc, args.epoch = self._saving.memory.lvc, min(self._own_epoch, self.state_epoch)
+        return self._ask(args) if if_lvc is None else ensure_future(self._delete_at(args, if_lvc))
+
+    async def _delete_at(self, args: requests.DeleteSpace, lvc: int) -> None:
+        args.if_match = f'"{self.uid}-{args.epoch}-{lvc}"'
+        try:
+            await self._ask(args)
+        except PreconditionFailed as refused:  # as for a save: another epoch would have been StaleEpoch
+            raise Conflict(f"space {self.name} is not at LVC {lvc}, so it was not deleted") from refused
 
 
 class SyncSpace(Blocking):

@@ -13,7 +13,7 @@ import msgspec
 import lastgood
 from lastgood_server.tools.cli.client import Client, client_options, first, together
 from lastgood_server.tools.cli.output import Output, moment, named, size_text
-from lastgood_server.tools.cli.refs import BYTES, SPACE, SPACE_AT, Duration
+from lastgood_server.tools.cli.refs import BYTES, NATURAL, SPACE, SPACE_AT, Duration
 
 
 @click.group(epilog="\b\nExample:\n  lastgood space create room-17 --page-size 8192")
@@ -179,12 +179,13 @@ def show(client: Client, name: str) -> None:
 
 @space.command("delete", epilog="\b\nExample:\n  lastgood space delete room-17")
 @click.argument("name", type=SPACE)
+@click.option("--if-lvc", type=NATURAL, default=None, help="Refuse unless the space is at this version (LVC).")
 @client_options
-def delete(client: Client, name: str) -> None:
+def delete(client: Client, name: str, if_lvc: int | None) -> None:
     """Delete a space with its snapshots. `lastgood space restore` brings one of up to 1 GiB back, within a week."""
 
     async def work(store: lastgood.Store) -> str:
-        await (await store.space(name)).delete()
+        await (await store.space(name)).delete(if_lvc=if_lvc)
         with suppress(lastgood.LastgoodError):  # a cluster of an older release keeps none
             async for one in first(store.deleted_spaces(name), 100):
                 if one.name == name:

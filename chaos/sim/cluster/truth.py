@@ -39,6 +39,7 @@ from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSnapshotOp,
     DeleteSpaceOp,
+    DeleteUnchangedOp,
     ExtendUpdateOp,
     GrowUpdateOp,
     Ident,
@@ -85,6 +86,7 @@ BYTES = length_of(REGISTERS)
 ZEROS = (0,) * REGISTERS
 Bad = Callable[[str, str], None]
 Writes = list[tuple[int, Any]]
+DELETES = (DeleteSpaceOp, DeleteUnchangedOp)
 ON_UPDATES = (OpenUpdateOp, OpenHeldUpdateOp, ExtendUpdateOp, GrowUpdateOp, ConfirmUpdateOp, AbortUpdateOp)
 
 
@@ -298,8 +300,9 @@ class Truth:
             self._recall(index, operation, outcome)
         elif kind is CreateSpaceOp and isinstance(outcome, SpaceDone) and outcome.created:
             self._create(index, operation, outcome)
-        elif kind is DeleteSpaceOp and not isinstance(outcome, Refusal):
+        elif kind in DELETES and not isinstance(outcome, Refusal):
             self._epoch_first(index, operation, outcome)
+            self._check_etag(index, getattr(operation, "etag", None), self.living[operation.space])
             self.many.set_aside(self.living[operation.space])
         elif kind is RestoreSpaceOp:
             self.many.restored(index, operation, outcome)
@@ -318,7 +321,7 @@ class Truth:
         elif kind is TakeSnapshotsOp and isinstance(outcome, SnapshotsDone):
             self._cut(index, outcome)
             self.many.taken(index, operation, outcome)
-        elif kind in (DeleteSnapshotOp, PinSnapshotOp, DeleteSpaceOp, SetPolicyOp):  # after these others may have to go
+        elif kind in (DeleteSnapshotOp, PinSnapshotOp, *DELETES, SetPolicyOp):  # after these others may have to go
             self._deleted.add(operation.space)
             self._epoch_first(index, operation, outcome)
         elif kind in ON_UPDATES:
@@ -359,6 +362,11 @@ class Truth:
             self._bad("4 stale epoch", f"entry {index}: {text}")
         return not stale
 
+    def _check_etag(self, index: int, etag: tuple[int, int, int] | None, truth: SpaceTruth) -> None:
+        """Checks the If-Match of a change that was applied."""
+        if etag is not None and etag != (truth.uid, truth.state.epoch, truth.lvc):
+            self._bad("8 conditions", f"entry {index}: If-Match {etag} let through at lvc {truth.lvc} of {truth.name}")
+
     def _tx(self, index: int, tx: Tx, outcome: Any) -> None:
         parts = self._stages.pop(tx.stage, {}) if tx.stage is not None else {}
         truth = self.living.get(tx.space)
@@ -371,10 +379,7 @@ class Truth:
         if not isinstance(outcome, TxDone):
             self._bad("8 outcome", f"entry {index}: a transaction answered {outcome}")
             return
-        if tx.etag is not None and tx.etag != (truth.uid, truth.state.epoch, truth.lvc):
-            self._bad(
-                "8 conditions", f"entry {index}: If-Match {tx.etag} let through at lvc {truth.lvc} of {truth.name}"
-            )
+        self._check_etag(index, tx.etag, truth)
         writes = [row for number in sorted(parts) for row in parts[number]] + list(tx.writes)
         before = truth.model.values(truth.state)
         after = values_after(before, writes, tx.size)

@@ -222,7 +222,7 @@ class Operation:
             "idempotency_conflict": "idempotency_key" in self.members and not self.changing,
             "stale_epoch": "epoch" in self.members,
             "precondition_failed": "if_match" in self.members,
-            "precondition_required": "if_match" in self.members and self.changing,
+            "precondition_required": "if_match" in self.members and self.changing and self.body != "none",
             "range_not_satisfiable": "range" in self.members,
             "unsupported_media_type": self.body != "none",
         }

@@ -296,6 +296,7 @@ class DeleteSpace(Accountable, kw_only=True):
 
     space: SpaceName
     epoch: Natural | None = None
+    if_match: str | UnsetType = UNSET
 
 
 @operation("DELETE", "/v1/fleet/copies/{space}", Role.ADMIN, None, "pinned", "update_in_progress", status=204)

@@ -85,8 +85,11 @@ def test_live_tags():
     tag = ranges.live_etag(7, 9, 12)
     assert tag == '"7-9-12"'
     assert ranges.parse_live(tag) == [(7, 9, 12)]
-    assert ranges.parse_live('"7-9-11", W/"7-9-10" ,"a","7-9-12"') == [(7, 9, 11), (7, 9, 12)]
-    for other in ("7-9-12", 'W/"7-9-12"', '"7-9"', '"abc"', "*"):
+    assert ranges.parse_live('"7-9-11", W/"7-9-10" ,"a","7-9-12"') == [(7, 9, 11), (7, 9, 10), (7, 9, 12)]
+    for compressed in ('W/"7-9-12"', '"7-9-12-gzip"', '"7-9-12--gzip"', 'W/"7-9-12-zstd"', '"7-9-12-br"'):
+        assert ranges.parse_live(compressed) == [(7, 9, 12)], compressed
+        assert not ranges.if_none_match_holds(compressed, tag) and not ranges.if_match_holds(compressed, tag)
+    for other in ("7-9-12", '"7-9-12-13"', '"7-9"', '"abc"', "*"):
         assert ranges.parse_live(other) == [], other
 
 

@@ -27,6 +27,7 @@ from lastgood_server.node.log.commands import (
     DeleteCopyOp,
     DeleteSnapshotOp,
     DeleteSpaceOp,
+    DeleteUnchangedOp,
     ExtendUpdateOp,
     GrowUpdateOp,
     HolderRecord,
@@ -223,6 +224,13 @@ def test_a_copy():
     operations = [DeleteCopyOp("a", WithCaller("ci"), 7)]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-copy.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_a_delete_with_a_condition():
+    operations = [DeleteUnchangedOp("a", WithCaller("ci"), 7, (5, 7, 12))]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-unchanged.bin", raw)
     assert decode_command(raw).operations == operations
 
 
