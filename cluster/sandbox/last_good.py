@@ -6,6 +6,7 @@ python -m lastgood_server.cluster.sandbox.last_good MEMORY_BYTES_MAX
 
 from __future__ import annotations
 
+import json
 import sys
 from contextlib import closing
 from time import perf_counter
@@ -16,6 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 from lastgood.answers import FieldChange, StateDiff
+from lastgood.memento.exact import number_of
+from lastgood.memento.offenders import INT_MAX, INT_MIN
 from lastgood.states.fields import ABSENT, changes, is_same, mask_of, member, picked, text_of
 from lastgood.states.items import Rows, items_of, match
 from lastgood_server.cluster.sandbox import process as sandbox
@@ -194,9 +197,23 @@ def _differing(old: bytes, new: bytes, before: Any, after: Any) -> tuple[list[Fi
     if (old and before is ABSENT) or (new and after is ABSENT):
         return [], False
     try:
-        return changes(before, after, TOLD_MAX)
+        found, more = changes(before, after, TOLD_MAX)
+        return [replace(one, before=_portable(one.before), after=_portable(one.after)) for one in found], more
     except RecursionError:
         return [], False
+
+
+def _portable(value: Any) -> Any:
+    """Writes the numbers that msgpack would round or refuse as texts, because reports also travel in msgpack."""
+    return value if value is ABSENT else json.loads(bytes(value), parse_int=_integer, parse_float=_fraction)
+
+
+def _integer(text: str) -> int | str:
+    return number if INT_MIN <= (number := int(text)) <= INT_MAX else text
+
+
+def _fraction(text: str) -> float | str:
+    return number if (number := float(text)) == number_of(text) else text
 
 
 def _counted(space: Counting, question: Question, to_good: bool, until_s: float) -> Counted:

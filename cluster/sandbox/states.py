@@ -1,8 +1,8 @@
 """Tasks on saved states, for a sandboxed process. They get the content of a space, and answer JSON or the writes of a
 transaction.
 
-The node itself decodes small states of plain values (lastgood/memento/small.py): one page of msgpack takes at most a
-millisecond, and little memory, whatever its bytes are.
+The node itself does what takes at most a few milliseconds and little memory, whatever the bytes are (`show_at_once`,
+`replace_at_once`): it decodes small states of plain values (lastgood/memento/small.py), and passes JSON on as text.
 """
 
 from __future__ import annotations
@@ -11,17 +11,15 @@ import re
 import sys
 from contextlib import closing, suppress
 from time import perf_counter
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from lastgood.answers import StateDiff
-from lastgood.memento import small
-from lastgood.memento.anything import READABLE, VALUE, with_state
-from lastgood.memento.frame import Memento, MementoError, Unsavable, looks_like_memento
-from lastgood.memento.offenders import DEPTH_MAX
-from lastgood.memento.placing import Placed, looks_placed, place, read_placed
-from lastgood.memento.plain import pack_plain
+from lastgood.memento import exact, small
+from lastgood.memento.anything import READABLE, exact_state, is_value, pack_text, with_state
+from lastgood.memento.frame import Kind, Memento, MementoError, Unsavable, looks_like_memento
+from lastgood.memento.placing import Placed, is_modest, looks_placed, place, read_placed
 from lastgood.states.fields import (
     ABSENT,
     NoSuchField,
@@ -37,9 +35,9 @@ from lastgood.states.fields import (
     member,
     names_of,
 )
+from lastgood_server.cluster.sandbox.new_json import checked, checked_at_once
 from lastgood_server.cluster.sandbox.process import StateRefusal, attempt, main
 from lastgood_server.cluster.sandbox.sql import DATABASE, Records
-from lastgood_server.cluster.units import check_names
 from lastgood_server.node.archive.step import Back
 
 # A number that is not finite in msgpack, or bytes that look like one.
@@ -47,10 +45,9 @@ NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 NOTHING_SAVED: Final = "nothing has been saved in this space yet"
 TRACE_S: Final = 0.5  # for one `Trace`, because other tasks wait
 TRACE_BYTES_MAX: Final = 8 << 20  # for all values together
+AT_ONCE_RUNS_MAX: Final = 512  # in the header of a state
 
-_of_json: Final = msgspec.json.Decoder().decode
-_to_json: Final = msgspec.json.Encoder().encode
-_of_msgpack: Final = msgspec.msgpack.Decoder().decode
+Change: TypeAlias = tuple[int, list[tuple[int, bytes]]]  # new size, and writes: offset and data
 
 
 class Show(msgspec.Struct, tag=True):
@@ -69,7 +66,7 @@ class CompareStates(msgspec.Struct, tag=True):
 
 
 class Replace(msgspec.Struct, tag=True):
-    """Task: replace the state in `content` by that JSON. Answers msgpack of the writes: (size, [(offset, data), …]).
+    """Task: replace the state in `content` by that JSON. Answers msgpack of the `Change`.
 
     `whole`: writes everything, whatever the space has.
     """
@@ -116,7 +113,7 @@ def do(task: Task | Many) -> bytes:
     """Executes a task. Raises StateRefusal."""
     try:
         if isinstance(task, Show):
-            return json_of(field(shown_state(task.content), task.path))
+            return _shown(task)
         if isinstance(task, Many):
             return msgspec.msgpack.encode([attempt(do, one) for one in task.tasks])
         if isinstance(task, CompareStates):
@@ -124,7 +121,7 @@ def do(task: Task | Many) -> bytes:
             return msgspec.json.encode(StateDiff(*changes(before, after, task.limit)))
         if isinstance(task, Trace):
             return msgspec.msgpack.encode(_traced(task))
-        return _replaced(task)
+        return msgspec.msgpack.encode(_replaced(task))
     except NoSuchField as error:
         raise StateRefusal("not_found", str(error)) from error
     except Unsavable as error:
@@ -160,8 +157,8 @@ def _traced_back(task: Trace, records: Records) -> Traced:
         older, unreadable = _value(pages, size, task.path, anchor, records)
         readable |= unreadable is None and size > 0
         older_json = _json_or_none(older)
-        # Values are compared as people see them: by their JSON, in which the order of a map does not count.
-        if json != older_json and not (len(json or b"") == len(older_json or b"") and _is_reordered(value, older)):
+        # Values are compared by their JSON, without the order of maps and the spelling of numbers.
+        if json != older_json and not _is_rewritten(value, older):
             nbytes += len(json or b"")
             found.values.append((found.done, json))
         value, json = older, older_json
@@ -206,7 +203,7 @@ def _value(pages: bytearray, size: int, path: str, anchor: Any, records: Records
         return ABSENT, StateRefusal("unsupported_media_type", str(error))
 
 
-def _is_reordered(value: Any, older: Any) -> bool:
+def _is_rewritten(value: Any, older: Any) -> bool:
     return bool(value == older) and is_same(value, older)  # the first is much faster, and seldom true
 
 
@@ -234,72 +231,103 @@ def plain_state(memento: Memento | None) -> Any:
     if memento.kind not in READABLE:
         words = f"the state is of codec {memento.kind.name.lower()} ({memento.schema})"
         raise StateRefusal("unsupported_media_type", f"{words}, which only the program can read")
-    return READABLE[memento.kind](memento.payload)
+    return exact_state(memento)
 
 
 def shown_state(content: bytes) -> Any:
     """Decodes a state for display."""
-    if (payload := small.payload_of(content)) is not None and not NOT_FINITE.search(payload):
-        return _of_msgpack(payload)
-    memento = parse_state(content)[0]
+    if (state := _small_state(content)) is not ABSENT:
+        return state
+    return _for_display(parse_state(content)[0])
+
+
+def _for_display(memento: Memento | None) -> Any:
     state = plain_state(memento)
     return in_texts(state) if memento is not None and NOT_FINITE.search(memento.payload) else state
 
 
-def show_small(content: bytes, path: str) -> bytes | None:
-    """Does what `Show` does, for a small state of plain values. Returns None for other contents and for all errors."""
+def _small_state(content: bytes) -> Any:
+    """Decodes a small state of plain values with finite numbers. Returns ABSENT for other contents."""
     payload = small.payload_of(content)
     if payload is None or NOT_FINITE.search(payload):
-        return None
+        return ABSENT
+    return exact.decode(payload) if small.is_text(content) else small.value_of(content)
+
+
+def _shown(task: Show) -> bytes:
+    memento = parse_state(task.content)[0]
+    if memento is not None and memento.kind is Kind.JSON and not task.path:
+        return bytes(memento.payload)
+    return json_of(field(_for_display(memento), task.path))
+
+
+def _replaced(task: Replace) -> Change:
+    memento, placed = parse_state(task.content, any_bytes=True)
+    text = checked(task.json)
+    new = pack_text(text)
+    if memento is not None and not (is_value(memento) and memento.kind is Kind.JSON):
+        old = plain_state(memento)
+        if exact.text_of(old) is None:
+            new = with_state(memento, fitted(exact.decode(text), old))
+        elif not is_value(memento):
+            new = with_state(memento, exact.decode(text))
+    after, writes = place(new, task.page_size, None if task.whole else placed)
+    return after.size, writes
+
+
+# ------------------------------------------------------------------
+# The same within the node, for the usual states. These functions return None for all others and for all errors.
+
+
+def show_at_once(content: bytes, path: str) -> bytes | None:
+    """Does what `Show` does, for a small state of plain values and for all of a state that is JSON."""
     try:
-        state = _of_msgpack(payload)
-        return _to_json(field(state, path) if path else state)
+        if not path and (text := _text_in(content)) is not None:
+            return text
+        state = _small_state(content)
+        return None if state is ABSENT else exact.encode(field(state, path) if path else state)
     except (msgspec.MsgspecError, TypeError, ValueError, RecursionError, NoSuchField):
         return None
 
 
-def replace_small(content: bytes, json: bytes, *, came_as_json: bool) -> bytes | None:
-    """Returns the content that `Replace` would make, if both states are small and have only the types of JSON. Returns
-    None for others and for all errors. `came_as_json`: this function has made `content`."""
-    try:
-        if content and not came_as_json:
-            payload = small.payload_of(content)
-            if payload is None or _of_json(_to_json(old := _of_msgpack(payload))) != old:
-                return None
-        return small.content_of(_parse(json), is_plain=json.count(b"[") + json.count(b"{") < DEPTH_MAX)
-    except (msgspec.MsgspecError, TypeError, ValueError, RecursionError):
+def replace_at_once(content: bytes, json: bytes, page_size: int, *, whole: bool) -> Change | None:
+    """Does what `Replace` does, for a space that is empty, holds JSON, or a small state with only the types of JSON."""
+    placed = None
+    if small.payload_of(content) is not None:
+        if not small.is_text(content) and not _has_json_types(content):
+            return None
+    elif content and ((placed := _placed_text(content)) is None or not is_value(placed.memento)):
         return None
+    if (text := checked_at_once(json)) is None:
+        return None
+    if placed is None and len(text) <= small.PAYLOAD_BYTES_MAX:
+        new = small.content_of_text(text)
+        return len(new), small.writes(new, None if whole else content)
+    after, writes = place(pack_text(text), page_size, None if whole else placed)
+    return after.size, writes
 
 
-def _parse(json: bytes) -> Any:
-    """Decodes the JSON of a new state. Raises ValueError."""
+def _has_json_types(content: bytes) -> bool:
     try:
-        value = _of_json(json)
-        # A name that is there twice makes the text longer than its value. The search for it takes long, so it runs only
-        # if that is likely.
-        again = _to_json(value)
-        if again != json and (json.count(b'":') != again.count(b'":') or rb"\u0022" in json):
-            check_names(json.decode())
-    except msgspec.DecodeError as error:
-        if "truncated" not in str(error):
-            raise
-        # JavaScript writes "\ud83d" for a text that was cut within an emoji.
-        raise ValueError("the JSON ends too early, or has half a character near its end") from None
-    return value
+        return exact.text_of(small.value_of(content)) is not None
+    except (ValueError, TypeError, RecursionError):
+        return False
 
 
-def _replaced(task: Replace) -> bytes:
-    memento, placed = parse_state(task.content, any_bytes=True)
-    value = _parse(task.json)
-    if memento is None:
-        new = pack_plain(value, VALUE)
-    else:
-        old = plain_state(memento)
-        if msgspec.json.decode(json_of(old)) != old:
-            value = fitted(value, old)
-        new = with_state(memento, value)
-    after, writes = place(new, task.page_size, None if task.whole else placed)
-    return msgspec.msgpack.encode((after.size, writes))
+def _text_in(content: bytes) -> bytes | None:
+    if len(content) <= small.PAYLOAD_AT or not small.is_text(content):
+        return None
+    if (text := small.payload_of(content)) is not None:
+        return text
+    return None if (placed := _placed_text(content)) is None else bytes(placed.memento.payload)
+
+
+def _placed_text(content: bytes) -> Placed | None:
+    try:
+        placed = read_placed(content) if is_modest(content, AT_ONCE_RUNS_MAX) else None
+    except MementoError:
+        return None
+    return placed if placed and placed.memento.kind is Kind.JSON and placed.size <= len(content) else None
 
 
 if __name__ == "__main__":

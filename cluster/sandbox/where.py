@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from lastgood.memento import exact
 from lastgood.names import pointer
 from lastgood.states.fields import ABSENT, Names, escaped, json_of, key_in, member, names_of
 from lastgood.states.items import keys_of
@@ -129,6 +130,8 @@ class Comparison(NamedTuple):
         if _is_number(value):
             if _is_number(found):  # the usual case, and there may be millions
                 return COMPARE[self.sign](found, value)
+            if isinstance(found, Decimal) and found.is_finite():
+                return COMPARE[self.sign](found, exact.decimal_of(value))
             if isinstance(found, Decimal) or found in INFINITE:
                 return COMPARE[self.sign](float(found), value)
         found = _plain(found)
@@ -304,13 +307,14 @@ def _value(text: str, *, quoted: bool) -> Any:
     if text in CONSTANTS:
         return CONSTANTS[text]
     try:
-        return msgspec.json.decode(text)
+        msgspec.json.decode(text)  # refuses numbers beyond the range of a float
+        return exact.decode(text)
     except msgspec.DecodeError:
         return text[1:-1] if quoted else text
 
 
 def _is_number(value: Any) -> bool:
-    return type(value) in (int, float)
+    return type(value) in exact.NUMBERS
 
 
 def _spells(text: Any, number: Any) -> bool:

@@ -23,6 +23,7 @@ import msgspec
 from lastgood import requests
 from lastgood.answers import FieldLog, Reach
 from lastgood.api.operation import TRACEPARENT
+from lastgood.memento import exact
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem, problem
 from lastgood_server.cluster.security.tls import node_names
 from lastgood_server.cluster.security.tokens import headers as pass_headers
@@ -387,7 +388,7 @@ class PeerHistory:
             found = await self._ask(peer.id, "logState", asked)
             if found is None:
                 continue
-            log = msgspec.json.decode(found, type=FieldLog)
+            log = exact.decoder(FieldLog)(found)
             oldest = min([lvc if log.next is None else log.next, *(one.lvc for one in log.values)])
             if oldest < lvc:
                 return log

@@ -1,7 +1,7 @@
 """Saved Python objects and SQLite databases (states) as JSON: reads, compares and replaces them, and runs SQL queries.
 
 A sandboxed process decodes them, because a damaged or malicious state must not harm the node. Small states of plain
-values are the exception: they are read and replaced on the loop, without a task.
+values are the exception, and states that are kept as JSON: they are read and replaced on the loop, without a task.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from msgspec import UNSET, UnsetType
 from lastgood import requests
 from lastgood.answers import FieldLog, FieldValue
 from lastgood.api.operation import Consistency
-from lastgood.memento import small
+from lastgood.memento import exact, small
 from lastgood.memento.offenders import shown as abridged
 from lastgood_server.cluster.answer import About, Answer, Dispatch, ProblemError, Reply, is_problem, problem, rfc3339
 from lastgood_server.cluster.sandbox import sql
@@ -32,14 +32,14 @@ from lastgood_server.cluster.service.pace import Places
 from lastgood_server.cluster.service.ranges import ANY, if_none_match_holds, live_etag, snapshot_etag
 from lastgood_server.cluster.service.reads import Reads, result_of
 from lastgood_server.node.archive.step import Back
+from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads.long_reads import STEPS_MAX
 from lastgood_server.node.reads.pinned import PinnedVersion, pin_live
 from lastgood_server.node.reads.small_spaces import SmallSpace, read_small, read_small_snapshot
 
 JSON_HEADERS: Final = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages are half empty
-SMALL_JSON_BYTES_MAX: Final = 2 * small.BYTES_MAX  # a longer text hardly ever makes a small state
-REMEMBERED_MAX: Final = 100_000  # small states that came as JSON
+AT_ONCE_BYTES_MAX: Final = 1 << 20  # of a content that is JSON, and is read on the loop
 ATTEMPTS_MAX: Final = 5
 LOG_S: Final = 1.0  # time for one answer about the past; the next request continues from there
 STEPS_BYTES: Final = 8 << 20  # memory for the older versions of one `Trace`
@@ -69,9 +69,6 @@ class States:
         self._decoders = Decoders()
         self._sql = [Sandbox(memory_bytes_max=MEMORY_BYTES_MAX, module=sql.__name__) for _ in range(PROCESSES)]
         self._queries = Places(OPEN_MAX, "queries are open on this node, that is the limit")
-        # uid -> hash of the content that was last made from JSON. It has no types that the next save must keep, so
-        # that one need not decode it.
-        self._came_as_json: dict[int, int] = {}
 
     def close(self) -> None:
         self._decoders.close()
@@ -110,7 +107,7 @@ class States:
         self._barrier.guard(partial(self._show, args, reply, pinned, _etag(pinned)), reply)
 
     def _show(self, args: requests.GetState, reply: Reply, pinned: PinnedVersion, etag: str) -> None:
-        content = pinned.read(0, pinned.size) if pinned.size <= small.BYTES_MAX else None
+        content = _content_at_once(pinned, as_text=not args.path)
         if not self._show_at_once(args, reply, pinned, etag, content):
             self._start("getState", self._show_decoded(args, reply, pinned, etag), reply)
 
@@ -126,7 +123,7 @@ class States:
         about = About(version.lvc, version.epoch, self._host.machine.applied_index)
         if args.if_none_match is not None and not if_none_match_holds(args.if_none_match, etag):
             reply(Answer(304, None, {"ETag": etag}, about))
-        elif content and (shown := sandbox.show_small(content, args.path)) is not None:
+        elif content and (shown := sandbox.show_at_once(content, args.path)) is not None:
             reply(Answer(200, shown, {"ETag": etag, **JSON_HEADERS}, about))
         elif content == b"":
             reply(_with_version(problem("not_found", sandbox.NOTHING_SAVED), etag, about))
@@ -150,36 +147,35 @@ class States:
         self._barrier.run("stale", partial(self._put, args, reply), reply)
 
     def _put(self, args: requests.PutState, reply: Reply) -> None:
-        """A leader saves a small state without a ReadIndex round: if the write commits, it was still the leader."""
+        """A leader saves the usual state without a ReadIndex round: if the write commits, it was still the leader."""
         if self._gate.holds("putState", args):
             self._gate.wait(partial(self.put_state, args, reply), reply)
-        elif not (self._host.replica.accepting_writes and self._put_small(args, reply, 1)):
+        elif not (self._host.replica.accepting_writes and self._put_at_once(args, reply, 1)):
             self._put_confirmed(args, reply, 1)
 
     def _put_confirmed(self, args: requests.PutState, reply: Reply, attempt: int) -> None:
         def put() -> None:
-            if not self._put_small(args, reply, attempt):
+            if not self._put_at_once(args, reply, attempt):
                 pinned = unwrap(pin_live(self._host.machine.registry, args.space, for_long=True))
                 whole = self._writes_whole(args, attempt, pinned.uid)
                 self._start("putState", self._put_decoded(args, reply, attempt, pinned, whole=whole), reply)
 
         self._barrier.run("linearizable", put, reply)
 
-    def _put_small(self, args: requests.PutState, reply: Reply, attempt: int) -> bool:
+    def _put_at_once(self, args: requests.PutState, reply: Reply, attempt: int) -> bool:
         """Saves the state if that needs no sandboxed process, and returns whether it did."""
-        old = read_small(self._host.machine.registry, args.space) if len(args.data) <= SMALL_JSON_BYTES_MAX else None
-        if old is None:
+        registry = self._host.machine.registry
+        old = read_small(registry, args.space) or pin_live(registry, args.space, for_long=False)
+        if isinstance(old, Refusal):
             return False
-        known = self._came_as_json
-        new = sandbox.replace_small(old.content, args.data, came_as_json=known.get(old.uid) == hash(old.content))
-        if new is None:
+        content = old.content if isinstance(old, SmallSpace) else _content_at_once(old)
+        if content is None:
             return False
-        if len(known) >= REMEMBERED_MAX:
-            known.clear()
-        known[old.uid] = hash(new)
-        base = None if self._writes_whole(args, attempt, old.uid) else old
-        self._write(args, reply, attempt, base, len(new), small.writes(new, None if base is None else base.content))
-        return True
+        whole = self._writes_whole(args, attempt, old.uid)
+        change = sandbox.replace_at_once(content, args.data, registry.spaces.page_size(old.uid), whole=whole)
+        if change is not None:
+            self._write(args, reply, attempt, None if whole else old, *change)
+        return change is not None
 
     async def _put_decoded(
         self, args: requests.PutState, reply: Reply, attempt: int, old: PinnedVersion, *, whole: bool
@@ -293,7 +289,7 @@ class States:
             pinned = await reads.pin_or_before(pinned.space, f"lvc:{following}", "stale")
         values = [one for one in values if one.lvc > after]
         following = None if following is None or following <= after else following
-        reply(Answer(200, msgspec.json.encode(FieldLog(values, following, args.anchor)), JSON_HEADERS, about=about))
+        reply(Answer(200, exact.encode(FieldLog(values, following, args.anchor)), JSON_HEADERS, about=about))
 
     async def _trace(
         self, pinned: PinnedVersion, anchor: PinnedVersion | None, path: str, limit: int, after: int, *, strict: bool
@@ -357,6 +353,14 @@ def _check_size(pinned: PinnedVersion) -> None:
         raise ProblemError("unsupported_media_type", detail)
 
 
+def _content_at_once(pinned: PinnedVersion, *, as_text: bool = True) -> bytes | None:
+    """Reads a content if the node itself may be able to handle it. `as_text`: JSON need not be decoded."""
+    is_small = pinned.size <= small.BYTES_MAX
+    if is_small or (as_text and pinned.size <= AT_ONCE_BYTES_MAX and small.is_text(pinned.read(0, small.PAYLOAD_AT))):
+        return pinned.read(0, pinned.size)
+    return None
+
+
 def _etag(version: SmallSpace | PinnedVersion) -> str:
     return live_etag(version.uid, version.epoch, version.lvc)
 
@@ -373,5 +377,5 @@ def _raw(json: bytes | None) -> msgspec.Raw | UnsetType:
 def _joined(values: list[FieldValue], older: list[FieldValue]) -> list[FieldValue]:
     """Joins values of this node with older ones of another. The last value here may be the first one there, which has
     its time."""
-    same = not older or msgspec.json.encode(values[-1].value) == msgspec.json.encode(older[0].value)
+    same = not older or exact.encode(values[-1].value) == exact.encode(older[0].value)
     return [*(values[:-1] if same else values), *older]

@@ -20,13 +20,14 @@ Judge = Callable[[int], Awaitable[bool | None]]
 EMPTY_MAX: Final = 16  # so many of the oldest states may be neither good nor bad
 # Where to look between a good and a bad version, in 64ths: first the middle, then elsewhere if `judge` can't tell.
 PLACES: Final = sorted(range(1, 64), key=lambda place: int(f"{place:06b}"[::-1], 2))
+_DIFF: Final = msgspec.json.Decoder(StateDiff).decode
 
 
 class Search:
     """Binary search that calls `judge` once for each version."""
 
-    def __init__(self, space: Space, judge: Judge) -> None:
-        self._space, self._judge = space, judge
+    def __init__(self, space: Space, judge: Judge, decode: Callable[[bytes], StateDiff] = _DIFF) -> None:
+        self._space, self._judge, self._decode = space, judge, decode
         self._known: dict[int, bool | None] = {}
 
     async def run(self, good: MomentLike | None, bad: MomentLike | None) -> Bisected:
@@ -104,7 +105,7 @@ class Search:
         if good is not None:
             args = requests.DiffState(space=self._space.name, from_=f"lvc:{good}", to=f"lvc:{bad}")
             try:
-                found = msgspec.json.decode((await self._space.store.door.ask(args)).body, type=StateDiff)
+                found = self._decode((await self._space.store.door.ask(args)).body)
             except UnsupportedMediaType:
                 pass  # other bytes have no fields
         return Bisected(good, bad, made.at, made.by, made.tx_id, found.changes, found.more, made.program, made.address)

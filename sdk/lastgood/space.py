@@ -193,7 +193,7 @@ class Space:
         """
         return await self._saving.load(type, at, default)
 
-    async def log(
+    def log(
         self, path: str = "", *, before: MomentLike | None = None, limit: int | None = None
     ) -> AsyncIterator[FieldValue]:
         """Yields the values that a field of the state ("players/ann/gold") has had, as JSON values, newest first.
@@ -202,12 +202,17 @@ class Space:
         moment instead of now. In a SQLite database the path names a row or one of its values: "accounts/17",
         "accounts/17/balance".
         """
+        return self._log(path, before, limit, _LOG)
+
+    async def _log(
+        self, path: str, before: MomentLike | None, limit: int | None, decode: Callable[[bytes], FieldLog]
+    ) -> AsyncIterator[FieldValue]:
         at = "live" if before is None else await self._moment(before)
         anchor: int | UnsetType = UNSET
         while limit is None or limit > 0:
             asked = PAGE if limit is None else min(PAGE, limit)
             args = requests.LogState(space=self.name, path=pointer(path), from_=at, limit=asked, anchor=anchor)
-            found = _LOG((await self.store.door.ask(args)).body)
+            found = decode((await self.store.door.ask(args)).body)
             for one in found.values:
                 yield one
             if found.next is None:

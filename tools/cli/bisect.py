@@ -11,7 +11,9 @@ import click
 
 import lastgood
 from lastgood import requests
+from lastgood.answers import StateDiff
 from lastgood.bisecting import Search
+from lastgood.memento import exact
 from lastgood_server.tools.cli.client import Client, Failure, client_options
 from lastgood_server.tools.cli.output import author, moment
 from lastgood_server.tools.cli.refs import MOMENT, PROGRAM, SPACE
@@ -55,7 +57,7 @@ def bisect(client: Client, space: str, words: list[str], good: str | None, bad: 
             return verdict
 
         try:
-            return await Search(room, judge).run(good, bad)
+            return await Search(room, judge, exact.decoder(StateDiff)).run(good, bad)
         except ValueError as error:
             raise Failure(str(error)) from None
 

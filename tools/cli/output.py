@@ -21,6 +21,8 @@ from typing import Any, Final, Protocol, TextIO
 import click
 import msgspec
 
+from lastgood.memento import exact
+
 Cell = str | int | float | bool | None
 Progress = Callable[[int, int], None]
 TIMES: Final = ("at", "created", "deadline", "deleted", "ended", "expires", "opened", "until")
@@ -32,7 +34,7 @@ _OBEYED: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u
 
 def json_text(document: Any) -> str:
     """Encodes a document as one line of JSON: structs by field names, bytes as base64."""
-    return for_stdout(msgspec.json.encode(document).decode())
+    return for_stdout(exact.encode(document).decode())
 
 
 def for_stdout(text: str) -> str:

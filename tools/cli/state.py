@@ -7,15 +7,16 @@ import re
 from pathlib import Path
 from shutil import rmtree
 from tempfile import mkdtemp
-from typing import IO, Final
+from typing import IO, Final, cast
 from urllib.parse import quote
 
 import click
 import msgspec
 
 import lastgood
-from lastgood.answers import FieldChange, StateDiff, Written
+from lastgood.answers import FieldChange, FieldLog, StateDiff, Written
 from lastgood.connection.http_client import Reply
+from lastgood.memento import exact
 from lastgood.names import pointer
 from lastgood_server.cluster.units import check_names, decode_text
 from lastgood_server.tools.cli.client import Client, Failure, client_options, wrong_usage
@@ -136,7 +137,7 @@ def _edited(client: Client, space: str, file: Path, found: Reply) -> Written | N
             text = decode_text(file.read_bytes())
             check_names(text)
             body = text.encode()
-            if json.dumps(json.loads(body)) == json.dumps(json.loads(found.body)):
+            if _spelled(body) == _spelled(found.body):
                 return None
         except ValueError as error:
             wrong = str(error)
@@ -147,6 +148,11 @@ def _edited(client: Client, space: str, file: Path, found: Reply) -> Written | N
             wrong = done.detail
         click.echo(readable(f"{file.name} can't be saved: {wrong}"), err=True)
         click.confirm("Edit it again?", default=True, abort=True, err=True)
+
+
+def _spelled(body: bytes) -> str:
+    """Returns JSON in one spelling of its texts and spaces. Raises ValueError."""
+    return repr(json.loads(body, parse_float=exact.number_of))
 
 
 @state.command("diff", epilog="\b\nExample:\n  lastgood state diff room-17 @v2")
@@ -183,7 +189,7 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
 
     async def ask(store: lastgood.Store) -> None:
         found = False
-        async for one in (await store.space(name)).log(path, before=ref, limit=limit):
+        async for one in (await store.space(name))._log(path, ref, limit, exact.decoder(FieldLog)):
             found = True
             made = f"{moment(one.at) or 'before':<19}  lvc:{one.lvc}"
             named = one.tx_id if one.tx_id is not None and not _NUMBERED.fullmatch(one.tx_id) else None
@@ -201,7 +207,7 @@ async def difference(store: lastgood.Store, space: str, first: str, second: str)
     moments = [moment if moment == "live" else await home.moment_text(moment) for moment in (first, second)]
     params = {"from": moments[0], "to": moments[1], "limit": str(CHANGES_MAX)}
     reply = await home.door.request("GET", f"{_path(space)}/diff", params=params)
-    return msgspec.json.decode(reply.body, type=StateDiff)
+    return cast(StateDiff, exact.decoder(StateDiff)(reply.body))
 
 
 def tell(out: Output, found: StateDiff) -> None:

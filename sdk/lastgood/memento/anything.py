@@ -14,8 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
+from lastgood.memento import exact
 from lastgood.memento.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 from lastgood.memento.mirrors import has_fields
+from lastgood.memento.offenders import DEPTH_MAX
 from lastgood.memento.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.memento.protobuf import ProtobufCodec
 from lastgood.memento.structs import Codec, Later, StructCodec, encoded
@@ -87,11 +89,37 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
         raise DamagedMemento(f"{memento.schema}: the payload can't be read: {error}") from error
 
 
+def exact_state(memento: Memento) -> Any:
+    """Decodes a memento of a READABLE kind as plain data, in which each number has its exact value."""
+    return exact.decode(memento.payload) if memento.kind is Kind.JSON else READABLE[memento.kind](memento.payload)
+
+
+def pack_text(json: bytes) -> Memento:
+    """Packs checked JSON as it is."""
+    return Memento(kind=Kind.JSON, schema=VALUE, version=1, fingerprint=NO_SCHEMA, payload=json)
+
+
+def is_value(memento: Memento) -> bool:
+    """Tells whether a state has neither a schema nor a host's version."""
+    return memento.schema == VALUE and memento.fingerprint == NO_SCHEMA
+
+
 def with_state(memento: Memento, state: Any) -> Memento:
-    """Packs a new state with the old schema and version, so that the program that saved it can still read it."""
-    if memento.fingerprint == NO_SCHEMA and memento.schema != ARRAY:
+    """Packs a new state with the old schema and version, so that the program that saved it can still read it. `state`:
+    as `exact_state` gives it. Raises Unsavable."""
+    depth, numbers = exact.survey(state)
+    if is_value(memento) and depth <= DEPTH_MAX:
+        long = next((one for one in numbers if one != float(one)), None)
+        if (memento.kind is Kind.JSON or long is not None) and (text := exact.text_of(state)) is not None:
+            return pack_text(text)
+        if memento.kind is Kind.JSON and long is not None:
+            raise Unsavable(f"the state would get a type that JSON lacks, and then {long!r:.80} would be rounded")
+    has_schema = memento.fingerprint != NO_SCHEMA or memento.schema == ARRAY
+    form = msgspec.json if has_schema and memento.kind is not Kind.STRUCT else msgspec.msgpack
+    if numbers:
+        state = exact.with_numbers(state, exact.as_raw if form is msgspec.json else float)
+    if not has_schema:
         return pack_plain(state, memento.schema, exact=True)
-    form = msgspec.msgpack if memento.kind is Kind.STRUCT else msgspec.json
     return msgspec.structs.replace(memento, payload=encoded(form, state, memento.schema))
 
 

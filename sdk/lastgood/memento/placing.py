@@ -125,6 +125,15 @@ def looks_placed(start: bytes) -> bool:
     return start[:4] == MAGIC
 
 
+def is_modest(content: bytes, runs_max: int) -> bool:
+    """Tells whether the header of a state announces no more than so many runs, and no more bytes than there are. Then
+    it takes little time to read, whoever wrote it."""
+    if len(content) < HEAD.size or not looks_placed(content):
+        return False
+    _, _, _, _, count, _, payload_bytes, _ = HEAD.unpack_from(content)
+    return bool(count <= runs_max and payload_bytes <= len(content))
+
+
 def _whole(memento: Memento) -> bytes:
     """Returns the payload as bytes. To copy it would take as long as all the rest."""
     payload = memoryview(memento.payload)

@@ -1,7 +1,7 @@
-"""Fast path for the usual state: plain values that share one page with their header.
+"""Fast path for the usual state: plain values that share one page with their header, as msgpack or as JSON.
 
-The bytes are those that `pack_plain` and `place` make, but no Memento or Placed lies between a value and the content of
-its space. Test: tests/unit/sdk/memento/test_small.py
+The bytes are those that `pack_plain` or `pack_text`, and `place` make, but no Memento or Placed lies between a value
+and the content of its space. Test: tests/unit/sdk/memento/test_small.py
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from lastgood.memento.plain import NO_SCHEMA, SAFE
 
 BYTES_MAX: Final = 4096  # of the content: the smallest page
 PAYLOAD_AT: Final = 128
+PAYLOAD_BYTES_MAX: Final = BYTES_MAX - PAYLOAD_AT
 LEVELS_MAX: Final = 32  # of nesting; deeper values take the general path
 GAP_BYTES_MAX: Final = 256  # unchanged bytes behind the header that cost less than a second write
 
@@ -27,42 +28,52 @@ _NAME_CRC: Final = crc32(_NAME)
 _PLAIN: Final = frozenset({*SAFE, int, dict, list, tuple})
 _HEAD_BYTES: Final = frame.HEAD_BYTES + len(_NAME)
 _PAGE_BITS: Final = PAYLOAD_AT.bit_length() - 1
-_KIND: Final = int(frame.Kind.STRUCT)
+_MSGPACK, _JSON = int(frame.Kind.STRUCT), int(frame.Kind.JSON)
+_KIND_AT: Final = placing.HEAD.size + len(frame.MAGIC) + 1
 _PADDING: Final = bytes(PAYLOAD_AT - placing.HEAD.size - _HEAD_BYTES - placing.RUN_BYTES)
 # Both headers end with their own checksum.
 _state_head: Final = Struct(placing.HEAD.format[:-1]).pack
 _memento_head: Final = Struct(frame.HEAD.format[:-1]).pack
 _name_and_run: Final = Struct(f">I{len(_NAME)}sII").pack  # behind the checksum of the memento's header
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder().decode
+_DECODE: Final = {_MSGPACK: msgspec.msgpack.Decoder().decode, _JSON: msgspec.json.Decoder().decode}
 _number: Final = int.from_bytes
 
 
-def content_of(value: Any, *, is_plain: bool = False) -> bytes | None:
-    """Returns the content of a space that holds `value`; None if the value is not small and plain. `is_plain`: the
-    caller knows that msgpack returns the value unchanged."""
+def content_of(value: Any) -> bytes | None:
+    """Returns the content of a space that holds `value`; None if the value is not small and plain."""
     if type(value) not in _PLAIN:
         return None
     try:
         payload = _encode(value)
     except (TypeError, ValueError, OverflowError, RecursionError):
         return None
-    if len(payload) > BYTES_MAX - PAYLOAD_AT or not (is_plain or _is_plain(value)):
+    if len(payload) > PAYLOAD_BYTES_MAX or not _is_plain(value):
         return None
-    return _header(payload) + payload
+    return _header(payload, _MSGPACK) + payload
+
+
+def content_of_text(json: bytes) -> bytes:
+    """Returns the content of a space that holds checked JSON of at most PAYLOAD_BYTES_MAX."""
+    return _header(json, _JSON) + json
 
 
 def payload_of(content: bytes) -> bytes | None:
-    """Returns the msgpack of the value, if the content is such a state and all its checksums fit."""
-    if not PAYLOAD_AT < len(content) <= BYTES_MAX:
+    """Returns the encoded value, if the content is such a state and all its checksums fit."""
+    if not PAYLOAD_AT < len(content) <= BYTES_MAX or (kind := content[_KIND_AT]) not in _DECODE:
         return None
     payload = content[PAYLOAD_AT:]
-    return payload if content.startswith(_header(payload)) else None
+    return payload if content.startswith(_header(payload, kind)) else None
+
+
+def is_text(content: bytes) -> bool:
+    """Tells whether the header of a state, which may also be a large one, says that it is JSON."""
+    return content[_KIND_AT] == _JSON
 
 
 def value_of(content: bytes) -> Any:
     """Decodes a content that `payload_of` has accepted. Raises ValueError, RecursionError."""
-    return _decode(content[PAYLOAD_AT:])
+    return _DECODE[content[_KIND_AT]](content[PAYLOAD_AT:])
 
 
 def content_if_small(placed: placing.Placed) -> bytes | None:
@@ -88,10 +99,10 @@ def writes(new: bytes, old: bytes | None) -> list[tuple[int, bytes]]:
     return [(0, new[:PAYLOAD_AT]), (start, new[start:stop])]
 
 
-def _header(payload: bytes) -> bytes:
+def _header(payload: bytes, kind: int) -> bytes:
     length = len(payload)
     checksum = crc32(payload, _NAME_CRC)
-    memento = _memento_head(frame.MAGIC, frame.FORMAT, _KIND, len(_NAME), 1, 1, length, NO_SCHEMA, checksum)
+    memento = _memento_head(frame.MAGIC, frame.FORMAT, kind, len(_NAME), 1, 1, length, NO_SCHEMA, checksum)
     rest = memento + _name_and_run(crc32(memento), _NAME, 1, length)
     state = _state_head(placing.MAGIC, placing.FORMAT, _PAGE_BITS, _HEAD_BYTES, 1, 0, length)
     return b"".join((state, crc32(rest, crc32(state)).to_bytes(4, "big"), rest, _PADDING))

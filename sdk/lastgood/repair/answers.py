@@ -1,7 +1,7 @@
 """Makes a state from the JSON that the user's code answers. Values that it has not touched stay exactly as they were.
 
-JSON has no times, bytes, sets or tuples, and only texts as keys. Many languages also turn 5.0 into 5, round integers
-above 2**53, and sort keys. So each value of the answer is compared with the one that it came from. No I/O.
+JSON has no times, bytes, sets or tuples, and only texts as keys. Many languages also turn 5.0 into 5, round long
+numbers, and sort keys. So each value of the answer is compared with the one that it came from. No I/O.
 """
 
 from __future__ import annotations
@@ -16,20 +16,22 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from lastgood.memento import exact
+from lastgood.memento.exact import NUMBERS, Number, decimal_of
 from lastgood.repair.outcome import Leave
 from lastgood.repair.saved import Saved
 from lastgood.states.fields import fitted
 from lastgood.states.items import match
 
 EXACT_MAX: Final = 1 << 53  # a double holds all integers below this
-_LONG_INTEGER: Final = re.compile(rb"(?<=[:,\[])-?[0-9]{16,300}(?=[,\]}])")
+_LONG_NUMBER: Final = re.compile(rb"[:,\[](-?[0-9][0-9.]{15,299}(?:[eE][-+]?[0-9]+)?)(?=[,\]}])")
 _SEQUENCES: Final = (list, tuple, set, frozenset)
-_sorted_json: Final = msgspec.json.Encoder(order="sorted").encode
+_sorted_json: Final = msgspec.json.Encoder(enc_hook=exact.as_raw, order="sorted").encode
 
 
 class Answer(NamedTuple):
     """`now`: JSON of the repaired state. `echoed`: JSON of other states that a script has returned, which show how its
-    language treats numbers; None for a function, whose numbers are exact."""
+    language treats numbers; None for a function, which gets exact integers, and floats."""
 
     now: bytes
     echoed: Sequence[bytes] | None = None
@@ -57,8 +59,9 @@ class _Old(NamedTuple):
 def state_of(answer: Answer, states: Sequence[Saved], sent: Callable[[], Iterable[bytes]]) -> Any:
     """Returns the answer with the types of `states`, of which the first is the present one. `sent`: yields the JSON
     that the user's code got. Raises Leave, and ValueError for invalid JSON."""
-    olds = [_Old(state.value, msgspec.json.decode(state.json)) for state in states]
-    return _Fitting(answer, olds, sent).fit(msgspec.json.decode(answer.now), olds)
+    olds = [_Old(state.value, exact.decode(state.json)) for state in states]
+    msgspec.json.decode(answer.now)  # refuses numbers beyond the range of a float
+    return _Fitting(answer, olds, sent).fit(exact.decode(answer.now), olds)
 
 
 class _Fitting:
@@ -111,8 +114,8 @@ class _Fitting:
         return found
 
     def _scalar(self, new: Any, olds: list[_Old]) -> Any:
-        if type(new) in (int, float):
-            return self._number(new, [old for old in olds if type(old.value) in (int, float)], olds)
+        if type(new) in NUMBERS:
+            return self._number(new, [old for old in olds if type(old.value) in NUMBERS], olds)
         for old in olds:
             if type(old.shown) is type(new) and old.shown == new:
                 return old.value
@@ -120,50 +123,62 @@ class _Fitting:
 
     def _number(self, new: float, numbers: list[_Old], olds: list[_Old]) -> Any:
         old = numbers[0] if numbers else None
-        if abs(new) >= EXACT_MAX and not self._keeps_digits:
-            if old is not None and old.is_origin and _print_of(old.value) == _print_of(new):
-                return old.value
-            exact = self._long_integers.get(_print_of(new), {new})
-            if len(exact) > 1:
-                raise Leave(f"the script rounds numbers, so its {new} may be {' or '.join(map(str, sorted(exact)))}")
-            (new,) = exact
+        if not self._keeps_digits(new):
+            new = self._unrounded(new, numbers)
         if old is None:
             return fitted(new, olds[0].value) if olds and isinstance(olds[0].value, Decimal) else new
-        if type(new) is type(old.value) or self._keeps_points:
-            return new
-        if new == old.value:
+        is_alike = (type(new) is int) == (type(old.value) is int)
+        if new == old.value and (is_alike or not self._keeps_points):
             return old.value
-        return type(old.value)(new) if abs(new) < EXACT_MAX and new == int(new) else new
+        if is_alike or self._keeps_points or abs(new) >= EXACT_MAX or new != int(new):
+            return new
+        return int(new) if type(old.value) is int else float(new)
+
+    def _unrounded(self, new: float, numbers: list[_Old]) -> Any:
+        """Finds the number that a double was made from. Raises Leave if there are several."""
+        double, is_short_integer = _print_of(new), type(new) is int and abs(new) < EXACT_MAX
+        for old in numbers if abs(new) < EXACT_MAX else numbers[:1]:
+            if old.is_origin and _print_of(old.value) == double:
+                return new if old.value == new and type(old.value) is not Number else old.value
+        found = () if is_short_integer else self._long_numbers.get(double, ())
+        if len(found) > 1:
+            raise Leave(f"the script rounds numbers, so its {new} may be {' or '.join(map(str, sorted(found)))}")
+        return next(iter(found), float(new) if type(new) is Number else new)
 
     # ------------------------------------------------------------ what the language of a script does to numbers
 
     @cached_property
     def _numbers(self) -> list[float]:
-        states = map(msgspec.json.decode, (self._answer.now, *(self._answer.echoed or ())))
-        return [one for one in _within([*states]) if type(one) in (int, float)]
+        states = map(exact.decode, (self._answer.now, *(self._answer.echoed or ())))
+        return [one for one in _within([*states]) if type(one) in NUMBERS]
 
     @cached_property
     def _keeps_points(self) -> bool:
         """Whether the script tells 5 from 5.0: its answer has both kinds."""
         if self._answer.echoed is None:
             return True
-        return len({type(one) for one in self._numbers if abs(one) < 1e15 and one == int(one)}) == 2
+        return len({type(one) is int for one in self._numbers if abs(one) < 1e15 and one == int(one)}) == 2
+
+    def _keeps_digits(self, number: float) -> bool:
+        """Tells whether the script has exact long numbers of this kind. Many have such integers, and round others."""
+        return (type(number) is int and abs(number) >= EXACT_MAX and int in self._exact) or Number in self._exact
 
     @cached_property
-    def _keeps_digits(self) -> bool:
-        """Whether the script has exact long integers: its answer has one that is not the text of a double."""
-        long = (one for one in self._numbers if type(one) is int and EXACT_MAX <= abs(one) < 1e300)
-        return self._answer.echoed is None or any(
-            one != float(one) and one not in (Decimal(repr(float(one))), Decimal(f"{one:.17g}")) for one in long
-        )
+    def _exact(self) -> set[type]:
+        """Types of the numbers in the answer that are not the text of a double."""
+        if self._answer.echoed is None:
+            return {int}
+        long = (one for one in self._numbers if (type(one) is Number or abs(one) >= EXACT_MAX) and abs(one) < 1e300)
+        return {type(one) for one in long if not _is_double(one)}
 
     @cached_property
-    def _long_integers(self) -> dict[Hashable, set[float]]:
-        """Long integers that the script got, by the double that they are rounded to."""
-        found: dict[Hashable, set[float]] = {}
-        for piece in self._sent():
-            for number in map(int, {*_LONG_INTEGER.findall(piece)}):
-                found.setdefault(_print_of(number), set()).add(number)
+    def _long_numbers(self) -> dict[Hashable, list[float]]:
+        """Long numbers that the script got, by the double that they are rounded to."""
+        found: dict[Hashable, list[float]] = {}
+        for text in {text for piece in self._sent() for text in _LONG_NUMBER.findall(piece)}:
+            with suppress(ValueError):  # it stood within a string
+                same = found.setdefault(_print_of(number := exact.decode(text)), [])
+                same += [] if number in same else [number]
         return found
 
     # ------------------------------------------------------------ maps that come from another place
@@ -196,6 +211,12 @@ class _Fitting:
         return self._equal(new) or self._maps.get(frozenset(new), [])[:1]
 
 
+def _is_double(number: float) -> bool:
+    """Tells whether some language prints a double with these digits."""
+    double = float(number)
+    return decimal_of(number) in (Decimal(double), Decimal(repr(double)), Decimal(f"{double:.17g}"))
+
+
 def _within(value: Any) -> Iterator[Any]:
     """Yields all values in a JSON value that are neither maps nor lists."""
     todo = [value]
@@ -214,6 +235,8 @@ def _print_of(value: Any) -> Hashable:
         return tuple(map(_print_of, value))
     if isinstance(value, bool):
         return bool, value
+    if type(value) is Number:
+        return float(value)
     return float(value) if isinstance(value, int) and abs(value) < 1e300 else value
 
 

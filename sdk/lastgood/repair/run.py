@@ -33,6 +33,7 @@ from lastgood.errors import (
     Unavailable,
     UnsupportedMediaType,
 )
+from lastgood.memento import exact
 from lastgood.memento.frame import Memento
 from lastgood.memento.placing import place
 from lastgood.names import is_space_name, pointer, several
@@ -420,7 +421,7 @@ class _Run:
         if name in examples or len(examples) < EXAMPLES_MAX or name < max(examples):
             before, after = (in_texts(Saved(bytes(one)).value) for one in (now.state.memento, new))
             raw = msgspec.json.encode(RepairedSpace(name, *changes(before, after, CHANGES_MAX)))
-            examples[name] = msgspec.json.decode(raw, type=RepairedSpace)
+            examples[name] = exact.decoder(RepairedSpace)(raw)
             if len(examples) > EXAMPLES_MAX:
                 del examples[max(examples)]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from lastgood.memento.anything import READABLE, with_state
+from lastgood.memento.anything import READABLE, exact_state, with_state
 from lastgood.memento.frame import Memento, MementoError, looks_like_memento
 from lastgood.memento.placing import Placed, looks_placed, read_placed
 from lastgood.repair.outcome import Leave
@@ -40,7 +40,7 @@ class Saved:
             raise Leave(f"its state can't be read: {error}") from None
 
     def _decode(self) -> Any:
-        return READABLE[self.memento.kind](self.memento.payload)
+        return exact_state(self.memento)
 
     def holding(self, value: Any) -> Memento:
         """Packs another value with the schema of this state. Raises Leave."""

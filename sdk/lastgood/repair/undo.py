@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from decimal import Decimal
-from typing import Any, TypeAlias
+from decimal import Context, Decimal, Inexact
+from math import isfinite
+from typing import Any, Final, TypeAlias
 
+from lastgood.memento.exact import NUMBERS, decimal_of, number_of
 from lastgood.repair.outcome import Leave
 from lastgood.states.fields import ABSENT, is_same, text_of
 from lastgood.states.items import Places, match
 
 Path: TypeAlias = tuple[str, ...]
+
+_EXACT: Final = Context(prec=10_000, traps=[Inexact])
 
 
 def undone(old: Any, new: Any, now: Any, sums: Sequence[Path], path: Path = ()) -> Any:
@@ -32,11 +36,26 @@ def undone(old: Any, new: Any, now: Any, sums: Sequence[Path], path: Path = ()) 
         return type(now)(_items(old, new, now, sums, path))
     if kind in (set, frozenset) and new - old <= now and not (old - new) & now:
         return now - (new - old) | (old - new)
-    if kind is Decimal or {type(old), type(new), type(now)} <= {int, float}:
+    if kind is Decimal or {type(old), type(new), type(now)} <= {*NUMBERS}:
         if any(len(one) == len(path) and all(a in ("*", b) for a, b in zip(one, path, strict=True)) for one in sums):
-            return now + (old - new)
+            return _sum(old, new, now, path)
         raise _changed(path, " (if it is a sum, name it with --add)")
     raise _changed(path)
+
+
+def _sum(old: Any, new: Any, now: Any, path: Path) -> Any:
+    """Gives `now` the difference back. Fractions are added as decimals, so that none is rounded."""
+    if not any(isinstance(one, float) for one in (old, new, now)):
+        return now + (old - new)
+    try:
+        total = _EXACT.add(decimal_of(now), _EXACT.subtract(decimal_of(old), decimal_of(new)))
+    except Inexact:
+        raise _changed(path, ", and the sum has too many digits") from None
+    if isfinite(total):
+        return number_of(str(total) if total.as_tuple().exponent else f"{total}.0")
+    if total.is_finite():
+        raise _changed(path, ", and the sum is too large for a float")
+    return float(total)
 
 
 def _changed(path: Path, hint: str = "") -> Leave:

@@ -4,6 +4,7 @@ those that differ between two states. In place of an index, a pointer may name a
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from decimal import Decimal
 from itertools import islice
 from math import isfinite
 from typing import Any, Final, TypeAlias
@@ -12,6 +13,7 @@ from unicodedata import normalize
 import msgspec
 
 from lastgood.answers import FieldChange
+from lastgood.memento.exact import Number, as_raw, decimal_of, with_numbers
 from lastgood.states.items import (
     Matched,
     Row,
@@ -78,8 +80,10 @@ def json_of(value: Any) -> bytes:
     return msgspec.json.encode(value, enc_hook=_unknown)
 
 
-def _unknown(value: Any) -> str:
-    """Text for a value or key that JSON does not have."""
+def _unknown(value: Any) -> str | msgspec.Raw:
+    """Text for a value or key that msgspec can't encode."""
+    if type(value) is Number:
+        return as_raw(value)
     as_key = value is None or isinstance(value, bool | tuple | frozenset)
     return json_of(value).decode() if as_key else str(value)
 
@@ -145,8 +149,10 @@ def _key(name: str, kinds: set[type]) -> Any:
 
 
 def _made(new: Any, kind: type, otherwise: Any) -> Any:
+    if kind is Decimal and type(new) is Number:
+        return decimal_of(new)
     try:
-        return msgspec.convert(new, kind)
+        return msgspec.convert(with_numbers(new, float), kind)
     except (msgspec.ValidationError, TypeError):
         return otherwise
 
@@ -160,9 +166,14 @@ def is_same(one: Any, other: Any) -> bool:
             todo += zip(one.values(), map(other.get, one), strict=True)
         elif isinstance(one, list) and isinstance(other, list) and len(one) == len(other):
             todo += zip(one, other, strict=True)
-        elif type(one) is not type(other) or (one != other and (one == one or other == other)):
+        elif not _are_alike(one, other) or (one != other and (one == one or other == other)):
             return False
     return True
+
+
+def _are_alike(one: Any, other: Any) -> bool:
+    """Tells whether both have the same type. A Number counts as a float."""
+    return type(one) is type(other) or (isinstance(one, float) and isinstance(other, float))
 
 
 # ------------------------------------------------------------------
@@ -270,7 +281,7 @@ def _changes(before: Any, after: Any) -> Iterator[FieldChange]:
             todo.append(_below(at, named, _items(old, new, found), _item_namer(old, new, found)))
         elif isinstance(old, dict) and isinstance(new, dict):
             todo.append(_below(at, named, _members(old, new)))
-        elif type(old) is not type(new) or old != new:
+        elif not _are_alike(old, new) or old != new:
             values = [each if each is ABSENT else msgspec.Raw(json_of(each)) for each in (old, new)]
             yield FieldChange(at, values[0], values[1], ABSENT if named == at else named)
 

@@ -13,9 +13,11 @@ from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
+from lastgood.memento.exact import NUMBERS
+
 IDS: Final[tuple[str, ...]] = ("id", "_id", "uid", "uuid", "key")  # the first of these decides alone
 _LIKE_AN_ID: Final = re.compile(r"(?:[_-](?i:u?u?id)|[a-z0-9](?:Id|ID|Uid|Uuid|UUID))$|^(?i:id|uid|uuid)$")
-_ID_TYPES: Final = (str, int, float, bytes, UUID)
+_ID_TYPES: Final = (str, *NUMBERS, bytes, UUID)
 NAME_CHARS_MAX: Final = 64  # of an id by which differences name its item
 
 Places: TypeAlias = list[int | None]

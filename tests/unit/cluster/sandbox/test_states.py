@@ -205,7 +205,6 @@ async def test_two_keys_with_one_text_are_named(reader: Sandbox) -> None:
         (Show(b"some bytes"), "unsupported_media_type", "no saved state"),
         (Show(held(STATE)[:-1]), "unsupported_media_type", "ends after"),
         (Replace(held(STATE), b'{"a": '), "bad_request", "ends too early"),
-        (Replace(held(STATE), rb'{"a": "\ud83d"}'), "bad_request", "half a character"),
     ],
 )
 async def test_refusals_name_the_reason(reader: Sandbox, task: Any, code: str, words: str) -> None:

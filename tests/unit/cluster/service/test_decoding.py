@@ -2,13 +2,12 @@
 
 import asyncio
 
-import msgspec
 import pytest
 
 from lastgood.memento import small
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
-from lastgood_server.cluster.sandbox.states import Replace, Show, do, replace_small, show_small
+from lastgood_server.cluster.sandbox.states import Show, do
 from lastgood_server.cluster.service.decoding import LONG_SHARE_BYTES, WAITING_MAX, Decoders, MemoryBudget
 
 
@@ -84,15 +83,3 @@ async def test_short_tasks_share_a_message_and_one_that_ends_the_process_fails_a
     assert await show("/gold", "/lead", "") == [b"17", "not_found", b'{"gold":17}']
     assert await show("/gold", "/bomb") == [b"17", "unsupported_media_type"]
     assert sizes == [3, 2, 1, 1]
-
-
-def test_small_states_are_shown_and_replaced_as_in_a_process():
-    old = small.content_of({"gold": 17})
-    assert show_small(old, "") == do(Show(old)) and show_small(old, "/gold") == b"17"
-    new = replace_small(old, b'{"gold": [1.5, null]}', came_as_json=False)
-    assert msgspec.msgpack.decode(do(Replace(old, b'{"gold": [1.5, null]}', whole=True))) == [len(new), [[0, new]]]
-    for json in (b'{"a": 1, "a": 2}', b"{", b"1" * 30, b"[" * 600 + b"]" * 600, b'"%b"' % (b"x" * 4000)):
-        assert replace_small(old, json, came_as_json=False) is None
-    for typed in ({1: 2}, {"key": b"bytes"}, [float("nan")]):  # these types must stay
-        assert replace_small(small.content_of(typed), b"{}", came_as_json=False) is None
-    assert show_small(small.content_of([float("inf")]), "") is show_small(old, "/lead") is show_small(b"x", "") is None

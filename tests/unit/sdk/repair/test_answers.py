@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood import Leave
+from lastgood.memento.anything import pack_text
 from lastgood.memento.plain import pack_plain
 from lastgood.repair.answers import Answer, state_of
 from lastgood.repair.saved import Saved
@@ -131,3 +132,36 @@ def test_a_language_that_tells_two_values_apart_can_change_one_into_the_other(ol
 def test_two_keys_with_one_text_are_not_merged():
     with pytest.raises(Leave, match="same text"):
         answered({1: "a", "1": "b", "gold": 1}, lambda now, *_: now.update(gold=2))
+
+
+POT, SHARE = "1234567890123456.78", "33.333333333333333333333333333"
+
+
+def text(json):
+    return Saved(bytes(pack_text(json.encode())))
+
+
+def repaired(now, before, answer, echoed):
+    states = [text(now), text(before)]
+    found = state_of(Answer(answer.encode(), echoed), states, lambda: [state.json for state in states])
+    return bytes(states[0].holding(found).payload).decode()
+
+
+@pytest.mark.parametrize("read", [json.loads, as_javascript])
+@pytest.mark.parametrize("is_function", [False, True])
+def test_long_fractions_outlast_code_that_rounds_them(read, is_function):
+    now, before = f'{{"pot":{POT},"tiny":1e-400,"n":[1.0000000000000000001,19.90],"share":0.5}}', f'{{"share":{SHARE}}}'
+    state = read(now)
+    state |= {"share": read(before)["share"], "moved": state["pot"], "n": [*state["n"], 0.25]}
+    right = f'{{"pot":{POT},"tiny":1e-400,"n":[1.0000000000000000001,19.90,0.25],"share":{SHARE},"moved":{POT}}}'
+    assert repaired(now, before, json.dumps(state), None if is_function else []) == right
+
+
+def test_a_script_with_decimals_changes_the_last_digit():
+    answer = f'{{"pot":{POT[:-1]}9}}'
+    assert repaired(f'{{"pot":{POT}}}', "{}", answer, []) == answer
+
+
+def test_a_rounded_fraction_that_may_be_one_of_two():
+    with pytest.raises(Leave, match=f"may be {POT} or {POT[:-1]}9"):
+        repaired("{}", f"[{POT},{POT[:-1]}9]", f'{{"pot":{float(POT)}}}', [])

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood import Leave
+from lastgood.memento import exact
 from lastgood.repair.undo import undone
 
 
@@ -70,3 +71,17 @@ def test_items_against_a_model(fates):
         having("stays", "removed", "used"), having("stays", "added", "used"), having("stays", "added", "found"), []
     )
     assert sorted(found, key=lambda item: item["id"]) == having("stays", "removed", "found")
+
+
+@pytest.mark.parametrize(
+    ("numbers", "right"),
+    [("[1234567890123456.78,0.01,5.02]", "1234567890123461.79"), ("[0.3,0.1,0.1000]", "0.3"), ("[3,2.0,7]", "8.0")],
+)
+def test_a_sum_is_not_rounded(numbers, right):
+    assert undone(*exact.decode(numbers), [()]) == exact.decode(right)
+
+
+@pytest.mark.parametrize("numbers", ["[1e-99999,1,2]", "[1e308,-1e308,0.5]"])
+def test_a_sum_that_no_state_can_hold(numbers):
+    with pytest.raises(Leave, match="the sum"):
+        undone(*exact.decode(numbers), [()])

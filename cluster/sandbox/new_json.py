@@ -1,0 +1,163 @@
+"""Checks the JSON of a new state, and makes the text that is stored: the same without whitespace between its tokens,
+and with U+FFFD for half a character. Numbers are never converted: they keep their digits, and some take long."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from gc import get_referents
+from math import isinf
+from typing import Any, Final
+
+import msgspec
+
+from lastgood.memento.offenders import DEPTH_MAX
+from lastgood_server.cluster.units import check_names
+
+AT_ONCE_BYTES_MAX: Final = 128 << 10  # the usual text of this length takes 1 ms, and none takes 10
+AT_ONCE_LARGE_MAX: Final = 64  # different numbers that have to be converted to see whether a float holds them
+SEARCH_BYTES_MAX: Final = 16 << 20  # for the field of an error, which takes seconds then
+DIGITS_MAX: Final = 4_300  # of an integer: Python reads no longer one
+
+# Among numbers between spaces: those with an exponent of 100 or more, or with 200 digits before their point.
+_LARGE: Final = re.compile(r" -?(?:[0-9]{200}|[0-9.]++[eE]\+?0*+[0-9]{3})[^ ]*").findall
+_HIGH, _LOW = rb"[dD][89abAB][0-9a-fA-F]{2}", rb"[dD][c-fC-F][0-9a-fA-F]{2}"
+_HALVES: Final = re.compile(rb"\\u(?:%b(?!\\u%b)|(?<!\\u%b\\u)%b)" % (_HIGH, _LOW, _HIGH, _LOW)).sub
+_TOKENS: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{},:]|[^\[\]{},:"\s]+', re.DOTALL).finditer
+_AT_BYTE: Final = re.compile(r"(?:JSON is malformed: )?(.*) \(byte (\d+)\)").fullmatch
+
+_encode: Final = msgspec.json.Encoder().encode
+_skip: Final = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+def checked_at_once(json: bytes) -> bytes | None:
+    """Returns the text to store. Returns None if it is wrong, or if it takes long to tell."""
+    if len(json) > AT_ONCE_BYTES_MAX:
+        return None
+    try:
+        json, value, large = _parsed(json)
+    except (ValueError, RecursionError):
+        return None
+    if len(large) > AT_ONCE_LARGE_MAX or _beyond(large) or _is_too_deep(json, value) or _may_repeat(json, value):
+        return None
+    return _compact(json)
+
+
+def checked(json: bytes) -> bytes:
+    """Returns the text to store. Raises ValueError, which names the field."""
+    try:
+        json, value, large = _parsed(json)
+    except RecursionError:
+        raise _too_deep(json) from None
+    except ValueError:
+        raise _malformed(_without_halves(json)) from None
+    if beyond := _beyond(large):
+        where = _field(json, lambda token, _: token[0] in beyond)
+        raise ValueError(f"a number is out of range{where}: a float has at most 1.8e308")
+    if _is_too_deep(json, value):
+        raise _too_deep(json)
+    if _may_repeat(json, value):
+        check_names(json.decode())
+    return _compact(json)
+
+
+def _parsed(json: bytes) -> tuple[bytes, Any, set[str]]:
+    """Returns the text without halves of characters, its value with None for each number that is no integer, and those
+    of them that may be too large. Raises ValueError, RecursionError."""
+    numbers: list[str] = [""]
+    decode = msgspec.json.Decoder(float_hook=numbers.append).decode
+    try:
+        value = decode(json)
+    except msgspec.DecodeError:
+        _skip(json := _without_halves(json))  # fails much sooner if that was not the reason
+        value = decode(json)
+    joined = " ".join(numbers)
+    is_usual = "e" not in joined and "E" not in joined and (len(joined) < 300 or max(map(len, numbers)) < 300)
+    return json, value, set() if is_usual else set(_LARGE(joined))
+
+
+def _without_halves(json: bytes) -> bytes:
+    """Replaces each escaped surrogate that lacks its other half. No byte changes its position."""
+    if b"\0" in json:  # no JSON
+        return json
+    return _HALVES(rb"\\ufffd", json.replace(b"\\\\", b"\0\0")).replace(b"\0\0", b"\\\\")
+
+
+def _beyond(large: set[str]) -> set[bytes]:
+    return {text.strip().encode() for text in large if isinf(float(text))} if large else set()
+
+
+def _is_too_deep(json: bytes, value: Any) -> bool:
+    if len(json) <= 2 * DEPTH_MAX:
+        return False
+    level = [value]
+    return all(level := get_referents(*level) for _ in range(DEPTH_MAX))
+
+
+def _may_repeat(json: bytes, value: Any) -> bool:
+    """Tells whether a name may stand twice in an object: then the value has lost a member, and so a colon."""
+    colons = json.count(b":")
+    if b"\\" in json:
+        colons += json.count(rb"\u003a") + json.count(rb"\u003A")
+    return colons != _encode(value).count(b":")
+
+
+def _compact(json: bytes) -> bytes:
+    has_spaces = b" " in json or b"\n" in json or b"\t" in json or b"\r" in json
+    return msgspec.json.format(json, indent=-1) if has_spaces else json
+
+
+# ------------------------------------------------------------------
+# Errors.
+
+
+def _malformed(json: bytes) -> ValueError:
+    words, at = "it ends too early", len(json)
+    try:
+        json.decode()
+        msgspec.json.Decoder(float_hook=len).decode(json)
+    except UnicodeDecodeError as error:
+        words, at = "it is not UTF-8", error.start
+    except msgspec.ValidationError:
+        where = _field(json, lambda token, _: len(token[0]) >= DIGITS_MAX and token[0].lstrip(b"-").isdigit())
+        return ValueError(f"an integer is out of range{where}: at most {DIGITS_MAX} digits")
+    except msgspec.DecodeError as error:
+        if (told := _AT_BYTE(str(error))) is not None:
+            words, at = told[1], int(told[2])
+    where = _field(json, lambda token, _: token.end() > at)
+    return ValueError(f"the JSON is malformed{where} (byte {at}): {words}")
+
+
+def _too_deep(json: bytes) -> ValueError:
+    where = _field(json, lambda _, depth: depth >= DEPTH_MAX)
+    return ValueError(f"the JSON is nested too deep{where}: at most {DEPTH_MAX} levels")
+
+
+def _field(json: bytes, is_wrong: Callable[[re.Match[bytes], int], bool]) -> str:
+    """Returns ` in players/ann/gold` for the first token that is wrong at its depth, or for the end of the text. Empty
+    at the top level."""
+    path: list[bytes | int] = []  # the name or index in each open object or list; empty before a name is known
+    last = b""
+    for token in _TOKENS(json):
+        if token.start() > SEARCH_BYTES_MAX:
+            return ""
+        if is_wrong(token, len(path)):
+            break
+        if token[0] in b"{[":
+            path.append(b"" if token[0] == b"{" else 0)
+        elif path and token[0] in b"}]":
+            path.pop()
+        elif path and token[0] == b",":
+            path[-1] = path[-1] + 1 if isinstance(path[-1], int) else b""
+        elif path and token[0] == b":" and path[-1] == b"":
+            path[-1] = last
+        last = token[0]
+    names = [_name(one) for one in path if one != b""]
+    return f" in {'/'.join(names)[:200]}" if names else ""
+
+
+def _name(step: bytes | int) -> str:
+    with suppress(ValueError):
+        return str(step if isinstance(step, int) else msgspec.json.decode(step))
+    return "?"

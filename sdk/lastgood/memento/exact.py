@@ -1,0 +1,103 @@
+"""Decodes and encodes JSON so that each number keeps its value, also one with more digits than a float has."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable
+from decimal import Decimal, InvalidOperation
+from gc import get_referents
+from itertools import repeat
+from typing import Any, Final
+
+import msgspec
+
+
+def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Number, object], Any]:
+    def method(self: Number, other: object) -> Any:
+        if not isinstance(other, int | float):
+            return NotImplemented
+        if isinstance(other, float) and float(self) != float(other):  # rounding keeps the order
+            return compare(float(self), float(other))
+        return compare(decimal_of(self), decimal_of(other))
+
+    return method
+
+
+class Number(float):
+    """A number of JSON that a float would round or spell otherwise, such as `19.90`. It compares by its exact value; a
+    plain float counts as the digits that it prints."""
+
+    __slots__ = ("text",)
+    text: str
+
+    def __repr__(self) -> str:
+        return self.text
+
+    __eq__, __ne__ = _comparison(operator.eq), _comparison(operator.ne)
+    __lt__, __le__ = _comparison(operator.lt), _comparison(operator.le)
+    __gt__, __ge__ = _comparison(operator.gt), _comparison(operator.ge)
+    __hash__ = float.__hash__
+
+
+NUMBERS: Final = (int, float, Number)  # the types of numbers, without `bool`
+_HOLDERS: Final = frozenset({dict, list, tuple, set, frozenset})
+
+
+def number_of(text: str) -> float:
+    """Parses a number with a fraction or an exponent."""
+    if repr(near := float(text)) == text and "e" not in text:
+        return near
+    number = Number(near)
+    number.text = text
+    return number
+
+
+def decimal_of(number: float) -> Decimal:
+    try:
+        return Decimal(repr(number) if isinstance(number, float) else number)
+    except InvalidOperation:  # its exponent has more than 18 digits
+        return Decimal(float(number))
+
+
+def as_raw(value: Any) -> msgspec.Raw:
+    """`enc_hook` for JSON. Raises TypeError for all but a Number."""
+    if type(value) is not Number:
+        raise TypeError(f"JSON has no {type(value).__qualname__}")
+    return msgspec.Raw(value.text)
+
+
+def decoder(kind: Any = Any) -> Callable[[bytes | memoryview | str], Any]:
+    """Makes a function that decodes JSON as `kind`. Numbers are exact wherever that has `Any`."""
+    return msgspec.json.Decoder(kind, float_hook=number_of).decode
+
+
+decode: Final = decoder()
+encode: Final = msgspec.json.Encoder(enc_hook=as_raw).encode
+
+
+def text_of(value: Any) -> bytes | None:
+    """Returns the JSON of a value, or None if it would not come back from that."""
+    try:
+        text = encode(value)
+        return text if decode(text) == value else None
+    except (msgspec.MsgspecError, TypeError, ValueError, RecursionError):
+        return None
+
+
+def survey(state: Any) -> tuple[int, list[Number]]:
+    """Returns the levels of nesting of decoded data, and each Number in it."""
+    depth, level, numbers = 0, [state], list[Number]()
+    while level:
+        if Number in map(type, level):
+            numbers += [one for one in level if type(one) is Number]
+        depth, level = depth + 1, get_referents(*[one for one in level if type(one) in _HOLDERS])
+    return depth, numbers
+
+
+def with_numbers(value: Any, convert: Callable[[Number], Any]) -> Any:
+    """Returns a copy of decoded data, in which each Number is converted."""
+    kind = type(value)
+    if kind not in _HOLDERS:
+        return convert(value) if kind is Number else value
+    inner = map(with_numbers, value.values() if kind is dict else value, repeat(convert))
+    return dict(zip(value, inner, strict=True)) if kind is dict else kind(inner)

@@ -1,0 +1,167 @@
+"""States that are kept as JSON: what is stored and refused, on the loop and in a process, and their numbers."""
+
+from __future__ import annotations
+
+import json
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import lastgood
+from lastgood.memento import exact, placing, small
+from lastgood.memento.anything import exact_state, pack_anything, pack_text, unpack_anything, with_state
+from lastgood.memento.frame import Kind, Unsavable
+from lastgood.memento.placing import read_placed
+from lastgood.memento.plain import pack_plain
+from lastgood_server.cluster.sandbox.new_json import AT_ONCE_BYTES_MAX, checked, checked_at_once
+from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, do, replace_at_once, show_at_once
+from lastgood_server.cluster.sandbox.where import parse
+from tests.unit.cluster.sandbox.test_states import PAGE, held
+
+POT, SHARE = "1234567890123456.78", "33.333333333333333333333333333"
+
+
+def saved(content: bytes, text: str) -> bytes:
+    return held(None, content, *msgspec.msgpack.decode(do(Replace(content, text.encode()))))
+
+
+@pytest.mark.parametrize(
+    ("text", "stored"),
+    [
+        (' {"a b" :\t[ 19.90 ,\r\n1E+2, -0, 1e-400 ] }\n', '{"a b":[19.90,1E+2,-0,1e-400]}'),
+        ("[1.7976931348623157E+308,0.0001e310]", None),
+        (r'{"a":"\u0022:\u003c","b":"\ud83d\ude00"}', None),
+        (r'["\ud83d","\uDE00\ud83d\ud83d\uDE00\ude00"]', r'["\ufffd","\ufffd\ufffd\ud83d\uDE00\ufffd"]'),
+        (r'{"\ud83d":"\\ud83d\ude00\\\ud83d"}', r'{"\ufffd":"\\ud83d\ufffd\\\ufffd"}'),
+        ("[" * 500 + "]" * 500, None),
+    ],
+)
+def test_text_stays_as_it_came(text: str, stored: str | None) -> None:
+    assert checked(text.encode()) == checked_at_once(text.encode()) == (stored or text).encode()
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (b'{"ann": {"bag": [1, NaN]}}', r"malformed in ann/bag/1 \(byte 20\): invalid character"),
+        (b'{"ann": {"x": "\\ud83d", "says": "a\nb"}}', "malformed in ann/says "),
+        (b'{"ann": {"says": "\xe9"}}', r"malformed in ann/says \(byte 18\): it is not UTF-8"),
+        (b'{"ann": {"gold": 1, }}', "malformed in ann "),
+        (b'{"a": [{}, "b,:["], "ann": {"says": "hi', "malformed in ann/says .*ends too early"),
+        (b"[1] x", r"malformed \(byte"),
+        (b'{"a": "1e309", "ann": [0.5, -1E+0309]}', "out of range in ann/1: "),
+        (b'{"ann": %b.0}' % (b"9" * 310), "out of range in ann: "),
+        (b'{"ann": %b}' % (b"9" * 5000), "out of range in ann: at most 4300 digits"),
+        (b'{"ann": %b}' % (b"[" * 500 + b"]" * 500), "too deep in ann/0/0/.*at most 500 levels"),
+        (b'{"ann": %b' % (b"[" * 50_000), "too deep in ann/0/0/"),
+        (b'{"ann": {"a": 1, "a" : "\\u003a"}}', "'a' is given twice in ann"),
+        (b'{"\\ud83d": 1, "\\ufffd": 2}', "is given twice"),
+    ],
+    ids=lambda given: repr(given)[:40],
+)
+def test_an_error_names_the_field(text: bytes, said: str) -> None:
+    assert checked_at_once(text) is None
+    with pytest.raises(ValueError, match=said):
+        checked(text)
+
+
+@settings(max_examples=300, deadline=None)
+@given(st.lists(st.sampled_from([r"\ud83d", r"\uDE00", r"\\", r"\u003a", ":", "ud83d", r"\"", " "]), max_size=6))
+def test_escapes_mean_what_they_mean_to_another_parser(parts: list[str]) -> None:
+    text = '{"a": "%s"}' % "".join(parts)  # noqa: UP031
+    whole = json.loads(text)["a"].encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    assert json.loads(checked(text.encode())) == {"a": whole}
+    assert checked_at_once(('{"a": 1, ' + text[1:]).encode()) is None
+
+
+def test_the_loop_stores_what_a_process_would() -> None:
+    lines = [f"line {number}" for number in range(9_000)]
+    content = small.content_of({"gold": 17})
+    for state in ({"gold": [1.5, None]}, {"gold": 2}, lines, [*lines[:50], "new", *lines[50:]], "short"):
+        text = json.dumps(state)
+        size, writes = replace_at_once(content, text.encode(), PAGE, whole=False)
+        at_once, content = held(None, content, size, writes), saved(content, text)
+        assert at_once == content
+        assert show_at_once(content, "") == do(Show(content)) == msgspec.json.encode(state)
+        assert unpack_anything(read_placed(content).memento) == state
+        assert "new" not in state or sum(len(data) for _, data in writes) <= 2 * PAGE
+    assert small.value_of(content) == "short"
+
+
+def test_the_loop_leaves_the_rest_to_a_process() -> None:
+    others = [{1: 2}, {"key": b"bytes"}, [float("nan")], ["x" * 5000], pack_plain({}, "state of v1")]
+    for other in (*others, lastgood.JsonCodec(dict, name="scores", version=1).pack({})):
+        assert replace_at_once(held(other), b"{}", PAGE, whole=False) is None
+    assert replace_at_once(b"", b'"%b"' % (b"x" * AT_ONCE_BYTES_MAX), PAGE, whole=False) is None
+    damaged = held(pack_text(b'"%b"' % (b"x" * 9000)))[:-2] + b'y"'
+    for content, path in ((held([float("inf")]), ""), (held({}), "/lead"), (b"x", ""), (damaged, "")):
+        assert show_at_once(content, path) is None
+
+
+@pytest.mark.parametrize("runs", [[(1, 2), *[(1, 0)] * 600], [(1, 2), (2**32 - 1, 1)]])
+def test_the_loop_follows_no_header_that_was_made_to_take_long(runs: list[tuple[int, int]]) -> None:
+    memento = pack_text(b"17")
+    header = bytearray(placing._header(memento, 8192, 1, runs))
+    header[16:24] = sum(length for _, length in runs).to_bytes(8)
+    header[24:28] = placing.crc32(header[28:], placing.crc32(header[:24])).to_bytes(4)
+    content = bytes(header).ljust(8192, b"\0") + b"17"
+    assert read_placed(content).memento == memento
+    assert replace_at_once(content, b"1" * 4200, 8192, whole=False) is None
+
+
+def test_numbers_differ_by_their_values() -> None:
+    before = saved(b"", f'{{"pot": {POT}, "price": 19.90, "n": 1.0, "bag": [{{"id": 1.50, "x": 1}}]}}')
+    after = saved(b"", f'{{"pot": {POT[:-1]}9, "price": 19.9, "n": 1, "bag": [{{"id": 2.5}}, {{"id": 1.5, "x": 1}}]}}')
+    told = json.loads(do(CompareStates(before, after)), parse_float=str)["changes"]
+    assert [(one["path"], one.get("before"), one["after"]) for one in told] == [
+        ("/pot", POT, f"{POT[:-1]}9"),
+        ("/n", "1.0", 1),
+        ("/bag/0", None, {"id": "2.5"}),
+    ]
+    assert do(Show(before, "/price")) == show_at_once(before, "/price") == b"19.90"
+
+
+@pytest.mark.parametrize(
+    ("found", "true", "false"),
+    [
+        (POT, [f"== {POT}0", f"< {POT}1", "> 1234567890123456.77", "< 1234567890123456.8"], [f">= {POT}1"]),
+        ("19.90", ["== 19.9", "<= 1.99e1", "> 19"], ["!= 19.9", "== 19.900000000000000001"]),
+        ("-1e-400", ["< 0"], ["== 0.0"]),
+        ("1e+23", [f"== {10**23}"], [f"<= {10**23 - 1}"]),
+        ("9007199254740993", ["== 9007199254740993.0"], ["== 9007199254740992.0"]),
+        (Decimal(SHARE), [f"== {SHARE}"], [f"== {SHARE}3"]),
+    ],
+)
+def test_conditions_compare_exact_values(found: Any, true: list[str], false: list[str]) -> None:
+    state = {"x": exact.decode(found) if isinstance(found, str) else found}
+    assert [one for one in true + false if parse(f"x {one}").judge(state)[()]] == true
+
+
+class Bank(msgspec.Struct):
+    pot: float
+    note: str | None = None
+
+
+def test_states_keep_their_types_and_schemas() -> None:
+    content = saved(held({"pot": Decimal(1), "x": 0.5, "seen": {1.5}}), f'{{"pot": {POT}, "x": 0.10, "seen": [2.50]}}')
+    state = unpack_anything(read_placed(content).memento)
+    assert repr(state) == repr({"pot": Decimal(POT), "x": 0.1, "seen": {2.5}})
+    for codec in (lastgood.StructCodec(Bank, version=2), lastgood.JsonCodec(Bank, version=2)):
+        content = saved(held(codec.pack(Bank(1.0))), f'{{"pot": {POT}, "note": null}}')
+        assert codec.unpack(read_placed(content).memento) == Bank(float(POT))
+    assert do(Show(content, "/pot")) == POT.encode()
+    hosted = read_placed(saved(held(pack_plain({}, "state of v1")), '{"x": 0.10}')).memento
+    assert hosted == pack_plain({"x": 0.1}, "state of v1")
+
+
+def test_a_part_from_a_state_of_the_other_kind() -> None:
+    text, state = pack_text(b"{}"), exact.decode(f'{{"pot":{POT}}}')
+    assert with_state(pack_anything({}), state) == pack_text(exact.encode(state))
+    assert with_state(pack_anything({}), exact.decode("[19.90]")).kind is Kind.STRUCT
+    assert exact_state(with_state(text, {"price": exact.decode("19.90"), "seen": {7}})) == {"price": 19.9, "seen": {7}}
+    with pytest.raises(Unsavable, match=f"{POT} would be rounded"):
+        with_state(text, state | {"seen": {7}})
