@@ -20,7 +20,7 @@ from lastgood.memento.plain import pack_plain
 from lastgood_server.cluster.sandbox.new_json import AT_ONCE_BYTES_MAX, checked, checked_at_once
 from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, do, replace_at_once, show_at_once
 from lastgood_server.cluster.sandbox.where import parse
-from tests.unit.cluster.sandbox.test_states import PAGE, held
+from tests.unit.cluster.sandbox.contents import PAGE, held
 
 POT, SHARE = "1234567890123456.78", "33.333333333333333333333333333"
 

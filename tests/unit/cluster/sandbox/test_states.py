@@ -15,27 +15,14 @@ import pytest
 import pytest_asyncio
 
 import lastgood
-from lastgood.memento.anything import pack_anything, unpack_anything
+from lastgood.memento.anything import unpack_anything
 from lastgood.memento.frame import Kind, Memento
-from lastgood.memento.placing import place, read_placed
+from lastgood.memento.placing import read_placed
 from lastgood_server.cluster.sandbox import process as sandbox
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
 from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, Trace, Traced, do
 from lastgood_server.node.archive.step import Back
-
-PAGE = 4096
-
-
-def held(value: Any, content: bytes = b"", size: int = 0, writes: list[tuple[int, bytes]] | None = None) -> bytes:
-    """The bytes of a space in which `value` was saved; or those after `writes`."""
-    if writes is None:
-        placed, writes = place(pack_anything(value), PAGE)
-        size = placed.size
-    image = bytearray(content[:size].ljust(size, b"\0"))
-    for offset, data in writes:
-        image[offset : offset + len(data)] = data
-    return bytes(image)
-
+from tests.unit.cluster.sandbox.contents import PAGE, held
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
