@@ -14,8 +14,10 @@ from typing import cast
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _FRAME_BYTES_MAX = 16384
-_DATA, _HEADERS, _RESET, _SETTINGS, _PING = 0, 1, 3, 4, 6
+_DATA, _HEADERS, _RESET, _SETTINGS, _PING, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
+_WINDOW_BYTES, _WINDOW_SETTING = 65535, 4  # at first, of the connection and of each stream
 _END_STREAM, _END_HEADERS, _ACK = 1, 4, 1
+_KIND_FLAGS_STREAM = struct.Struct(">BBI").unpack_from
 
 
 def _varint(number: int) -> bytes:
@@ -57,15 +59,20 @@ class Connection(asyncio.Protocol):
         self._make, self._end, self._ended = make, end, ended
         self._held = b""
         self._stream = -1
+        self._unsent = b""  # of the present call
+        self._window = self._first_window = _WINDOW_BYTES  # bytes that the server takes; for a new stream
+        self._stream_credit = 0  # what it has allowed this stream besides, less what was sent
         self._got_message = False
         self._asked = 0.0
         self._over = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
-        window = struct.pack(">I", 0x7FFFFFFF - 65535)
+        window = struct.pack(">I", 0x7FFFFFFF - _WINDOW_BYTES)
         self._transport.write(
-            _PREFACE + _frame(_SETTINGS, 0, 0, struct.pack(">HI", 4, 0x7FFFFFFF)) + _frame(8, 0, 0, window)
+            _PREFACE
+            + _frame(_SETTINGS, 0, 0, struct.pack(">HI", _WINDOW_SETTING, 0x7FFFFFFF))
+            + _frame(_WINDOW_UPDATE, 0, 0, window)
         )
         self._send()
 
@@ -77,13 +84,21 @@ class Connection(asyncio.Protocol):
         self._stream += 2
         self._got_message = False
         body = self._make()
-        body = b"\0" + struct.pack(">I", len(body)) + body
-        out = _frame(_HEADERS, _END_HEADERS, self._stream, self._headers)
-        while len(body) > _FRAME_BYTES_MAX:
-            out += _frame(_DATA, 0, self._stream, body[:_FRAME_BYTES_MAX])
-            body = body[_FRAME_BYTES_MAX:]
+        self._unsent, self._stream_credit = b"\0" + struct.pack(">I", len(body)) + body, 0
         self._asked = time.perf_counter()
-        self._transport.write(out + _frame(_DATA, _END_STREAM, self._stream, body))
+        self._send_data(_frame(_HEADERS, _END_HEADERS, self._stream, self._headers))
+
+    def _send_data(self, before: bytes) -> None:
+        """Sends frames, and after them as much of the call as flow control allows."""
+        body, frames = self._unsent, [before]
+        count = max(0, min(len(body), self._window, self._first_window + self._stream_credit))
+        for at in range(0, count, _FRAME_BYTES_MAX):
+            stop = min(at + _FRAME_BYTES_MAX, count)
+            frames.append(_frame(_DATA, _END_STREAM if stop == len(body) else 0, self._stream, body[at:stop]))
+        self._unsent = body[count:]
+        self._window -= count
+        self._stream_credit -= count
+        self._transport.write(b"".join(frames))
 
     def stop(self) -> None:
         """The call that is open is the last one."""
@@ -105,13 +120,19 @@ class Connection(asyncio.Protocol):
             length = int.from_bytes(held[at : at + 3], "big")
             if len(held) - at < 9 + length:
                 break
-            self._frame_came(held[at + 3], held[at + 4], held[at + 9 : at + 9 + length])
+            self._frame_came(*_KIND_FLAGS_STREAM(held, at + 3), held[at + 9 : at + 9 + length])
             at += 9 + length
         self._held = held[at:]
 
-    def _frame_came(self, kind: int, flags: int, payload: bytes) -> None:
+    def _frame_came(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if kind == _SETTINGS and not flags & _ACK:
-            self._transport.write(_frame(_SETTINGS, _ACK, 0))
+            self._first_window = dict(struct.iter_unpack(">HI", payload)).get(_WINDOW_SETTING, self._first_window)
+            self._send_data(_frame(_SETTINGS, _ACK, 0))
+        elif kind == _WINDOW_UPDATE:
+            self._window += int.from_bytes(payload, "big") if stream == 0 else 0
+            self._stream_credit += int.from_bytes(payload, "big") if stream == self._stream else 0
+            if self._unsent:
+                self._send_data(b"")
         elif kind == _PING and not flags & _ACK:
             self._transport.write(_frame(_PING, _ACK, 0, payload))
         elif kind == _RESET:

@@ -29,7 +29,7 @@ PLAYER_BYTES = 84  # as JSON
 STATES = 100  # different ones
 SAVES = ("sdk_save_1_connection", "sdk_save_64_connections", "http_save")
 LOADS = ("sdk_load_1_connection", "sdk_load_64_connections", "http_load", "http_load_of_a_snapshot")
-ETCD_BYTES_MAX = 16_000  # `grpc_load` knows no flow control
+ETCD_BYTES_MAX = 1_500_000  # the most that etcd takes by default
 # The versions of large states would soon fill etcd's default quota.
 ETCD_OPTIONS = ("--quota-backend-bytes", str(8 << 30))
 
@@ -177,7 +177,7 @@ def main(arguments: list[str]) -> int:
         rooms, etcd = Rooms(cluster, given.rooms, given.state_bytes), None
         report.note(f"{given.rooms} rooms of {len(rooms.texts[0])} bytes, {CLIENTS} clients")
         uvloop.run(rooms.fill())
-        lacking = missing() or ("states too large for etcd's load" if given.state_bytes > ETCD_BYTES_MAX else "")
+        lacking = missing() or ("states too large for etcd" if given.state_bytes > ETCD_BYTES_MAX else "")
         if "etcd" in names and lacking:
             report.note(f"{lacking}: nothing to compare with")
         elif "etcd" in names:
