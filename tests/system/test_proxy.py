@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,40 +10,16 @@ import msgspec
 import pytest
 
 import lastgood
-from lastgood_server.tools.local import HOST, free_ports
-from tests.contract.nginx import NGINX, TEMPORARY
 from tests.system.contract_client import Client
-from tests.system.users import listens
+from tests.system.proxies import nginx
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(NGINX is None, reason="nginx is not installed (Debian: apt-get install nginx-light)"),
-]
-MANUAL = Path(__file__).parents[2] / "docs/operations.md"
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
 def proxy(running, tmp_path: Path) -> Iterator[str]:
-    """The URL of an NGINX before the node. Its log has a line for each request."""
-    (location,) = re.findall(r"```nginx\n(location .*?)```", MANUAL.read_text(encoding="utf-8"), re.DOTALL)
-    host, (port,) = HOST, free_ports(1)  # not one that the kernel may give to somebody else meanwhile
-    (tmp_path / "nginx.conf").write_text(
-        f"""daemon off; master_process off; pid {tmp_path}/pid; error_log stderr;
-        events {{}}
-        http {{
-            log_format brief "$request_method $uri $status"; access_log {tmp_path}/log brief;
-            {"".join(f"{kind}_temp_path {tmp_path}/{kind};" for kind in TEMPORARY)}
-            upstream lastgood {{ server {running.endpoints[0].removeprefix("http://")}; }}
-            server {{ listen {host}:{port}; {location} }}
-        }}"""
-    )
-    with subprocess.Popen([NGINX, "-p", tmp_path, "-c", tmp_path / "nginx.conf", "-e", "stderr"]) as process:
-        try:
-            while not listens(port):
-                assert process.poll() is None
-            yield f"http://{host}:{port}"
-        finally:
-            process.terminate()
+    with nginx(running.endpoints, tmp_path) as url:
+        yield url
 
 
 def test_what_clients_need_passes(proxy: str, tmp_path: Path) -> None:
