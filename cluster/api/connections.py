@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from struct import Struct
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import aiohttp
 import msgspec
@@ -37,12 +37,13 @@ from lastgood.api.operation import HEADER_BYTES_MAX
 from lastgood.connection.websocket import Frames, head_of
 from lastgood_server.cluster.answer import MEDIA_TYPE, problem
 from lastgood_server.cluster.api.render import SERVER, respond
-from lastgood_server.cluster.api.shortcut import Shortcut
+from lastgood_server.cluster.api.shortcut import Ends, Taking
 from lastgood_server.cluster.security.tls import Listener
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 
 SWEEP_S: Final = 0.5
+HELD_S: Final = 0.25  # for the rest of a request that may take the shortcut
 IDLE_LEAST_S: Final = 1.0  # a connection that was used within this time is not closed for another one
 ROOM_SHARE: Final = 16  # at the limit, up to 1/16 of the connections are closed at once, if idle
 PROGRESS_BYTES: Final = 64 * 1024  # minimum that a client must read within `send_s`, while bytes wait for it
@@ -75,6 +76,8 @@ PRIVATE: Final = (  # of RequestHandler
 # Set on a request that changes nothing and may wait or search for long: it is cancelled when its client disconnects.
 # Others go on, because they keep their resources until they are decided.
 ONLY_WAITS: Final = web.RequestKey("only_waits", bool)
+# Gets first what may be a request. With `Taking.BEGUN` it has called `begin`, and `finish` follows.
+Take: TypeAlias = Callable[["HttpConnection", bytes], Taking]
 
 _log = get_log("cluster.api.connections")
 _encode: Final = msgspec.json.Encoder().encode
@@ -130,28 +133,36 @@ class HttpConnection(RequestHandler):
         "_frames",
         "_head_since",
         "_heard",
+        "_held",
+        "_held_since",
         "_later",
         "_owed",
         "_stuck",
+        "_take",
         "_unmasked",
+        "ends",
         "resumed",
-        "shortcut",
-        "take",
     )
 
-    def __init__(self, manager: ConnectionServer, **kwargs: Any) -> None:
+    def __init__(self, manager: ConnectionServer, take: Take, **kwargs: Any) -> None:
         super().__init__(manager, **kwargs)
-        self.shortcut = Shortcut()
-        # Gets first what may be a whole request. If it returns True, it has called `begin`, and `finish` follows.
-        self.take: Callable[[HttpConnection, bytes], bool] | None = None
+        self._take = take
+        self.ends: Ends = "", ""
+        self._held = b""  # the start of a request that `take` wants as soon as it is whole
+        self._held_since: float | None = None
         self._later: bytes | None = None  # from `begin` to `finish`: what the client has sent meanwhile
-        self._owed: int | None = 0  # bytes up to the next request; None if only aiohttp's parser knows
+        self._owed: int | None = 0  # bytes up to the next request, once idle; None if only aiohttp's parser knows
         self._head_since: float | None = None  # since when a request head is incomplete
         self._frames: Frames | None = None  # set once the connection is a WebSocket
         self.resumed: Callable[[], None] = lambda: None  # called when the client has read enough, see `writing_paused`
         self._heard: Callable[[], None] | None = None  # called when anything arrives on the WebSocket
         self._unmasked: bool | None = None  # whether the first frame of the WebSocket had no mask; None before it
         self._stuck: tuple[float, int] | None = None  # since when at least this many bytes wait to be sent
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        self.ends = (peer[0] if peer else "", own[0] if own else "")
+        super().connection_made(transport)
 
     async def start(self) -> None:
         """Starts handling requests, unless the client has already disconnected. For such a connection aiohttp would
@@ -175,32 +186,50 @@ class HttpConnection(RequestHandler):
             if data and self.transport is not None:
                 self.transport.pause_reading()
             return
-        if (
-            self.take is not None
-            and self._owed == 0
-            and self._is_idle()
-            and not self.writing_paused
-            and self.take(self, data)
-        ):
-            return
-        parsed = self._request_count
-        super().data_received(data)
-        if data and self._owed is not None:
-            self._owed = self._owed_after(data, self._owed, self._request_count - parsed)
-        if self._request_count != parsed:
-            self._head_since = None
-        elif self._head_since is None and self._current_request is None and data:
-            self._head_since = asyncio.get_running_loop().time()
+        if self._held:
+            data, self._held = self._held + data, b""
+        else:
+            self._held_since = None
+        is_between = self._owed == 0 and self._is_idle()
+        taking = self._take(self, data) if is_between and not self.writing_paused else Taking.DECLINED
+        if taking is Taking.DECLINED:
+            self._parse(data)
+        elif taking is Taking.INCOMPLETE:
+            self._held, self._held_since = data, self._held_since or self._loop.time()
+            self._stay()
 
-    def _owed_after(self, data: bytes, owed: int, heads: int) -> int | None:
-        """Returns the bytes up to the next request, after aiohttp has found so many `heads` in `data`. Only follows
-        requests that come one at a time, with their head in one piece and with a length."""
-        if not owed:
-            message = self._messages[-1][0] if heads == 1 and data[:1].isalpha() else None
-            if not isinstance(message, RawRequestMessage) or message.upgrade or "Transfer-Encoding" in message.headers:
-                return None
-            owed = data.find(b"\r\n\r\n") + 4 + int(message.headers.get("Content-Length", 0))
-        return owed - len(data) if owed >= len(data) else None
+    def pass_on_held(self, now: float) -> None:
+        """Gives aiohttp a request whose body is slow, because the API limits the time of bodies there."""
+        if self._held and now - (self._held_since or 0) > HELD_S:
+            held, self._held = self._held, b""
+            self._parse(held)
+
+    def _parse(self, data: bytes) -> None:
+        """Passes bytes on to aiohttp, and notes where in a request they end."""
+        was_idle, parsed = self._is_idle(), self._request_count
+        super().data_received(data)
+        heads = self._request_count - parsed
+        if heads:
+            self._head_since = None
+        elif was_idle and self._head_since is None and data.strip(b"\r\n"):  # else they belong to a body, or to nothing
+            self._head_since = self._loop.time()
+        if not data:
+            return
+        owed = self._length_of(data) if self._owed == 0 and was_idle and heads == 1 else self._owed
+        if owed and owed >= len(data):
+            self._owed = owed - len(data)
+        else:  # no unfinished head ends with an empty line, and an unfinished body keeps the connection from being idle
+            self._owed = 0 if data.endswith(b"\r\n\r\n") else None
+
+    def _length_of(self, data: bytes) -> int | None:
+        """Returns the bytes of the request whose whole head aiohttp has just found at the start of `data`, if the head
+        tells them."""
+        message = self._messages[-1][0]
+        if not data[:1].isalpha() or not isinstance(message, RawRequestMessage):
+            return None
+        if "Transfer-Encoding" in message.headers or message.headers.get("Upgrade", "h2c") != "h2c":
+            return None
+        return data.find(b"\r\n\r\n") + 4 + int(message.headers.get("Content-Length", 0))
 
     def begin(self) -> None:
         """Begins a request that aiohttp does not see."""
@@ -228,7 +257,11 @@ class HttpConnection(RequestHandler):
         self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
 
     def _is_idle(self) -> bool:
-        return self._later is None and self._waiter is not None and not self._waiter.done() and not self._messages
+        """Tells whether the connection is open, all its requests are answered, and their bodies have come."""
+        if self.transport is None or self.transport.is_closing():
+            return False
+        waits = not self._request_count or (self._waiter is not None and not self._waiter.done())
+        return waits and self._later is None and not self._messages
 
     def connection_lost(self, exc: BaseException | None) -> None:
         request = self._current_request
@@ -318,7 +351,7 @@ class HttpConnection(RequestHandler):
 
     def idle_since(self) -> float | None:
         """Time of the last answer, or of the connection's start. None while a request is being read or answered."""
-        return self._next_keepalive_close_time - self.keepalive_timeout if self._is_idle() else None
+        return self._next_keepalive_close_time - self.keepalive_timeout if self._is_idle() and not self._held else None
 
     def end(self, last_words: bytes = b"") -> None:
         """Closes the connection after it has sent `last_words` and all earlier data."""
@@ -334,7 +367,7 @@ class HttpConnection(RequestHandler):
         if transport is None:
             return None
         if self._head_since is not None and now - self._head_since > limits.header_s:
-            return "slow_head" if self._current_request is None else None
+            return "slow_head"
         if not self.writing_paused:
             self._stuck = None
             return None
@@ -347,13 +380,22 @@ class HttpConnection(RequestHandler):
 class ConnectionServer(web.Server):
     """Makes, counts and limits the connections of one listener. Everything runs on the loop."""
 
-    def __init__(self, handler: Any, metrics: Metrics, limits: ConnectionLimits, *, greeting: bool = False) -> None:
+    def __init__(
+        self,
+        handler: Any,
+        metrics: Metrics,
+        limits: ConnectionLimits,
+        *,
+        take: Take = lambda connection, data: Taking.DECLINED,
+        greeting: bool = False,
+    ) -> None:
         """`greeting`: as many further connections may be in the TLS handshake, and need descriptors too."""
         super().__init__(handler)
         loop = self._running = asyncio.get_running_loop()
         self._make = partial(
             HttpConnection,
             self,
+            take,
             loop=loop,
             access_log=None,
             auto_decompress=False,
@@ -426,8 +468,10 @@ class ConnectionServer(web.Server):
                 _log.warning("http.refused", count=self._refused, connections_max=self.most)
                 self._refused = 0
             for handler in self.connections:
-                if isinstance(handler, HttpConnection) and (why := handler.why_end(now, self._limits)) is not None:
-                    self._end_slow(handler, why)
+                if isinstance(handler, HttpConnection):
+                    handler.pass_on_held(now)
+                    if (why := handler.why_end(now, self._limits)) is not None:
+                        self._end_slow(handler, why)
 
     def _end_slow(self, handler: HttpConnection, why: str) -> None:
         self._metrics.add("http_connections_dropped")

@@ -14,7 +14,7 @@ from time import perf_counter, thread_time
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
-from aiohttp import WSCloseCode, web
+from aiohttp import HttpVersion11, WSCloseCode, web
 
 from lastgood.answers import Read, TokenInfo
 from lastgood.api import OPERATIONS
@@ -73,7 +73,7 @@ from lastgood_server.cluster.api.requests import (
     read_body,
     split_target,
 )
-from lastgood_server.cluster.api.shortcut import Sender
+from lastgood_server.cluster.api.shortcut import Sender, Shortcut, Taking
 from lastgood_server.cluster.api.stream import HEARTBEAT_S, StreamSession
 from lastgood_server.cluster.security.tls import Listener, listen_on
 from lastgood_server.cluster.service.holders import HolderConnection
@@ -152,6 +152,7 @@ class Api:
         self._ticks = LoopBudget(processor_s=thread_time)
         self._outbox = outbox
         self.unsent_bytes: Callable[[], int] = lambda: 0  # of all connections
+        self._shortcut = Shortcut()
         self._consul = Speaker()
         self._fleet = FleetDoor(service)
         self._open = 0
@@ -244,8 +245,10 @@ class Api:
             self._open -= 1
             if self._draining:
                 self._quiet.set()
-        if operation is not None and operation.args in (GetState, PutState) and response.status == 200:
-            self._offer_shortcut(request, caller)
+        if operation is not None and operation.args in (GetState, PutState):
+            self._metrics.add("http_shortcut_misses")
+            if response.status in (200, 304):
+                self._offer_shortcut(request, caller)
         if self._leaving:
             response.force_close()
         if CLUSTER in request.headers and not response.prepared:
@@ -258,33 +261,35 @@ class Api:
 
     def _offer_shortcut(self, request: web.BaseRequest, caller: Caller) -> None:
         """Lets further requests with the same head take the shortcut, unless they are traced."""
-        if self._metrics.tracer is None and request.method != "HEAD":
-            connection = cast(HttpConnection, request.protocol)
+        if self._metrics.tracer is None and request.method != "HEAD" and request.version == HttpVersion11:
             self._access.follow(caller)
-            connection.shortcut.learn(
-                request.method, request.raw_headers, Sender(caller, client_of(request, stream=False))
-            )
-            connection.take = self._take_shortcut
+            chunked = "Transfer-Encoding" in request.headers
+            sender = Sender(caller, client_of(request, stream=False), chunked, not request.keep_alive)
+            ends = cast(HttpConnection, request.protocol).ends
+            self._shortcut.learn(ends, request.method, request.raw_headers, sender)
 
-    def _take_shortcut(self, connection: HttpConnection, data: bytes) -> bool:
-        """Begins a request within the callback of its connection. Returns False if `handle` has to get it, which is
-        also the only one to refuse a request."""
-        parsed = connection.shortcut.parse(data)
-        if parsed is None or self._leaving or self._open >= self._options.requests_open_max:
-            return False
+    def take_shortcut(self, connection: HttpConnection, data: bytes) -> Taking:
+        """Begins a request within the callback of its connection, unless `handle` has to get it, which is also the only
+        one to refuse a request."""
+        parsed = self._shortcut.parse(connection.ends, data)
+        if isinstance(parsed, Taking):
+            return parsed
         asked, sender = parsed
-        if sender.caller.role < asked.operation.role or not self._service.fleet.is_home(asked.space):
-            return False
-        if type(asked) is PutState and check_put_state(asked) is not None:
-            return False
-        if type(asked) is GetState and asked.at is not None and not self._service.fleet.is_alone():
-            return False  # it may name an update by the fleet's id
-        if not self._budget.take(len(data)):
-            return False
+        if not self._is_usual(asked, sender) or not self._budget.take(len(data)):
+            return Taking.DECLINED
         self._open += 1
         connection.begin()
         self._dispatch_in_turn(_Taken(connection, asked, sender, len(data), perf_counter()))
-        return True
+        return Taking.BEGUN
+
+    def _is_usual(self, asked: GetState | PutState, sender: Sender) -> bool:
+        if self._leaving or self._open >= self._options.requests_open_max:
+            return False
+        if sender.caller.role < asked.operation.role or not self._service.fleet.is_home(asked.space):
+            return False
+        if isinstance(asked, PutState):
+            return check_put_state(asked) is None
+        return asked.at is None or self._service.fleet.is_alone()  # it may name an update by the fleet's id
 
     def _dispatch_in_turn(self, taken: _Taken) -> None:
         """Dispatches a request of the shortcut when a tick of the loop has time for it."""
@@ -322,7 +327,8 @@ class Api:
             self._metrics.add("replays")
         answer = self._within_bounds(answer)
         self._metrics.count_request(taken.asked.operation.id, answer.status, perf_counter() - taken.began_s)
-        taken.connection.finish(render.response_bytes(answer, closing=self._leaving), closing=self._leaving)
+        closing = self._leaving or taken.sender.closes
+        taken.connection.finish(render.response_bytes(answer, closing=closing), closing=closing)
 
     def _within_bounds(self, answer: Answer) -> Answer:
         """Returns the answer, or a refusal if it is a long one and slow clients have not read earlier ones."""
@@ -685,7 +691,9 @@ async def serve(
     wildcard = host in ("", "0.0.0.0", "::")
     hosts = HostRule([*allowed_hosts, *([] if wildcard else [host])])
     api = Api(service, metrics, hosts, access or Access(metrics), options, outbox or Outbox())
-    server = ConnectionServer(api.handle, metrics, options.connections, greeting=tls is not None)
+    server = ConnectionServer(
+        api.handle, metrics, options.connections, take=api.take_shortcut, greeting=tls is not None
+    )
     api.unsent_bytes = server.unsent_bytes
     listener = await listen_on(
         server,

@@ -1,92 +1,156 @@
 """Parses the usual loads and saves of a state without aiohttp, which takes longer than the rest of such a request.
 
-A request takes this shortcut only if its header lines are those of an earlier one on its connection, which aiohttp has
-parsed and the API has accepted. So everything that depends on these lines (host, token, media type) was checked. Only
-the length, the condition and the idempotency key may differ. aiohttp gets every request that is unusual in any way.
+A request takes this shortcut only if its header lines are those of an earlier one between the same two addresses, which
+aiohttp has parsed and the API has accepted. So everything that depends on these lines (host, token, media type) was
+checked. Only the length, the condition, the idempotency key and lines that no node reads may differ. aiohttp gets every
+request that is unusual in any way.
 """
 
 from __future__ import annotations
 
+import enum
 import re
 from codecs import BOM_UTF8
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from lastgood.api.operation import HEADER_BYTES_MAX
 from lastgood.requests import GetState, PutState
 from lastgood_server.cluster.answer import Client, ProblemError
 from lastgood_server.cluster.api.access import Caller
 from lastgood_server.cluster.api.requests import BINDERS
 
-HEADS_MAX: Final = 4  # remembered for each connection
+HEADS_MAX: Final = 8_192
+BODY_BYTES_MAX: Final = 128 * 1024  # no more than aiohttp reads ahead on a connection
+CHUNKS_MAX: Final = 64
 # Headers that mean the same for every request, and change nothing in its answer.
 STEADY: Final = frozenset(
-    {b"host", b"user-agent", b"authorization", b"content-type", b"connection"}
-    | {b"accept", b"accept-encoding", b"accept-language", b"sec-fetch-mode"}
+    {b"host", b"user-agent", b"authorization", b"content-type", b"transfer-encoding"}
+    | {b"connection", b"keep-alive", b"te", b"upgrade", b"http2-settings"}  # Java offers HTTP/2 with each request
+    | {b"accept", b"accept-charset", b"accept-encoding", b"accept-language", b"sec-fetch-mode"}
+    | {b"cache-control", b"pragma"}
 )
 VARYING: Final = frozenset({b"content-length", b"if-match", b"if-none-match", b"idempotency-key"})
+# Headers of proxies and of tracing, which differ between requests. A node that exports traces takes no shortcut.
+UNREAD: Final = rb"(?i:x-(?!lastgood-)[a-z0-9-]+|forwarded|via|traceparent|tracestate|baggage|request-id|b3)"
 
+_IS_UNREAD: Final = re.compile(UNREAD).fullmatch
 _LINE: Final = re.compile(
-    rb"(GET|PUT) /v1/spaces/([A-Za-z0-9][A-Za-z0-9._-]{0,127})/state(?:\?([A-Za-z0-9._~%@:/=&+-]{1,256}))? HTTP/1\.1"
+    rb"(GET|PUT) /v1/spaces/([A-Za-z0-9][A-Za-z0-9._-]{0,127})/state"
+    rb"(?:\?(?:tx_id=([A-Za-z0-9._-]{1,128})|([A-Za-z0-9._~%@:/=&+-]{1,256})))? HTTP/1\.1"
 ).match
 # A line in any other form stays among the steady ones, and so makes the head an unknown one.
 _SPLIT: Final = re.compile(
-    rb"\r\n(?i:(content-length(?=: [0-9]{1,5}\r)|if-(?:none-)?match(?=: \"[0-9a-f-]{1,64}\"\r)|idempotency-key))"
-    rb": ([!-~]{1,128})(?=\r\n)"
+    rb"\r\n(?:((?i:content-length)(?=: [0-9]{1,6}\r)|(?i:if-(?:none-)?match)(?=: (?:W/)?\"[0-9a-z-]{1,72}\"\r)"
+    rb"|(?i:idempotency-key)): ([!-~]{1,128})|" + UNREAD + rb": [ -~]*)(?=\r\n)"
 ).split
+_CHUNK: Final = re.compile(rb"([0-9A-Fa-f]{1,5})\r\n").match
+
+Ends: TypeAlias = tuple[str, str]  # addresses of the client and of this node
+
+
+class Taking(enum.Enum):
+    """Decision about the bytes that a connection has received."""
+
+    BEGUN = enum.auto()
+    INCOMPLETE = enum.auto()  # a known head, without all of its body yet
+    DECLINED = enum.auto()  # aiohttp gets them
 
 
 class Sender(NamedTuple):
-    """Client that sends a known head."""
+    """Client that sends a known head. `chunked`: its bodies are. `closes`: it wants one answer on a connection."""
 
     caller: Caller
     client: Client
+    chunked: bool
+    closes: bool
 
 
 class Shortcut:
-    """Heads that one connection has sent, each with its method and without the varying lines."""
+    """Heads that clients have sent, each with its method and without the varying lines. They outlast their connections,
+    because a proxy may open one for each request."""
 
     __slots__ = ("_senders",)
 
     def __init__(self) -> None:
-        self._senders: dict[tuple[bytes, bytes], Sender] = {}
+        self._senders: dict[tuple[Ends, bytes, bytes], Sender] = {}
 
-    def learn(self, method: str, headers: Sequence[tuple[bytes, bytes]], sender: Sender) -> None:
-        """Remembers the head of a load or save that has passed all checks, unless it has unusual lines."""
-        steady = [line for line in headers if line[0].lower() not in VARYING]
+    def learn(self, ends: Ends, method: str, headers: Sequence[tuple[bytes, bytes]], sender: Sender) -> None:
+        """Remembers the head of a load or save in HTTP/1.1 that has passed all checks, unless it has unusual lines."""
+        steady = [line for line in headers if line[0].lower() not in VARYING and not _IS_UNREAD(line[0])]
         if all(name.lower() in STEADY for name, _ in steady):
             if len(self._senders) >= HEADS_MAX:
                 self._senders.clear()
-            self._senders[method.encode(), b"".join([b"\r\n%b: %b" % line for line in steady]) + b"\r\n"] = sender
+            head = b"".join([b"\r\n%b: %b" % line for line in steady]) + b"\r\n"
+            self._senders[ends, method.encode(), head] = sender
 
-    def parse(self, data: bytes) -> tuple[GetState | PutState, Sender] | None:
+    def parse(self, ends: Ends, data: bytes) -> tuple[GetState | PutState, Sender] | Taking:
         """Returns the request and its sender, if `data` is exactly one request with a known head."""
-        line, stop = _LINE(data), data.find(b"\r\n\r\n") + 2
-        if line is None or stop < 2:
-            return None
-        method, space, query = line.groups()
+        line = _LINE(data)
+        if line is None or (stop := data.find(b"\r\n\r\n", 0, HEADER_BYTES_MAX) + 2) < 2:
+            return Taking.DECLINED
+        method, space, tx_id, query = line.groups()
         head = data[line.end() : stop]
         given: dict[bytes, bytes] = {}
-        if (sender := self._senders.get((method, head))) is None:
+        if (sender := self._senders.get((ends, method, head))) is None:
             parts = _SPLIT(head)
-            given = dict(zip(map(bytes.lower, parts[1::3]), parts[2::3], strict=True))
-            sender = self._senders.get((method, b"".join(parts[::3])))
-            if sender is None or len(given) != len(parts) // 3:
-                return None
+            names = parts[1::3]
+            given = {name.lower(): value for name, value in zip(names, parts[2::3], strict=True) if name}
+            sender = self._senders.get((ends, method, b"".join(parts[::3])))
+            if sender is None or len(given) + names.count(None) != len(names):
+                return Taking.DECLINED
         members = _query_members(method, query) if query else {}
-        if members is None or len(data) != stop + 2 + (int(given.pop(b"content-length", 0)) if method == b"PUT" else 0):
-            return None
-        asked: GetState | PutState
-        if method == b"GET":
-            asked = GetState(space=space.decode(), **members)
-            if given:
-                asked.if_none_match = _text(given.pop(b"if-none-match", None))
+        if members is None:
+            return Taking.DECLINED
+        if sender.chunked:
+            body = _chunked_body(data, stop + 2)
         else:
-            asked = PutState(space=space.decode(), data=data[stop + 2 :].removeprefix(BOM_UTF8), **members)
+            body = _body(data, stop + 2, int(given.pop(b"content-length", 0)))
+        if isinstance(body, Taking):
+            return body
+        asked: GetState | PutState
+        if method == b"PUT":
+            asked = PutState(space=space.decode(), data=body.removeprefix(BOM_UTF8), **members)
+            if tx_id:
+                asked.tx_id = tx_id.decode()
             if given:
                 asked.if_match = _text(given.pop(b"if-match", None))
                 asked.idempotency_key = _text(given.pop(b"idempotency-key", None))
-        return None if given else (asked, sender)
+        elif body or tx_id:
+            return Taking.DECLINED
+        else:
+            asked = GetState(space=space.decode(), **members)
+            if given:
+                asked.if_none_match = _text(given.pop(b"if-none-match", None))
+        return Taking.DECLINED if given else (asked, sender)
+
+
+def _body(data: bytes, start: int, length: int) -> bytes | Taking:
+    if length > BODY_BYTES_MAX or len(data) > start + length:
+        return Taking.DECLINED
+    return data[start:] if len(data) == start + length else Taking.INCOMPLETE
+
+
+def _chunked_body(data: bytes, start: int) -> bytes | Taking:
+    """Joins chunks that have neither extensions nor trailers."""
+    at, chunks = start, []
+    while len(chunks) < CHUNKS_MAX:
+        size = _CHUNK(data, at)
+        if size is None:
+            return Taking.INCOMPLETE if at == len(data) else Taking.DECLINED
+        stop = size.end() + int(size[1], 16)
+        at = stop + 2
+        if at - start > BODY_BYTES_MAX:
+            break
+        if at > len(data):
+            return Taking.INCOMPLETE
+        if data[stop:at] != b"\r\n":
+            break
+        if stop == size.end():
+            return b"".join(chunks) if at == len(data) else Taking.DECLINED
+        chunks.append(data[size.end() : stop])
+    return Taking.DECLINED
 
 
 def _text(value: bytes | None) -> str | None:

@@ -202,6 +202,7 @@ COUNTERS: Final[dict[str, str]] = {
     "journal_syncs": "Group fdatasyncs of the journal",
     "http_connections_refused": "HTTP connections refused because too many were open",
     "http_connections_dropped": "HTTP connections ended because they were too slow, or idle while others wanted in",
+    "http_shortcut_misses": "Loads and saves of a state by HTTP that did not take the shortcut for usual requests",
     "updates_expired": "Updates that this node applied as not confirmed in time, replay after a start included",
     "leader_changes": "Leader changes seen",
     "transfer_resent_bytes": "Bytes that a transfer asked for twice",

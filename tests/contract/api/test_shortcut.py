@@ -1,14 +1,17 @@
 """Loads and saves with a known head skip aiohttp, and nothing else about them differs."""
 
 import asyncio
+import tomllib
 from contextlib import asynccontextmanager
-from itertools import count
+from itertools import count, pairwise
+from pathlib import Path
 
 import pytest
 
 from lastgood.answers import Written
 from lastgood_server.cluster.answer import About, Answer, problem
-from lastgood_server.cluster.api import http
+from lastgood_server.cluster.api import connections, http
+from lastgood_server.cluster.api.connections import ConnectionLimits
 from lastgood_server.cluster.api.http import Api, ApiOptions
 from lastgood_server.cluster.service.pace import LoopBudget
 from tests.contract.api.scripted import NoFleet, running
@@ -25,6 +28,14 @@ def get(target="a/state", more=""):
 def put(body=b"17", target="a/state", more=""):
     length = f"Content-Length: {len(body)}\r\nContent-Type: application/json\r\n"
     return f"PUT /v1/spaces/{target} HTTP/1.1\r\n{HEAD}{length}{more}\r\n".encode() + body
+
+
+def chunked(*pieces):
+    return b"".join(b"%X\r\n%b\r\n" % (len(piece), piece) for piece in (*pieces, b""))
+
+
+CHUNKED = put(b"").replace(b"Content-Length: 0", b"Transfer-Encoding: chunked")
+RECORDED = Path(__file__).with_name("recorded_heads.toml")
 
 
 class Line:
@@ -76,6 +87,11 @@ async def known(**options):
 
 
 async def by_aiohttp(door, raw):
+    return await alone(door, raw.replace(b"\r\n", b"\r\nUnusual: 1\r\n", 1))
+
+
+async def alone(door, raw):
+    """Sends a request on a connection of its own."""
     line = Line(door, *await asyncio.open_connection(door.runner.host, door.runner.port))
     try:
         return await line.ask(raw)
@@ -92,6 +108,8 @@ async def test_requests_and_answers_are_those_of_aiohttp():
         (get(), problem("no_leader", "none is known")),
         (put(b'\xef\xbb\xbf{"gold": 18}', "b/state?epoch=7"), written),
         (put(more='if-match: "7-7-12"\r\nIDEMPOTENCY-KEY: k:1\r\n'), Answer(200, {"lvc": 1}, replayed=True)),
+        (put(target="a/state?tx_id=a-1.b", more='If-Match: W/"7-7-12"\r\nX-Real-Ip: ::1\r\n'), written),
+        (put(target="a/state?tx_id=a%2Fb&epoch=7"), written),
         (put(more='If-Match: "7-7-11"\r\n'), problem("precondition_failed", "no", epoch=8)),
     ]
     async with known() as line:
@@ -115,6 +133,10 @@ async def test_whatever_is_unusual_goes_to_aiohttp():
         (get().replace(b"localhost", b"elsewhere.example"), 403),
         (get().replace(b"tok-w", b"tok-x"), 401),
         (get(more='If-Match: "7-7-12"\r\n'), 200),
+        (get("a/state?tx_id=1"), 400),
+        (get(more="Content-Length: 1\r\n") + b"1", 400),
+        (get(more="X-Lastgood-Forwarded: n2\r\n"), 403),
+        (get(more=f"X-A: {'a' * 5000}\r\nX-B: {'b' * 5000}\r\n"), 413),
         (put(b""), 400),
         (put(more="If-Match: 7\r\n"), 400),
         (put(more='If-None-Match: "7-7-12"\r\n'), 400),
@@ -128,7 +150,93 @@ async def test_whatever_is_unusual_goes_to_aiohttp():
         assert Line.parsed == len(cases)
 
 
-async def test_a_body_is_never_taken_for_a_request():
+async def test_the_usual_clients_and_proxies_take_it():
+    async with running() as door:
+        door.service.script = lambda op, args: SHOWN
+        misses = 0
+        for name, recorded in tomllib.loads(RECORDED.read_text(encoding="utf-8")).items():
+            Line.parsed = 0
+            for number in range(3):
+                line = Line(door, *await asyncio.open_connection(door.runner.host, door.runner.port))
+                for method in ("save", "load", "save"):
+                    head = recorded[method].replace("#", str(number)).replace("\n", "\r\n") + "\r\n"
+                    body = b"" if method == "load" else chunked(b"1", b"7") if "chunked" in head else b"17"
+                    assert (await line.ask(head.encode() + body))[0] == 200
+                line.writer.close()
+                saved = door.service.last
+                assert (saved.data, saved.tx_id, saved.if_match[-7:]) == (b"17", f"save-{number}", f'"7-7-{number}"')
+            assert Line.parsed <= 2, name  # the first load and the first save
+            misses += Line.parsed
+        assert door.metrics.counters["http_shortcut_misses"] == misses > 0
+
+
+async def test_a_body_may_come_in_pieces(monkeypatch):
+    monkeypatch.setattr(connections, "HELD_S", 60)
+    body = b"1" * 100_000
+    async with known() as line:
+        for raw in (put(body), CHUNKED + chunked(body[:20_000], body[20_000:])):
+            await line.ask(raw)
+            Line.parsed, start = 0, raw.index(b"\r\n\r\n") + 4
+            for at, stop in pairwise((0, start, start + 70_000, len(raw) - 2, len(raw))):
+                line.writer.write(raw[at:stop])
+                await alone(line.door, get())  # by now the node has read it
+            assert ((await line.answer())[0], Line.parsed) == (200, 0)
+            assert [args.data for op, args in line.service.asked if op == "putState"][-1] == body
+
+
+@pytest.mark.parametrize(
+    ("rest", "status"),
+    [
+        (b"\r\n2;a=b\r\n17\r\n0\r\n\r\n", 200),
+        (b"\r\n2\r\n17\r\n0\r\nA: b\r\n\r\n", 200),
+        (b"\r\n" + chunked(*[b"1"] * 100), 200),
+        (b"\r\n2\r\n17xx0\r\n\r\n", 400),
+        (b"\r\n0x2\r\n17\r\n0\r\n\r\n", 400),
+        (b"\r\n0\r\n\r\n", 400),
+        (b"Content-Length: 12\r\n\r\n" + chunked(b"17"), 400),
+    ],
+    ids=range(7),
+)
+async def test_unusual_chunks_go_to_aiohttp(rest, status):
+    async with known() as line:
+        await line.ask(CHUNKED + chunked(b"17"))
+        misses, asked = line.door.metrics.counters["http_shortcut_misses"], len(line.service.asked)
+        assert (await line.ask(CHUNKED[:-2] + rest))[0] == status
+        assert len(line.service.asked) - asked == (status == 200)
+        assert status != 200 or line.door.metrics.counters["http_shortcut_misses"] == misses + 1
+
+
+async def test_a_client_that_wants_one_answer_gets_one():
+    async with known() as line:
+        await alone(line.door, get(more="Connection: close\r\n"))
+        status, headers, _ = await line.ask(get(more="Connection: close\r\n"))
+        assert (status, headers["Connection"], await line.reader.read(), Line.parsed) == (200, "close", b"", 1)
+
+
+async def test_the_rest_of_a_body_is_no_slow_head(monkeypatch):
+    monkeypatch.setattr(connections, "SWEEP_S", 0.005)
+    async with known(connections=ConnectionLimits(header_s=0.05)) as line:
+        for raw in (put(b"1" * 300_000), put(b"1" * 300_000, "a/state?unknown=1"), put() + b"\r\n", b"\r\n"):
+            line.writer.write(raw)
+            if raw.strip():
+                await line.answer()
+            await asyncio.sleep(0.07)
+            assert (await line.ask(put()))[0] == 200
+        assert line.door.metrics.counters["http_connections_dropped"] == 0
+
+
+async def test_the_rest_of_a_head_is_never_taken_for_a_request():
+    async with known() as line:
+        await line.ask(get() + b"GET /livez HTTP/1.1\r\nA: ")
+        await line.ask(get("inner/state"))
+        assert "inner" not in [getattr(args, "space", None) for _, args in line.service.asked]
+        await line.ask(get())
+        assert Line.parsed == 2
+
+
+async def test_a_body_is_never_taken_for_a_request(monkeypatch):
+    monkeypatch.setattr(connections, "SWEEP_S", 0.005)
+    monkeypatch.setattr(connections, "HELD_S", 0)
     inner = get("inner/state")
     async with known() as line:
         line.writer.write(put(inner).removesuffix(inner))
