@@ -220,9 +220,8 @@ def versions(runs: Runs, uid: int, lvcs: range) -> list[VersionRow]:
 
 def authors(runs: Runs, uid: int, after: int, upto: int) -> dict[int, Authored]:
     """Counts the changes after one version, up to another, by author. Leaves out those whose author is not known."""
-    found = runs.authors(uid, after, upto)
-    ends = (_with_change(runs, uid, lvc) for lvc in (after + 1, upto))
-    for run in {run.lvc: run for run in ends if run is not None and not after <= run.lvc <= run.last <= upto}.values():
+    found, ends = runs.authors(uid, after, upto)
+    for run in ends:
         low, high = max(after, run.lvc), min(upto, run.last)
         if low < high and run.has_heads:
             add_authors(found, authors_in(_heads(runs, run)[low - run.lvc : high - run.lvc]).items())
@@ -279,6 +278,7 @@ def reach(runs: Runs, uid: int, lvc: int, sampled: list[int | None], sampled_lvc
                     if oldest[fineness].made_ms - place.until_ms <= spans_ms[fineness]:
                         oldest[fineness] = Newest(place.lvc, place.made_ms or 1)
     found = (
-        samples[fineness] if is_sampled(fineness, *state) else state.made_ms for fineness, state in enumerate(oldest)
+        samples[fineness] if is_sampled(fineness, *state[:2]) else state.made_ms
+        for fineness, state in enumerate(oldest)
     )
     return [None if at_ms == FOREVER_MS else at_ms for at_ms in found]

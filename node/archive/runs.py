@@ -68,7 +68,8 @@ CREATE INDEX block_by_age ON block(level, spared, until_ms, bytes);
 CREATE TABLE run(uid INTEGER NOT NULL, lvc INTEGER NOT NULL, first_ms INTEGER NOT NULL, first_index INTEGER NOT NULL,
     level INTEGER NOT NULL, flags INTEGER NOT NULL, block INTEGER NOT NULL, bytes INTEGER NOT NULL, facts BLOB NOT NULL,
     crc INTEGER NOT NULL, PRIMARY KEY(uid, lvc)) WITHOUT ROWID;
-CREATE TABLE space(uid INTEGER PRIMARY KEY, lvc INTEGER NOT NULL, made_ms INTEGER NOT NULL, crc INTEGER NOT NULL,
+CREATE TABLE space(uid INTEGER PRIMARY KEY, lvc INTEGER NOT NULL, made_ms INTEGER NOT NULL, author INTEGER NOT NULL,
+    streak INTEGER NOT NULL, crc INTEGER NOT NULL,
     images DEFAULT 0, changes DEFAULT 0, minutes DEFAULT 0, hours DEFAULT 0, days DEFAULT 0);
 CREATE TABLE reach(uid INTEGER NOT NULL, level INTEGER NOT NULL, since_ms INTEGER NOT NULL,
     PRIMARY KEY(uid, level)) WITHOUT ROWID;
@@ -130,7 +131,8 @@ def authors_in(heads: I64) -> dict[int, Authored]:
 
 class Run(msgspec.Struct, gc=False):
     """The changes of a space after the version `lvc`, up to `last`. The state of `lvc` was current from `since_ms` at
-    the latest. `first_…` and `last_…`: time and log entry of the first and the last change."""
+    the latest. `first_…` and `last_…`: time and log entry of the first and the last change. `authors`: in the order of
+    their first changes. `streak`: at least so many changes right before the run have the author of its first one."""
 
     uid: int
     lvc: int
@@ -145,12 +147,25 @@ class Run(msgspec.Struct, gc=False):
     flags: int = 0
     block: int = 0
     nbytes: int = 0
+    streak: int = 0
 
     @classmethod
     def of(cls, heads: I64, since_ms: int) -> Run:
         first, last = heads[0].tolist(), heads[-1].tolist()
         times = first[AT_MS], first[INDEX], last[AT_MS], last[INDEX]
         return cls(first[UID], first[LVC] - 1, last[LVC], since_ms, *times, authors_in(heads))
+
+    def follow(self, known: Newest) -> None:
+        """Takes note of the state before the run."""
+        self.since_ms = known.made_ms
+        self.streak = known.streak if known.lvc == self.lvc and known.author == next(iter(self.authors)) else 0
+
+    def newest(self) -> Newest:
+        """Returns the state after the run."""
+        if len(self.authors) == 1:
+            return Newest(self.last, self.last_ms, next(iter(self.authors)), self.streak + self.last - self.lvc)
+        *_, (before, _), (_, author) = sorted((one.newest, author) for author, one in self.authors.items())
+        return Newest(self.last, self.last_ms, author, self.last - before)
 
     @property
     def has_heads(self) -> bool:
@@ -160,6 +175,7 @@ class Run(msgspec.Struct, gc=False):
     def row(self) -> tuple[Any, ...]:
         lvc, at_ms = self.lvc, self.first_ms
         numbers = [self.last - lvc, at_ms - self.since_ms, self.last_ms - at_ms, self.last_index - self.first_index]
+        numbers.append(self.streak)
         for author, one in self.authors.items():
             numbers += (
                 author,
@@ -178,13 +194,13 @@ class Run(msgspec.Struct, gc=False):
         if not (numbers := _facts(row)):
             return None
         uid, lvc, at_ms, index, level, flags, block, nbytes, _, _ = row
-        changes, since_ms, last_ms, indexes, *rest = numbers
+        changes, since_ms, last_ms, indexes, streak, *rest = numbers
         authors = {}
         for at in range(0, len(rest), 6):
             author, count, oldest, newest, first, last = rest[at : at + 6]
             authors[author] = Authored(count, lvc + oldest, lvc + newest, at_ms + first, at_ms + last)
         times = at_ms - since_ms, at_ms, index, at_ms + last_ms, index + indexes
-        return cls(uid, lvc, lvc + changes, *times, authors, level, flags, block, nbytes)
+        return cls(uid, lvc, lvc + changes, *times, authors, level, flags, block, nbytes, streak)
 
 
 def _facts(row: Sequence[Any]) -> list[int]:
@@ -203,10 +219,13 @@ def is_same_state(lvc: int, later: int) -> bool:
 
 
 class Newest(NamedTuple):
-    """The newest version of a space that the file knows, and a time from which on it was current."""
+    """The newest version of a space that the file knows, and a time from which on it was current. At least the last
+    `streak` changes are those of `author`."""
 
     lvc: int
     made_ms: int
+    author: int = 0
+    streak: int = 0
 
 
 class Recorded(NamedTuple):
@@ -289,22 +308,33 @@ class Runs(Database):
         """Returns the first matching run."""
         return next(self.runs(uid, f"{which} LIMIT 1", *values), None)
 
-    def authors(self, uid: int, after: int, upto: int) -> dict[int, Authored]:
-        """Counts by author the changes of the runs that lie between two versions. Takes a third of the time of
-        `runs`."""
-        sums: dict[int, list[int]] = {}
-        asked = "SELECT * FROM run WHERE uid = ? AND lvc >= ? AND lvc < ? ORDER BY lvc"
-        for row in self.ask(asked, (uid, after, upto)):
-            lvc, at_ms, numbers = row[1], row[2], _facts(row)
-            for at in range(4, len(numbers), 6) if numbers and lvc + numbers[0] <= upto else ():
-                author, changes, oldest, newest, first, last = numbers[at : at + 6]
-                own = sums.get(author) or sums.setdefault(author, [0, lvc + oldest, 0, at_ms + first, 0])
-                own[0], own[2], own[4] = own[0] + changes, lvc + newest, at_ms + last
-        return {author: Authored(*own) for author, own in sums.items()}
+    def authors(self, uid: int, after: int, upto: int) -> tuple[dict[int, Authored], list[Run]]:
+        """Counts by author the changes of the runs that lie between two versions, and returns the runs that reach
+        beyond these. Passes over streaks, and makes no objects of the other rows."""
+        sums, ends = dict[int, list[int]](), list[Any]()
+        older = "SELECT * FROM run WHERE uid = ? AND lvc < ? ORDER BY lvc DESC"
+        rows, lvc = self.ask(older, (uid, upto)), upto
+        while lvc > after and (row := rows.fetchone()) is not None:
+            if not (numbers := _facts(row)):
+                continue
+            lvc, at_ms, (changes, since_ms, _, _, streak, *authors) = row[1], row[2], numbers
+            if lvc < after or lvc + changes > upto:
+                ends.append(row)
+                del authors[:]
+            if streak > changes and lvc > after:
+                start = self.run(uid, "lvc >= ? ORDER BY lvc", max(after, lvc - streak))
+                if start is not None and (skipped := lvc - start.lvc) > 0:
+                    authors[:0] = numbers[5], skipped, 1 - skipped, 0, start.first_ms - at_ms, -since_ms
+                    rows = self.ask(older, (uid, start.lvc))
+            for at in range(len(authors) - 6, -1, -6):  # newest first
+                author, changes, oldest, newest, first, last = authors[at : at + 6]
+                own = sums.get(author) or sums.setdefault(author, [0, 0, lvc + newest, 0, at_ms + last])
+                own[0], own[1], own[3] = own[0] + changes, lvc + oldest, at_ms + first
+        return {author: Authored(*own) for author, own in sums.items()}, [*filter(None, map(Run.read, ends))]
 
     def newest(self, uid: int) -> Newest | None:
-        row = self.ask("SELECT lvc, made_ms, crc FROM space WHERE uid = ?", (uid,)).fetchone()
-        return Newest(row[0], row[1]) if row is not None and row[2] == _crc((uid, *row[:2])) else None
+        row = self.ask("SELECT lvc, made_ms, author, streak, crc FROM space WHERE uid = ?", (uid,)).fetchone()
+        return Newest(*row[:-1]) if row is not None and row[-1] == _crc((uid, *row[:-1])) else None
 
     def block_of(self, run: Run) -> tuple[Block, int]:
         """Returns the block of a run, and the run's number there. Raises DamagedBlock."""
@@ -348,7 +378,7 @@ class Runs(Database):
             some = records.take(slice(start, stop))
             run = Run.of(some.heads, watched_ms)
             if known is not None and is_same_state(known.lvc, run.lvc):
-                run.since_ms = known.made_ms
+                run.follow(known)
             elif some.heads[0, FLAGS] & FIRST:
                 run.since_ms = 0
             else:
@@ -359,7 +389,7 @@ class Runs(Database):
             drafts.append(_draft(run, some, state, has_images=copied.state is not None and uid not in too_large))
             if uid in too_large:
                 self.shorten(uid, 0, run.last_ms)
-            newest[uid] = Newest(run.last, run.last_ms)
+            newest[uid] = run.newest()
         self._set_newest(newest)
         for level in (IMAGES, 0, 1):
             self._write([draft for draft in drafts if draft.run.level == level], spared=False)
@@ -394,8 +424,9 @@ class Runs(Database):
 
     def _set_newest(self, newest: Mapping[int, Newest]) -> None:
         self._sql.executemany(
-            "INSERT INTO space(uid, lvc, made_ms, crc) VALUES(?, ?, ?, ?) "
-            "ON CONFLICT(uid) DO UPDATE SET lvc = excluded.lvc, made_ms = excluded.made_ms, crc = excluded.crc",
+            "INSERT INTO space(uid, lvc, made_ms, author, streak, crc) VALUES(?, ?, ?, ?, ?, ?) "
+            "ON CONFLICT(uid) DO UPDATE SET (lvc, made_ms, author, streak, crc) = "
+            "(excluded.lvc, excluded.made_ms, excluded.author, excluded.streak, excluded.crc)",
             [(uid, *one, _crc((uid, *one))) for uid, one in newest.items()],
         )
 
@@ -563,10 +594,12 @@ def _coarser(run: Run, block: Block, number: int) -> list[Run]:
         run.level, run.block = run.level + 1, 0
         return [run]
     heads = block.heads[block.changes(number)]
-    units, found, since_ms = _unit(heads[:, AT_MS], 1), [], run.since_ms
+    units, found = _unit(heads[:, AT_MS], 1), []
+    before = Newest(run.lvc, run.since_ms, next(iter(run.authors)), run.streak)
     for start, stop in pairwise([0, *((units[1:] != units[:-1]).nonzero()[0] + 1).tolist(), len(heads)]):
-        found.append(Run.of(heads[start:stop], since_ms))
-        found[-1].level, since_ms = 1, found[-1].last_ms
+        found.append(part := Run.of(heads[start:stop], 0))
+        part.follow(before)
+        part.level, before = 1, part.newest()
     return found
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from functools import reduce
+from functools import cache, reduce
 from math import inf
 from operator import or_
 from typing import Any, Final, NamedTuple
@@ -34,6 +34,7 @@ from lastgood_server.node.tables.log_clock import EVER, Then
 CHANGED_MAX: Final = 1_000  # spaces in an answer
 AUTHORED_MAX: Final = 10_000  # spaces whose authors are looked up, unless one is asked for
 AUTHORED_AT_ONCE: Final = 256
+A_TURN: Final = 16  # spaces whose versions one task compares before it lets others run
 EXAMPLE_SPACES: Final = 3  # in which fields are looked for that an author has changed
 COMPARED_BYTES_MAX: Final = 4 << 20  # of one state; larger ones are not compared
 BATCH_BYTES: Final = 1 << 20  # of the states that are compared in one task, unless one space has more
@@ -136,20 +137,27 @@ class ChangeReads:
             if after > before or deleted or restored:
                 changed.append(_Changed(now.name, key, before, after, after - before, deleted, restored))
 
-        await each(names, compare)
+        async def compare_some(start: int) -> None:
+            for key in names[start : start + A_TURN]:
+                await compare(key)
+
+        await each([*range(0, len(names), A_TURN)], compare_some)
         named = None if args.changed_by is msgspec.UNSET else args.changed_by
-        reply(Answer(200, await self._answer(sorted(changed, key=_Changed.order), len(names), named, args.limit)))
+        reply(Answer(200, await self._answer(changed, len(names), named, args.limit)))
 
     async def _answer(self, changed: list[_Changed], seen: int, named: str | None, limit: int) -> Changes:
         """`named`: the program or token whose changes count; None for all."""
         authors, met, own = dict[Author, _Author](), set[Author](), list[_Changed]()
+        if named is None:
+            changed.sort(key=_Changed.order)
         looked_at = changed[:AUTHORED_MAX] if named is None else changed
+        is_meant = cache(lambda author: named is None or is_by(named, author))
         for start in range(0, len(looked_at), AUTHORED_AT_ONCE):
             some = looked_at[start : start + AUTHORED_AT_ONCE]
             counted = await self._reads.authors([(one.key, one.before, one.after) for one in some])
             for one, by_author in zip(some, counted, strict=True):
                 met.update(by_author)
-                meant = {author: its for author, its in by_author.items() if named is None or is_by(named, author)}
+                meant = {author: its for author, its in by_author.items() if is_meant(author)}
                 own += [one.within(reduce(or_, meant.values()))] if meant else []
                 for author, its in by_author.items():
                     if author in meant or author == UNKNOWN_AUTHOR:

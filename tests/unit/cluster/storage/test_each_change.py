@@ -15,7 +15,7 @@ import pytest
 
 from lastgood.api.operation import Author
 from lastgood_server.cluster.storage import recorder
-from lastgood_server.node.archive import records, worker
+from lastgood_server.node.archive import records, runs, worker
 from lastgood_server.node.archive.shelves import DAY_MS, MINUTE_MS
 from lastgood_server.node.log.commands import (
     Authored,
@@ -53,6 +53,7 @@ class Play:
         self.world.rig.one(RaiseLevel(Build(LEVEL, "")))
         self.machine = self.world.rig.machine
         self.made: dict[str, list[Made]] = {}
+        self.author, self.stays = AUTHORS[0], 0.0  # the chance that the next change has the same author
 
     def create(self, *names: str, page_size: int = 4096) -> None:
         self.world.rig.apply(*(CreateSpaceOp(name, page_size=page_size, policy={"undo_bytes": 0}) for name in names))
@@ -60,7 +61,8 @@ class Play:
 
     def change(self, *operations) -> None:
         for operation in operations:
-            operation.ident = Authored(self.rng.choice(AUTHORS))
+            self.author = self.author if self.stays and self.rng.random() < self.stays else self.rng.choice(AUTHORS)
+            operation.ident = Authored(self.author)
         for operation, outcome in zip(operations, self.world.rig.apply(*operations), strict=True):
             assert not isinstance(outcome, Refusal), outcome
             content = self.world.rig.bytes_of(operation.space)
@@ -123,7 +125,7 @@ async def test_each_small_state_and_each_author_is_kept_whatever_happens(tmp_pat
     monkeypatch.setattr(window, "CHUNK_BYTES", 300 if seed % 2 else 1 << 20)
     monkeypatch.setattr(records, "READ_BYTES", 2_000)
     play, sizes = Play(tmp_path, seed), {"small": 4_000, "both": 9_000, "wide": 6_000}
-    world, rng = play.world, play.rng
+    world, rng, play.stays = play.world, play.rng, 0.9 * (seed % 3 == 2)
     play.machine.registry.spaces.objects_max = rng.choice([1, 100])
     play.create("small", "both")
     play.create("wide", page_size=16_384)
@@ -338,6 +340,24 @@ async def test_a_copied_state_ends_the_period_unless_the_old_one_was_wrong(tmp_p
     kept = [await play.has("room", made.at_ms) for made in play.made["room"][1:]]
     assert kept == [not is_lost] * 5 + [True] * 5
     play.world.archivist.stop()
+
+
+async def test_long_streaks_of_one_author_are_counted_without_reading_their_runs(tmp_path, monkeypatch):
+    play = Play(tmp_path)
+    play.create("room")
+    play.stays = 0.98
+    for _ in range(600):
+        play.save("room", size=20)
+        await play.pass_time(play.rng.choice([1_000, 9_000, 50_000]))
+    read, facts = [], runs._facts
+    monkeypatch.setattr(runs, "_facts", lambda row: read.append(row) or facts(row))
+    for _ in range(100):
+        await play.check_authors("room", *sorted(play.rng.sample(range(601), 2)))
+    for passed_ms in (0, 2 * DAY_MS):
+        await play.pass_time(passed_ms)
+        read.clear()
+        await play.check_authors("room", 0, 600)
+        assert 0 < len(read) < 50, "of 200 runs"
 
 
 async def test_a_leader_whose_clock_is_a_year_ahead_expires_nothing_here(tmp_path):
