@@ -63,11 +63,17 @@ class Rooms:
         self.states = [state_of(number, state_bytes) for number in range(STATES)]
         self.texts = [msgspec.json.encode(state) for state in self.states]
 
-    async def fill(self) -> None:
+    async def fill(self, *, by_http: bool) -> None:
+        """`by_http`: the rooms hold JSON, as those of a service without the SDK do."""
         async with lastgood.connect(self.cluster.endpoints) as store:
 
             async def one(number: int) -> None:
-                await (await store.space(f"room-{number}", create=True)).save(self.states[0])
+                room = await store.space(f"room-{number}", create=True)
+                if by_http:
+                    path, headers = f"/v1/spaces/{room.name}/state", {"Content-Type": "application/json"}
+                    await store.door.request("PUT", path, headers=headers, body=self.texts[0], changing=True)
+                else:
+                    await room.save(self.states[0])
 
             await in_parallel(range(self.count), CLIENTS, one)
             await store.snapshot_many(prefix="room-", label="good")
@@ -176,7 +182,7 @@ def main(arguments: list[str]) -> int:
     with local_cluster(given.folder) as cluster, ExitStack() as others:
         rooms, etcd = Rooms(cluster, given.rooms, given.state_bytes), None
         report.note(f"{given.rooms} rooms of {len(rooms.texts[0])} bytes, {CLIENTS} clients")
-        uvloop.run(rooms.fill())
+        uvloop.run(rooms.fill(by_http=not any(name.startswith("sdk") for name in names)))
         lacking = missing() or ("states too large for etcd" if given.state_bytes > ETCD_BYTES_MAX else "")
         if "etcd" in names and lacking:
             report.note(f"{lacking}: nothing to compare with")

@@ -1,0 +1,74 @@
+"""States that today's nodes keep as JSON, with the clients of releases and beside nodes of 0.5.0."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import WHEELS, change, today
+from tests.system.contract_client import Client
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+LOADING: Final = sorted(WHEELS.keys() - {"0.1.0"})  # that one has no `load`
+PROGRAM: Final = """
+import dataclasses, json, sys, lastgood.sync
+assert ".whl" in lastgood.__file__
+Room = dataclasses.make_dataclass("Room", [("pot", float), ("gold", int), ("chat", str)])
+with lastgood.sync.connect(sys.argv[1]) as store:
+    for name in sys.argv[2:]:
+        room = store.space(name)
+        typed, state = room.load(Room), room.load()
+        assert dataclasses.asdict(typed) == state
+        print(json.dumps(state))
+        room.save(state | {"gold": state["gold"] + 1})
+"""
+
+
+def text_of(gold: int, length: int) -> bytes:
+    return b'{"pot":1234567890123456.78,"gold":%d,"chat":"%b"}' % (gold, b"x" * length)
+
+
+def test_released_clients_and_nodes_use_json_that_a_new_node_has_stored(tmp_path: Path) -> None:
+    with zipfile.ZipFile(WHEELS["0.5.0"]) as wheel:
+        wheel.extractall(tmp_path / "old")
+    made = LocalCluster.create(tmp_path / "c", nodes=3, env={"PYTHONPATH": str(tmp_path / "old")})
+    with made.up() as old, today(old) as new:
+        change(new, "n1")
+        api, rooms = Client({node.id: node.http for node in old.nodes}), {"small": 10, "large": 50_000}
+
+        def save(name: str, gold: int, node: str) -> None:
+            body = text_of(gold, rooms[name])
+            api.good("PUT", f"/v1/spaces/{name}/state", body, node=node, Content_Type="application/json")
+
+        for name, length in rooms.items():
+            state = f"/v1/spaces/{name}/state"
+            api.good("PUT", f"/v1/spaces/{name}", {})
+            for gold, node in enumerate(["n1", "n2", "n1"]):
+                save(name, gold, node)
+                for reader in ("n1", "n3"):
+                    assert api.good("GET", state, node=reader) == json.loads(text_of(gold, length))
+            assert api.ask("GET", state, node="n1").content == text_of(2, length)
+            log = api.good("GET", f"{state}/log?path=/gold", node="n2")["values"]
+            assert [one["value"] for one in log if "value" in one] == [2, 1, 0]
+            api.good("POST", "/v1/rollbacks", {"names": [name], "to": "lvc:1", "only": "gold"}, node="n2")
+            assert api.good("GET", state, node="n1") == json.loads(text_of(0, length))
+
+        for release in LOADING:
+            for name in rooms:
+                save(name, 7, "n1")
+            command = [sys.executable, "-P", "-c", PROGRAM, ",".join(old.endpoints), *rooms]
+            environ = {**os.environ, "PYTHONPATH": str(WHEELS[release])}
+            done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60)
+            assert done.returncode == 0, (release, done.stderr)
+            for (name, length), line in zip(rooms.items(), done.stdout.splitlines(), strict=True):
+                assert json.loads(line) == json.loads(text_of(7, length))
+                assert api.good("GET", f"/v1/spaces/{name}/state", node="n1") == json.loads(text_of(8, length))
