@@ -1,12 +1,12 @@
 """Checks the JSON of a new state, and makes the text that is stored: the same without whitespace between its tokens,
-and with U+FFFD for half a character. Numbers are never converted: they keep their digits, and some take long."""
+and with U+FFFD for half a character. Numbers keep their digits."""
 
 from __future__ import annotations
 
+import gc
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from gc import get_referents
 from math import isinf
 from typing import Any, Final
 
@@ -15,7 +15,10 @@ import msgspec
 from lastgood.memento.offenders import DEPTH_MAX
 from lastgood_server.cluster.units import check_names
 
+SHORT_BYTES_MAX: Final = 4096
+BLOCK_BYTES: Final = 500  # an integer with twice as many digits fills one of these, and takes long to convert
 AT_ONCE_BYTES_MAX: Final = 128 << 10  # the usual text of this length takes 1 ms, and none takes 10
+AT_ONCE_LISTS_MAX: Final = 24_000
 AT_ONCE_LARGE_MAX: Final = 64  # different numbers that have to be converted to see whether a float holds them
 SEARCH_BYTES_MAX: Final = 16 << 20  # for the field of an error, which takes seconds then
 DIGITS_MAX: Final = 4_300  # of an integer: Python reads no longer one
@@ -27,21 +30,47 @@ _HALVES: Final = re.compile(rb"\\u(?:%b(?!\\u%b)|(?<!\\u%b\\u)%b)" % (_HIGH, _LO
 _TOKENS: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{},:]|[^\[\]{},:"\s]+', re.DOTALL).finditer
 _AT_BYTE: Final = re.compile(r"(?:JSON is malformed: )?(.*) \(byte (\d+)\)").fullmatch
 
+_decode: Final = msgspec.json.Decoder().decode
 _encode: Final = msgspec.json.Encoder().encode
-_skip: Final = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def checked_at_once(json: bytes) -> bytes | None:
     """Returns the text to store. Returns None if it is wrong, or if it takes long to tell."""
-    if len(json) > AT_ONCE_BYTES_MAX:
+    if len(json) <= SHORT_BYTES_MAX:
+        return _checked_short(json) or _checked_usual(json)
+    if len(json) > AT_ONCE_BYTES_MAX or json.count(b"[") > AT_ONCE_LISTS_MAX:
         return None
+    if any(json[at : at + BLOCK_BYTES].isdigit() for at in range(0, len(json), BLOCK_BYTES)):
+        return None
+    was_enabled = gc.isenabled()
+    gc.disable()  # all of the value is freed at once, and to look for cycles in it can take longer than the check
+    try:
+        return _checked_usual(json)
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+def _checked_short(json: bytes) -> bytes | None:
+    """Converts the numbers too. Most clients write what msgspec would, and then one comparison proves all."""
+    try:
+        value = _decode(json)
+        again = _encode(value)
+    except (ValueError, RecursionError):
+        return None
+    if _is_too_deep(json, value):
+        return None
+    return json if again == json else None if _may_repeat(json, again) else _compact(json)
+
+
+def _checked_usual(json: bytes) -> bytes | None:
     try:
         json, value, large = _parsed(json)
     except (ValueError, RecursionError):
         return None
-    if len(large) > AT_ONCE_LARGE_MAX or _beyond(large) or _is_too_deep(json, value) or _may_repeat(json, value):
+    if len(large) > AT_ONCE_LARGE_MAX or _beyond(large) or _is_too_deep(json, value):
         return None
-    return _compact(json)
+    return None if _may_repeat(json, _encode(value)) else _compact(json)
 
 
 def checked(json: bytes) -> bytes:
@@ -57,21 +86,17 @@ def checked(json: bytes) -> bytes:
         raise ValueError(f"a number is out of range{where}: a float has at most 1.8e308")
     if _is_too_deep(json, value):
         raise _too_deep(json)
-    if _may_repeat(json, value):
+    if _may_repeat(json, _encode(value)):
         check_names(json.decode())
     return _compact(json)
 
 
 def _parsed(json: bytes) -> tuple[bytes, Any, set[str]]:
     """Returns the text without halves of characters, its value with None for each number that is no integer, and those
-    of them that may be too large. Raises ValueError, RecursionError."""
+    of them that may be too large. To convert `5e-324` would take 6 µs. Raises ValueError, RecursionError."""
     numbers: list[str] = [""]
-    decode = msgspec.json.Decoder(float_hook=numbers.append).decode
-    try:
-        value = decode(json)
-    except msgspec.DecodeError:
-        _skip(json := _without_halves(json))  # fails much sooner if that was not the reason
-        value = decode(json)
+    json = _without_halves(json)
+    value = msgspec.json.Decoder(float_hook=numbers.append).decode(json)
     joined = " ".join(numbers)
     is_usual = "e" not in joined and "E" not in joined and (len(joined) < 300 or max(map(len, numbers)) < 300)
     return json, value, set() if is_usual else set(_LARGE(joined))
@@ -79,7 +104,7 @@ def _parsed(json: bytes) -> tuple[bytes, Any, set[str]]:
 
 def _without_halves(json: bytes) -> bytes:
     """Replaces each escaped surrogate that lacks its other half. No byte changes its position."""
-    if b"\0" in json:  # no JSON
+    if b"\\" not in json or b"\0" in json:  # the second is no JSON
         return json
     return _HALVES(rb"\\ufffd", json.replace(b"\\\\", b"\0\0")).replace(b"\0\0", b"\\\\")
 
@@ -92,15 +117,15 @@ def _is_too_deep(json: bytes, value: Any) -> bool:
     if len(json) <= 2 * DEPTH_MAX:
         return False
     level = [value]
-    return all(level := get_referents(*level) for _ in range(DEPTH_MAX))
+    return all(level := gc.get_referents(*level) for _ in range(DEPTH_MAX))
 
 
-def _may_repeat(json: bytes, value: Any) -> bool:
-    """Tells whether a name may stand twice in an object: then the value has lost a member, and so a colon."""
+def _may_repeat(json: bytes, again: bytes) -> bool:
+    """Tells whether a name may stand twice in an object: then `again`, the JSON of its value, lacks a colon."""
     colons = json.count(b":")
     if b"\\" in json:
         colons += json.count(rb"\u003a") + json.count(rb"\u003A")
-    return colons != _encode(value).count(b":")
+    return colons != again.count(b":")
 
 
 def _compact(json: bytes) -> bytes:

@@ -45,9 +45,12 @@ NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 NOTHING_SAVED: Final = "nothing has been saved in this space yet"
 TRACE_S: Final = 0.5  # for one `Trace`, because other tasks wait
 TRACE_BYTES_MAX: Final = 8 << 20  # for all values together
+CUT_LEVELS_MAX: Final = 6  # the text is read once for each
 AT_ONCE_RUNS_MAX: Final = 512  # in the header of a state
 
 Change: TypeAlias = tuple[int, list[tuple[int, bytes]]]  # new size, and writes: offset and data
+
+_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw]).decode
 
 
 class Show(msgspec.Struct, tag=True):
@@ -256,9 +259,24 @@ def _small_state(content: bytes) -> Any:
 
 def _shown(task: Show) -> bytes:
     memento = parse_state(task.content)[0]
-    if memento is not None and memento.kind is Kind.JSON and not task.path:
-        return bytes(memento.payload)
+    if memento is not None and memento.kind is Kind.JSON and (part := _part(memento.payload, task.path)) is not None:
+        return part
     return json_of(field(_for_display(memento), task.path))
+
+
+def _part(json: bytes | memoryview, path: str) -> bytes | None:
+    """Cuts a field out of JSON, without decoding its values. Returns None unless a short path names it by keys and
+    indexes."""
+    names = names_of(path) if path else ()
+    if len(names) > CUT_LEVELS_MAX or path[:1] not in "/":
+        return None
+    try:
+        for name in names:
+            members = _members(json)
+            json = members[name if isinstance(members, dict) else int(name) if name.isdecimal() else len(members)]
+    except (LookupError, ValueError):
+        return None
+    return bytes(json)
 
 
 def _replaced(task: Replace) -> Change:
@@ -280,10 +298,10 @@ def _replaced(task: Replace) -> Change:
 
 
 def show_at_once(content: bytes, path: str) -> bytes | None:
-    """Does what `Show` does, for a small state of plain values and for all of a state that is JSON."""
+    """Does what `Show` does, for a small state of plain values and for a state that is JSON."""
     try:
-        if not path and (text := _text_in(content)) is not None:
-            return text
+        if (text := _text_in(content)) is not None and (part := _part(text, path)) is not None:
+            return part
         state = _small_state(content)
         return None if state is ABSENT else exact.encode(field(state, path) if path else state)
     except (msgspec.MsgspecError, TypeError, ValueError, RecursionError, NoSuchField):
@@ -314,12 +332,12 @@ def _has_json_types(content: bytes) -> bool:
         return False
 
 
-def _text_in(content: bytes) -> bytes | None:
+def _text_in(content: bytes) -> bytes | memoryview | None:
     if len(content) <= small.PAYLOAD_AT or not small.is_text(content):
         return None
     if (text := small.payload_of(content)) is not None:
         return text
-    return None if (placed := _placed_text(content)) is None else bytes(placed.memento.payload)
+    return None if (placed := _placed_text(content)) is None else placed.memento.payload
 
 
 def _placed_text(content: bytes) -> Placed | None:

@@ -40,6 +40,7 @@ from lastgood_server.node.reads.small_spaces import SmallSpace, read_small, read
 JSON_HEADERS: Final = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages are half empty
 AT_ONCE_BYTES_MAX: Final = 1 << 20  # of a content that is JSON, and is read on the loop
+CUT_BYTES_MAX: Final = 160 << 10  # the same, if only a field of it is wanted
 ATTEMPTS_MAX: Final = 5
 LOG_S: Final = 1.0  # time for one answer about the past; the next request continues from there
 STEPS_BYTES: Final = 8 << 20  # memory for the older versions of one `Trace`
@@ -107,7 +108,7 @@ class States:
         self._barrier.guard(partial(self._show, args, reply, pinned, _etag(pinned)), reply)
 
     def _show(self, args: requests.GetState, reply: Reply, pinned: PinnedVersion, etag: str) -> None:
-        content = _content_at_once(pinned, as_text=not args.path)
+        content = _content_at_once(pinned, CUT_BYTES_MAX if args.path else AT_ONCE_BYTES_MAX)
         if not self._show_at_once(args, reply, pinned, etag, content):
             self._start("getState", self._show_decoded(args, reply, pinned, etag), reply)
 
@@ -168,7 +169,7 @@ class States:
         old = read_small(registry, args.space) or pin_live(registry, args.space, for_long=False)
         if isinstance(old, Refusal):
             return False
-        content = old.content if isinstance(old, SmallSpace) else _content_at_once(old)
+        content = old.content if isinstance(old, SmallSpace) else _content_at_once(old, AT_ONCE_BYTES_MAX)
         if content is None:
             return False
         whole = self._writes_whole(args, attempt, old.uid)
@@ -353,11 +354,12 @@ def _check_size(pinned: PinnedVersion) -> None:
         raise ProblemError("unsupported_media_type", detail)
 
 
-def _content_at_once(pinned: PinnedVersion, *, as_text: bool = True) -> bytes | None:
-    """Reads a content if the node itself may be able to handle it. `as_text`: JSON need not be decoded."""
-    is_small = pinned.size <= small.BYTES_MAX
-    if is_small or (as_text and pinned.size <= AT_ONCE_BYTES_MAX and small.is_text(pinned.read(0, small.PAYLOAD_AT))):
+def _content_at_once(pinned: PinnedVersion, text_bytes_max: int) -> bytes | None:
+    """Reads a content if the node itself may be able to handle it."""
+    if pinned.size <= small.BYTES_MAX:
         return pinned.read(0, pinned.size)
+    if pinned.size <= text_bytes_max and small.is_text(pinned.read(0, small.PAYLOAD_AT)):
+        return pinned.read_sealed()  # if its checksum is wrong, it is read once more for a process, and repaired
     return None
 
 

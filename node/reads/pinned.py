@@ -10,7 +10,7 @@ from typing import Final
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.heap import Heap, RottenSlot
-from lastgood_server.node.pages.page_table import Leaves, read_leaves
+from lastgood_server.node.pages.page_table import Leaves, read_leaves, read_sealed
 from lastgood_server.node.rollback.catch_up import find, live
 from lastgood_server.node.snapshots.take import UPDATE, before_update, unknown_snapshot
 from lastgood_server.node.state.registry import Registry
@@ -44,6 +44,13 @@ class PinnedVersion:
             return read_leaves(self.heap, self.leaves, start, stop)
         except RottenSlot as error:
             raise self._named(start, stop, error) from error
+
+    def read_sealed(self) -> bytes:
+        """Returns all bytes of a saved state, whose own checksums the caller has to check. Raises RottenPage."""
+        try:
+            return read_sealed(self.heap, self.leaves, self.size)
+        except RottenSlot as error:
+            raise self._named(0, self.size, error) from error
 
     def pages(self, ranges: Sequence[tuple[int, int]]) -> bytes:
         """Returns whole pages, one after the other, of ranges (first page, count). Raises RottenPage."""

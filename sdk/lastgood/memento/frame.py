@@ -9,12 +9,16 @@ from collections.abc import Callable
 from enum import IntEnum
 from struct import Struct
 from typing import Final
-from zlib import crc32
 
 import msgspec
 from msgspec.structs import force_setattr
 
 from lastgood.errors import LastgoodError
+
+try:
+    from isal.isal_zlib import crc32  # nodes have it: the same checksum in a tenth of the time
+except ImportError:
+    from zlib import crc32
 
 HEAD: Final = Struct(
     ">4sBBHIIQ16sII"

@@ -116,7 +116,8 @@ def read_placed(content: bytes) -> Placed:
     if sum(length for _, length in runs) != payload_bytes or payload_bytes > MEMENTO_BYTES_MAX:
         raise DamagedMemento(f"a state of {payload_bytes} bytes whose pages hold others")
     page_size = 1 << page_bits
-    parts = [content[page * page_size : page * page_size + length] for page, length in runs]
+    view = memoryview(content)
+    parts = [view[page * page_size : page * page_size + length] for page, length in runs]
     return Placed(Memento.from_bytes(b"".join((header[HEAD.size : runs_at], *parts))), page_size, first, runs, header)
 
 

@@ -17,7 +17,8 @@ from lastgood.memento.anything import exact_state, pack_anything, pack_text, unp
 from lastgood.memento.frame import Kind, Unsavable
 from lastgood.memento.placing import read_placed
 from lastgood.memento.plain import pack_plain
-from lastgood_server.cluster.sandbox.new_json import AT_ONCE_BYTES_MAX, checked, checked_at_once
+from lastgood_server.cluster.sandbox.new_json import AT_ONCE_BYTES_MAX, SHORT_BYTES_MAX, checked, checked_at_once
+from lastgood_server.cluster.sandbox.process import StateRefusal
 from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, do, replace_at_once, show_at_once
 from lastgood_server.cluster.sandbox.where import parse
 from tests.unit.cluster.sandbox.contents import PAGE, held
@@ -41,7 +42,8 @@ def saved(content: bytes, text: str) -> bytes:
     ],
 )
 def test_text_stays_as_it_came(text: str, stored: str | None) -> None:
-    assert checked(text.encode()) == checked_at_once(text.encode()) == (stored or text).encode()
+    for sent in (text.encode(), text.encode() + b" " * SHORT_BYTES_MAX):
+        assert checked(sent) == checked_at_once(sent) == (stored or text).encode()
 
 
 @pytest.mark.parametrize(
@@ -64,7 +66,7 @@ def test_text_stays_as_it_came(text: str, stored: str | None) -> None:
     ids=lambda given: repr(given)[:40],
 )
 def test_an_error_names_the_field(text: bytes, said: str) -> None:
-    assert checked_at_once(text) is None
+    assert checked_at_once(text) is checked_at_once(text + b" " * SHORT_BYTES_MAX) is None
     with pytest.raises(ValueError, match=said):
         checked(text)
 
@@ -97,6 +99,7 @@ def test_the_loop_leaves_the_rest_to_a_process() -> None:
     for other in (*others, lastgood.JsonCodec(dict, name="scores", version=1).pack({})):
         assert replace_at_once(held(other), b"{}", PAGE, whole=False) is None
     assert replace_at_once(b"", b'"%b"' % (b"x" * AT_ONCE_BYTES_MAX), PAGE, whole=False) is None
+    assert checked_at_once(b"[%b]" % b",".join([b"9" * 1000] * 5)) is None
     damaged = held(pack_text(b'"%b"' % (b"x" * 9000)))[:-2] + b'y"'
     for content, path in ((held([float("inf")]), ""), (held({}), "/lead"), (b"x", ""), (damaged, "")):
         assert show_at_once(content, path) is None
@@ -111,6 +114,22 @@ def test_the_loop_follows_no_header_that_was_made_to_take_long(runs: list[tuple[
     content = bytes(header).ljust(8192, b"\0") + b"17"
     assert read_placed(content).memento == memento
     assert replace_at_once(content, b"1" * 4200, 8192, whole=False) is None
+
+
+@pytest.mark.parametrize(
+    "path", ["/a~1b/0/id", "/a~1b/id=7", "/a~1b/1", "/a~1b/-1", "/a~1b/2", "/a~1b/1/x", "/e\u0301", "/", "x", "x/"]
+)
+def test_a_path_finds_in_text_what_it_finds_in_msgpack(path: str) -> None:
+    def shown(content: bytes) -> bytes | str:
+        try:
+            return do(Show(content, path))
+        except StateRefusal as refusal:
+            return str(refusal)
+
+    state = {"a/b": [{"id": 7}, 2.5], "\u00e9": None, "": "x"}
+    text, right = saved(b"", json.dumps(state)), shown(held(state))
+    assert shown(text) == right
+    assert show_at_once(text, path) == (right if isinstance(right, bytes) else None)
 
 
 def test_numbers_differ_by_their_values() -> None:
