@@ -18,7 +18,7 @@ from lastgood_server.cluster.units import check_names
 SHORT_BYTES_MAX: Final = 4096
 BLOCK_BYTES: Final = 500  # an integer with twice as many digits fills one of these, and takes long to convert
 AT_ONCE_BYTES_MAX: Final = 128 << 10  # the usual text of this length takes 1 ms, and none takes 10
-AT_ONCE_LISTS_MAX: Final = 24_000
+AT_ONCE_NESTED_MAX: Final = 16_000  # lists and objects
 AT_ONCE_LARGE_MAX: Final = 64  # different numbers that have to be converted to see whether a float holds them
 SEARCH_BYTES_MAX: Final = 16 << 20  # for the field of an error, which takes seconds then
 DIGITS_MAX: Final = 4_300  # of an integer: Python reads no longer one
@@ -38,7 +38,7 @@ def checked_at_once(json: bytes) -> bytes | None:
     """Returns the text to store. Returns None if it is wrong, or if it takes long to tell."""
     if len(json) <= SHORT_BYTES_MAX:
         return _checked_short(json) or _checked_usual(json)
-    if len(json) > AT_ONCE_BYTES_MAX or json.count(b"[") > AT_ONCE_LISTS_MAX:
+    if len(json) > AT_ONCE_BYTES_MAX or json.count(b"[") + json.count(b"{") > AT_ONCE_NESTED_MAX:
         return None
     if any(json[at : at + BLOCK_BYTES].isdigit() for at in range(0, len(json), BLOCK_BYTES)):
         return None

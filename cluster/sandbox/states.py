@@ -333,19 +333,17 @@ def _has_json_types(content: bytes) -> bool:
 
 
 def _text_in(content: bytes) -> bytes | memoryview | None:
-    if len(content) <= small.PAYLOAD_AT or not small.is_text(content):
-        return None
-    if (text := small.payload_of(content)) is not None:
+    if small.is_text(content) and (text := small.payload_of(content)) is not None:
         return text
     return None if (placed := _placed_text(content)) is None else placed.memento.payload
 
 
 def _placed_text(content: bytes) -> Placed | None:
     try:
-        placed = read_placed(content) if is_modest(content, AT_ONCE_RUNS_MAX) else None
+        placed = read_placed(content) if small.is_text(content) and is_modest(content, AT_ONCE_RUNS_MAX) else None
     except MementoError:
         return None
-    return placed if placed and placed.memento.kind is Kind.JSON and placed.size <= len(content) else None
+    return placed if placed is not None and placed.size <= len(content) else None
 
 
 if __name__ == "__main__":

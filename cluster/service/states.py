@@ -358,9 +358,8 @@ def _content_at_once(pinned: PinnedVersion, text_bytes_max: int) -> bytes | None
     """Reads a content if the node itself may be able to handle it."""
     if pinned.size <= small.BYTES_MAX:
         return pinned.read(0, pinned.size)
-    if pinned.size <= text_bytes_max and small.is_text(pinned.read(0, small.PAYLOAD_AT)):
-        return pinned.read_sealed()  # if its checksum is wrong, it is read once more for a process, and repaired
-    return None
+    # If its own checksum is wrong, it is read once more for a process, and then repaired.
+    return pinned.read_sealed() if pinned.size <= text_bytes_max else None
 
 
 def _etag(version: SmallSpace | PinnedVersion) -> str:

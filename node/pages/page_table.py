@@ -405,12 +405,16 @@ def read_sealed(heap: Heap, leaves: Leaves, size: int) -> bytes:
     """Returns the first `size` bytes of a state whose first page has a checksum of all that matters in the others. The
     caller checks that one, so of these only unverified pages are compared with their digests. Raises RottenSlot."""
     page_size, view, flag_of = heap.page_size, heap.view, heap.flag_of
-    slots = [slot_of(leaves, page) for page in range(-(-size // page_size))]
-    for slot in [slots[0], *(slot for slot in slots if not flag_of[slot] & VERIFIED)]:
+    count, leaf = -(-size // page_size), leaves.get(0)
+    invariant(count <= 256, "a sealed state lies in one leaf", size=size)
+    if leaf is None:
+        return bytes(size)
+    slots = leaf.slot_of[:count].tolist()
+    for slot in [slots[0], *[slot for slot in slots if not flag_of[slot] & VERIFIED]]:
         if slot:
             heap.check(slot)
     parts = [view[slot * page_size : (slot + 1) * page_size] if slot else heap.zeros for slot in slots]
-    parts[-1] = parts[-1][: size - (len(slots) - 1) * page_size]
+    parts[-1] = parts[-1][: size - (count - 1) * page_size]
     return b"".join(parts)
 
 

@@ -46,7 +46,8 @@ class PinnedVersion:
             raise self._named(start, stop, error) from error
 
     def read_sealed(self) -> bytes:
-        """Returns all bytes of a saved state, whose own checksums the caller has to check. Raises RottenPage."""
+        """Returns all bytes of a saved state of at most 1 MiB, whose own checksums the caller has to check. Raises
+        RottenPage."""
         try:
             return read_sealed(self.heap, self.leaves, self.size)
         except RottenSlot as error:

@@ -68,7 +68,7 @@ def payload_of(content: bytes) -> bytes | None:
 
 def is_text(content: bytes) -> bool:
     """Tells whether the header of a state, which may also be a large one, says that it is JSON."""
-    return content[_KIND_AT] == _JSON
+    return len(content) > _KIND_AT and content[_KIND_AT] == _JSON
 
 
 def value_of(content: bytes) -> Any:
