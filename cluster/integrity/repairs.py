@@ -334,6 +334,6 @@ class Scrubber:
             step.finish(found)
             self.counts.nbytes += report.nbytes - before
             if bytes_per_s:
-                ahead_s = started + report.nbytes / bytes_per_s - self._now()
+                ahead_s = started + report.paced_bytes / bytes_per_s - self._now()
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._hurry.wait(), max(ahead_s, 0))

@@ -22,7 +22,7 @@ from lastgood_server.node.archive import lookup, run_lookup
 from lastgood_server.node.archive.blocks import DamagedBlock
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import BrokenDelta, Chain, Pair, StateRef
-from lastgood_server.node.archive.forgetting import Forgetting
+from lastgood_server.node.archive.forgetting import STEP_SHARE, Forgetting
 from lastgood_server.node.archive.rebuild import Past, Rebuild
 from lastgood_server.node.archive.runs import FINENESS, Authored, Gap, Runs, add_authors
 from lastgood_server.node.archive.sampling import GAP_MS, Room, Samples
@@ -36,6 +36,7 @@ CHANGES_FILE: Final = "changes.sqlite"
 SAMPLES_FILE: Final = "archive.sqlite"
 LEAST_BYTES: Final = 4 << 20  # with less disk space the node keeps no archive
 SLACK: Final = 8  # one part in this many of a file may stay free for new rows
+COMMIT_BYTES: Final = 2 << 20  # thinned for one commit, which writes whole pages and syncs them
 NOWHERE: Final[tuple[Place | None, Place | None]] = (None, None)
 APART_MS_MAX: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)  # a longer gap ends that fineness
 
@@ -121,12 +122,14 @@ class Archive:
             disk, f"{folder}/{SAMPLES_FILE}", lambda path: Samples(connect(path)), self.lose, undecodable
         )
         self._files = self.changes, self.samples
+        self._shelves = _Guarded(self.changes), _Guarded(self.samples)
         self._forgetting = Forgetting()
         self._room = Room(0, 0)
         self._changes_bytes = 0  # in use, when it was last looked at
         self._samples_beginnings = 0  # as far as `Runs.reach` tells of them
         self._owed_bytes = 0  # to be thinned for the last period
         self._thinning: Shelves | None = None  # the file of the last batch
+        self._uncommitted_bytes = 0  # thinned since the last commit
 
     def lose(self, loss: Loss) -> None:
         """Counts a loss."""
@@ -236,9 +239,10 @@ class Archive:
             self.samples.do(
                 lambda _: runs.sizes()[0] + samples.sizes()[0] > room_bytes and samples.give_anchor(), False
             )
-        files = [_Guarded(self.changes), _Guarded(self.samples)]
-        self._thinning, batch = self._forgetting.next_batch(files, now_ms, room_bytes, living) or (None, None)
+        self._thinning, batch = self._forgetting.next_batch(self._shelves, now_ms, room_bytes, living) or (None, None)
         self._owed_bytes = 0 if batch is None else max(0, self._owed_bytes - batch.nbytes)
+        if batch is None and self._uncommitted_bytes:
+            self._commit()
         return batch
 
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> None:
@@ -248,10 +252,17 @@ class Archive:
             self._shorten(cut.uid, [*FINENESS[: cut.level - IMAGES + 1]], lost_ms)
             if cut.level == DAYS and not cut.expired_ms:
                 self.lose(Loss("no_room", cut.uid, 0, lost_ms))
-        for file in self._files:
-            file.do(Database.commit, None)
+        self._uncommitted_bytes += batch.nbytes
+        is_of_samples = self._thinning is self._shelves[1]  # their reach is in the other file, which must not lag
+        if is_of_samples or self._uncommitted_bytes >= min(COMMIT_BYTES, self._room.nbytes // STEP_SHARE):
+            self._commit()
         if self.nbytes > self._room.nbytes + self._room.nbytes // SLACK:  # the room has shrunk: the disk may be filling
             self.give_back()
+
+    def _commit(self) -> None:
+        self._uncommitted_bytes = 0
+        for file in self._files:
+            file.do(Database.commit, None)
 
     def give_back(self) -> bool:
         """Returns some free space of a file to the disk, if there is much. Returns whether it did."""

@@ -28,6 +28,7 @@ from lastgood_server.wal.segments import SegmentPieces
 from lastgood_server.wal.undo_log import UndoLog
 
 STEP_BYTES: Final = 1 << 20  # looked at in one step
+READ_BYTES: Final = 16 << 10  # take as long to check as one small record or row
 SLOTS_A_LOOK: Final = 65_536  # whose flags are looked at in one go
 
 
@@ -62,6 +63,11 @@ class ScrubReport:
     def nbytes(self) -> int:
         """All bytes read so far."""
         return self.page_bytes + self.journal_bytes + self.undo_bytes + self.row_bytes
+
+    @property
+    def paced_bytes(self) -> int:
+        """The work so far, as the rate counts it. By their bytes alone, small spaces would keep a processor busy."""
+        return self.nbytes + READ_BYTES * (self.undo_records + self.rows)
 
 
 Steps = Iterator[ScrubStep | None]  # None: nothing to check now; lets other work run
