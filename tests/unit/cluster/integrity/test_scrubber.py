@@ -68,3 +68,29 @@ async def test_a_requested_pass_does_not_wait_for_the_pace_of_the_running_one():
             await asyncio.sleep(0)
         report = await scrubber.scrub(0)
         assert slow.done() and (report.nbytes, len(read)) == (HOURS, 2 * HOURS)
+
+
+@pytest.mark.parametrize(
+    ("counts", "seconds"),
+    [({"page_bytes": 1 << 20}, 1), ({"rows": 640, "row_bytes": 1 << 20}, 11), ({"undo_records": 64}, 1)],
+)
+async def test_the_pace_counts_each_small_read(monkeypatch, counts, seconds):
+    waited = []
+
+    async def wait_for(hurry, timeout):
+        hurry.close()
+        waited.append(timeout)
+
+    monkeypatch.setattr(asyncio, "wait_for", wait_for)
+    with ThreadPoolExecutor(1) as pool:
+        scrubber = Scrubber(
+            parts=lambda report: [iter([ScrubStep(lambda: counts, vars(report).update)])],
+            pool=pool,
+            post=asyncio.get_running_loop().call_soon_threadsafe,
+            now=lambda: 0.0,
+            bytes_per_s=0,
+            pause_s=0,
+            on_pass=lambda report: None,
+        )
+        await scrubber.scrub(1 << 20)
+    assert waited == [seconds]
