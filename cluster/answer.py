@@ -197,7 +197,7 @@ def rfc3339(wall_ms: int | None) -> str | None:
     return f"{_to_second(wall_ms // 1000)}.{wall_ms % 1000:03d}Z"
 
 
-@lru_cache(maxsize=64)  # thousands of answers a second have the same one
+@lru_cache(maxsize=4096)  # thousands of answers a second have the same one, and so have the logs of many spaces
 def _to_second(wall_s: int) -> str:
     return f"{datetime.fromtimestamp(wall_s, UTC):%Y-%m-%dT%H:%M:%S}"
 

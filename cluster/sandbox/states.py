@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from time import perf_counter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -137,16 +139,36 @@ def do(task: Task | Many) -> bytes:
 
 def _traced(task: Trace) -> Traced:
     with closing(Records(task.path)) as records:
-        return _traced_back(task, records)
+        anchor = _anchor(task)
+        slices = _tracing(task, partial(_value, path=task.path, anchor=anchor, records=records))
+        found = next(filter(None, slices))
+    found.has_index = anchor is not ABSENT
+    return found
 
 
-def _traced_back(task: Trace, records: Records) -> Traced:
+def trace_in_slices(task: Trace) -> Iterator[Traced | Literal[False] | None]:
+    """Does what `Trace` does within the node, for the whole of small states of plain values. Yields None after each
+    step, and at last the answer; False for other tasks and for all errors."""
+
+    def read(pages: bytearray, size: int) -> tuple[Any, None]:
+        state = _small_state(bytes(pages[:size])) if 0 < size <= small.BYTES_MAX else ABSENT
+        if size and state is ABSENT:
+            raise ValueError("no small state")
+        return state, None
+
+    if not task.path and all(step.size <= small.BYTES_MAX for step in task.steps):
+        with suppress(msgspec.MsgspecError, TypeError, ValueError, RecursionError):
+            yield from _tracing(task, read)
+    yield False
+
+
+def _tracing(task: Trace, read: Callable[[bytearray, int], tuple[Any, StateRefusal | None]]) -> Iterator[Traced | None]:
+    """Yields None after each step, and at last the answer. `read`: like `_value`."""
     until_s = perf_counter() + TRACE_S
     pages, size = bytearray(task.content), len(task.content)
-    anchor = _anchor(task)
-    value, refused = _value(pages, size, task.path, anchor, records)
+    value, refused = read(pages, size)
     json, readable = _json_or_none(value), refused is None and size > 0
-    found = Traced([], 0, None, anchor is not ABSENT)
+    found = Traced([], 0, None)
     nbytes = 0
     for step in task.steps:
         if found.done and (perf_counter() > until_s or len(found.values) >= task.limit or nbytes > TRACE_BYTES_MAX):
@@ -157,7 +179,7 @@ def _traced_back(task: Trace, records: Records) -> Traced:
             pages.extend(bytes(max(0, start - len(pages))))
             pages[start : start + task.page_size] = content.ljust(task.page_size, b"\0")
         pages.extend(bytes(max(0, size - len(pages))))
-        older, unreadable = _value(pages, size, task.path, anchor, records)
+        older, unreadable = read(pages, size)
         readable |= unreadable is None and size > 0
         older_json = _json_or_none(older)
         # Values are compared by their JSON, without the order of maps and the spelling of numbers.
@@ -166,6 +188,7 @@ def _traced_back(task: Trace, records: Records) -> Traced:
             found.values.append((found.done, json))
         value, json = older, older_json
         found.done += 1
+        yield None
     if task.strict and refused is not None and not readable:
         raise refused
     if task.strict and value is ABSENT and not found.values and "*" in names_of(task.path):  # it may be a key
@@ -173,7 +196,7 @@ def _traced_back(task: Trace, records: Records) -> Traced:
             "bad_request", f"path: a log is of one field, so name a member in place of * in {task.path!r:.80}"
         )
     found.last = json
-    return found
+    yield found
 
 
 def _anchor(task: Trace) -> Any:

@@ -347,6 +347,8 @@ class Reads:
         archivist, found = self._host.archivist, list[Back]()
         if archivist is not None and self._is_far_back(pinned.space, pinned.lvc - steps_max):
             found = await archivist.single_steps_back(pinned, steps_max)
+            if not found and (unarchived := pinned.lvc - await archivist.newest_lvc(pinned.uid)) > 0:
+                steps_max = min(steps_max, unarchived)  # the undo log is the slow way: leave the others to the archive
         if not found:
             slices = partial(self._host.machine.back_slices, pinned.space, pinned.lvc, steps_max=steps_max)
             found = unwrap(await self.sliced(slices))

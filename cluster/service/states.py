@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import msgspec
@@ -255,7 +255,7 @@ class States:
         pinned = await reads.pin_or_before(args.space, args.from_, args.consistency)
         about = reads.about(pinned)
         by, values, following = reads.rolled_back_by(args.space), list[FieldValue](), None
-        pending = reads.pending_authors(args.space)
+        pending, author_of = reads.pending_authors(args.space), cache(reads.author)
         anchor: PinnedVersion | None = pinned
         if args.anchor is not UNSET:
             anchor = await reads.pin(args.space, f"lvc:{args.anchor}", args.consistency)
@@ -269,10 +269,10 @@ class States:
             else:
                 anchor = None
             for number, json in traced.values:
-                newer = backs[number]
-                made = newer.newer_lvc, rfc3339(newer.newer_ms)
-                author = reads.author(pending.get(newer.newer_lvc, newer.author), by.get(newer.newer_lvc))
-                values.append(FieldValue(*made, _raw(json), newer.tx_id, *author))
+                step = backs[number]
+                lvc = step.newer_lvc
+                author = author_of(pending.get(lvc, step.author), by.get(lvc))
+                values.append(FieldValue(lvc, rfc3339(step.newer_ms), _raw(json), step.tx_id, *author))
             if not backs:
                 oldest, older = FieldValue(pinned.lvc, None, _raw(traced.last)), None
                 if pinned.lvc and pinned.space == args.space and args.consistency != "stale":  # not a deleted one
@@ -308,6 +308,8 @@ class States:
             content = await self._reads.content(pinned)
             items = None if anchor is None else await self._reads.content(anchor)
             task = sandbox.Trace(content, pinned.heap.page_size, path, backs, limit, strict, items)
+            if traced := await self._reads.sliced(partial(sandbox.trace_in_slices, task)):
+                return backs, traced
             return backs, msgspec.msgpack.decode(await _answered(self._decoders.do(task, nbytes)), type=sandbox.Traced)
 
     # ------------------------------------------------------------ SQL, and what all share

@@ -26,7 +26,7 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.rebuild import Past, Rebuild
 from lastgood_server.node.archive.run_lookup import Between
-from lastgood_server.node.archive.runs import FINENESS, Authored, Runs, is_same_state
+from lastgood_server.node.archive.runs import FINENESS, Authored, Newest, Runs, is_same_state
 from lastgood_server.node.archive.sampling import Room, Samples
 from lastgood_server.node.archive.shelves import DAY_MS, FOREVER_MS, KEPT_MS, Fate
 from lastgood_server.node.archive.step import Back
@@ -501,6 +501,11 @@ class Archivist:
             return some_steps(steps, steps_max, STEPS_BYTES_MAX)
 
         return await self._of_changes(look, [])
+
+    async def newest_lvc(self, uid: int) -> int:
+        """Returns the last version of a space in the periods that have ended, 0 if there is none."""
+        newest: Newest | None = await self._of_changes(lambda runs: runs.newest(uid), None)
+        return 0 if newest is None else newest.lvc
 
     async def signed(self, uid: int, step: Back) -> Back:
         """See `Archive.signed`."""

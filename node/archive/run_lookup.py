@@ -24,6 +24,7 @@ from lastgood_server.node.archive.records import (
     UNDOES_SMALL,
     WRITTEN,
     Undone,
+    undo_small,
 )
 from lastgood_server.node.archive.runs import (
     ALL_IMAGES,
@@ -179,8 +180,12 @@ def steps_back(runs: Runs, base: StateRef) -> Iterator[Back]:
     state = Undone(base.page, page_size)
     while True:
         for head, tx_id, ranges, images in _changes_back(runs, uid, lvc):
-            pages = [(page, bytes(state.pages[page])) for page in sorted(state.undo(ranges, images))]
             lvc, size = lvc - 1, head[SIZE_BEFORE]
+            if size <= SMALL_BYTES >= head[SIZE] and 0 in state.pages:  # the same in half the time
+                undo_small(first := memoryview(state.pages[0])[:SMALL_BYTES], ranges, images)
+                pages = [(0, first[:size].tobytes())]
+            else:
+                pages = [(page, bytes(state.pages[page])) for page in sorted(state.undo(ranges, images))]
             yield Back(lvc + 1, head[AT_MS], _tx_id(head, tx_id), lvc, size, pages, head[AUTHOR])
         run = _with_change(runs, uid, lvc)
         if run is None or run.has_heads or not run.flags & HAS_STATE or lvc != run.last or size > page_size:
@@ -189,7 +194,7 @@ def steps_back(runs: Runs, base: StateRef) -> Iterator[Back]:
         content = block.entry(number).state or b""
         lvc, size, state.pages[0] = run.lvc, len(content), bytearray(content.ljust(page_size, b"\0"))
         author = next(iter(run.authors)) if len(run.authors) == 1 else 0
-        yield Back(run.last, run.last_ms, None, lvc, size, [(0, bytes(state.pages[0]))], author)
+        yield Back(run.last, run.last_ms, None, lvc, size, [(0, content)], author)
 
 
 def _tx_id(head: list[int], raw: bytes) -> str | None:

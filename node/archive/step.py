@@ -15,7 +15,7 @@ class Back(msgspec.Struct, array_like=True, frozen=True, gc=False):
     tx_id: str | None  # that made the newer one, where it is known
     lvc: int
     size: int
-    pages: list[tuple[int, bytes]]  # b"" for an absent page
+    pages: list[tuple[int, bytes]]  # zeros follow a content that is shorter than its page
     author: int = 0  # author of the newer state (node/tables/authors.py), 0 if unknown
 
     @property

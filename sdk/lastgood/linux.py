@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import mmap
 import os
 import socket
+import sys
+from contextlib import suppress
 from functools import cache
 from typing import Final
 
@@ -28,6 +31,7 @@ MFD_CLOEXEC: Final = 1
 MFD_ALLOW_SEALING: Final = 2
 MFD_NOEXEC_SEAL: Final = 8  # since Linux 6.3
 
+F_SETPIPE_SZ: Final = 1031
 F_ADD_SEALS: Final = 1033
 F_SEAL_SEAL: Final = 1
 F_SEAL_SHRINK: Final = 2
@@ -65,3 +69,11 @@ def _call(name: str, *arguments: bytes | int) -> int:
 @cache
 def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
+
+
+def widen_pipe(descriptor: int) -> None:
+    """Lets a pipe hold 1 MiB, where the system allows it. With the usual 64 KiB, writer and reader of a long message
+    wait for each other dozens of times."""
+    with suppress(OSError):
+        if sys.platform == "linux":
+            fcntl.fcntl(descriptor, F_SETPIPE_SZ, 1 << 20)

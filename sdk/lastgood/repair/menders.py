@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec import Raw, Struct
 
+from lastgood.linux import widen_pipe
 from lastgood.repair.answers import Answer
 from lastgood.repair.long_lines import Line
 from lastgood.repair.outcome import Leave, RepairFailed
@@ -92,6 +93,7 @@ class _Script:
         if process.stdin is None or process.stdout is None:
             raise RuntimeError("a script has both pipes")
         self._process, self.into, self.out, self._answer_s = process, process.stdin, process.stdout, answer_s
+        widen_pipe(self.into.get_extra_info("pipe").fileno())
         self._unread = b""
         self._sent_bytes = 0  # of the present line
 
