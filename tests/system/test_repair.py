@@ -58,7 +58,7 @@ class Room:
         return self.content[number * PAGE : (number + 1) * PAGE]
 
     def read(self, node_id: str, offset: int = 0, length: int = PAGES * PAGE) -> tuple[int, bytes]:
-        """What this very node answers, from its own state."""
+        """Reads from this very node's own state."""
         query = f"offset={offset}&length={length}&consistency=stale"
         return get(f"{self.url(node_id)}/v1/spaces/{self.name}/data?{query}")
 
@@ -103,7 +103,7 @@ def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(running: Local
 
 
 def test_rot_of_a_running_node_is_never_returned(running: LocalCluster, room: Room) -> None:
-    """What was read and verified before rots too: it is compared again."""
+    """Pages that were read and verified before rot too: they are compared again."""
     for number, node in enumerate(running.nodes):
         assert room.read(node.id) == (200, room.content)
         room.rot(node.id, [3 + 10 * number, 4 + 10 * number])

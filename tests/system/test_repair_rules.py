@@ -258,6 +258,52 @@ async def test_what_is_left_is_named(store, monkeypatch):
         await scene.repair(prefix="nowhere")
 
 
+@pytest.mark.parametrize("turns", [0, 150])
+async def test_a_rollback_counts_when_its_snapshot_is_deleted(store, turns):
+    """Else the repair would take the gold twice, and the undo would give it back twice."""
+    scene = await Scene(store).begin(2)
+    await scene.repair(prefix=None, names=scene.names[1:])
+    for room, lvc in zip(scene.rooms, (1, 2), strict=True):
+        await room.rollback(lvc=lvc)
+        for left in [one async for one in room.snapshots()]:
+            await room.delete_snapshot(left.id)
+        await room.take_over()
+        state = await room.load()
+        for turn in range(turns):
+            await room.save(state | {"turn": turn})
+    assert [*(await scene.repair()).left, *(await scene.undo()).left] == scene.names
+    assert await scene.gold() == [10, 100]
+
+
+async def test_a_space_gets_no_repair_for_an_earlier_one_of_its_name(store):
+    scene = Scene(store)
+    since = await scene.moment()  # when neither was there
+    await scene.begin(1)
+    await scene.rooms[0].delete()
+    scene.rooms = [await store.space(scene.names[0], create=True)]
+    await scene.rooms[0].save({"gold": 1})
+    done = await scene.repair(lambda case: {"gold": -1}, since=since, prefix=None, names=scene.names)
+    assert (done.left, await scene.gold()) == ({scene.names[0]: "it was deleted and made anew since"}, [1])
+
+
+@pytest.mark.parametrize("update", ["open", "aborted", "confirmed"])
+async def test_a_save_that_an_update_may_take_back_is_named(store, around, update):
+    scene = await Scene(store).begin(1)
+
+    async def in_an_update(space, tx_id, write):
+        if not tx_id:
+            return await write()
+        opened = await store.updates.open(scene.names, label="v2", deadline_s=600)
+        written = await write()
+        if update != "open":
+            await (store.updates.abort if update == "aborted" else store.updates.confirm)(opened.id)
+        return written
+
+    around(in_an_update)
+    assert [*(await scene.repair()).left] == scene.names * (update != "confirmed")
+    assert await scene.gold() == [100 if update == "aborted" else 10]
+
+
 async def test_the_undo_leaves_a_space_only_if_a_rollback_has_taken_the_repair_with_it(store):
     scene = await Scene(store).begin(2)
     await scene.repair()
@@ -367,6 +413,26 @@ def test_for_threads(running):
 )
 def test_wrong_commands(running, tmp_path, words, code, why):
     assert why in User(running, tmp_path).run("repair", *words.split(), code=code)
+
+
+@pytest.mark.full
+async def test_a_token_that_only_reads_is_enough_for_a_dry_run(started, tmp_path):
+    cluster = started(nodes=1, secure=True, settings={"undo_records_max": 2})  # the steps are in the archive
+    trust, token_file = cluster.trust("write"), f"{cluster.folder}/token.read"
+    reader = User(cluster, tmp_path, LASTGOOD_TOKEN_FILE=token_file, LASTGOOD_CACERT=str(trust.cafile))
+    async with lastgood.connect(cluster.endpoints, token=trust.token, cafile=trust.cafile) as store:
+        scene = await Scene(store).begin(2)
+        for room in scene.rooms * 3:
+            await scene.earn(room, 1)
+        words = *scene.words, "--steps", "--run", COUNTING
+        told = await asyncio.to_thread(reader.run, *words, "--dry-run")
+        assert "2 of 2 spaces would be repaired" in told and "gold: 103 → 93" in told
+        assert "role write" in await asyncio.to_thread(reader.run, *words, code=1)
+        assert await scene.gold() == [103] * 2
+        await scene.repair()
+        told = await asyncio.to_thread(reader.run, "repair", scene.name, "--undo", "--dry-run")
+        assert "2 of 2 spaces would be undone" in told
+        assert await scene.gold() == [13] * 2
 
 
 async def test_in_a_fleet(started, tmp_path):

@@ -315,7 +315,7 @@ class KeptUpdate(Struct, frozen=True):
 
 
 class SkippedEntry(Struct, frozen=True):
-    """What was done about a log entry that can't be applied.
+    """Result of skipping a log entry that can't be applied.
 
     entry: Index of the entry.
     action: `skip`; `copy` of a state; `skipped_before`; or `none`, because it is applied and no member is halted.

@@ -140,6 +140,9 @@ class _Fitting:
         for old in numbers if abs(new) < EXACT_MAX else numbers[:1]:
             if old.is_origin and _print_of(old.value) == double:
                 return new if old.value == new and type(old.value) is not Number else old.value
+        for old in numbers if type(new) is not int else ():
+            if isinstance(old.value, float) and _is_cut(new, old.value) and self._cuts_fractions:
+                return old.value
         found = () if is_short_integer else self._long_numbers.get(double, ())
         if len(found) > 1:
             raise Leave(f"the script rounds numbers, so its {new} may be {' or '.join(map(str, sorted(found)))}")
@@ -158,6 +161,12 @@ class _Fitting:
         if self._answer.echoed is None:
             return True
         return len({type(one) is int for one in self._numbers if abs(one) < 1e15 and one == int(one)}) == 2
+
+    @cached_property
+    def _cuts_fractions(self) -> bool:
+        """Whether the script may print at most 15 digits of a float, as Perl and Lua do."""
+        floats = (float(one) for one in self._numbers if type(one) is not int)
+        return self._answer.echoed is not None and all(float(f"{one:.15g}") == one for one in floats)
 
     def _keeps_digits(self, number: float) -> bool:
         """Tells whether the script has exact long numbers of this kind. Many have such integers, and round others."""
@@ -215,6 +224,11 @@ def _is_double(number: float) -> bool:
     """Tells whether some language prints a double with these digits."""
     double = float(number)
     return decimal_of(number) in (Decimal(double), Decimal(repr(double)), Decimal(f"{double:.17g}"))
+
+
+def _is_cut(new: float, old: float) -> bool:
+    """Tells whether a float is the first 14 or 15 digits of another. A short one may be rounded on purpose."""
+    return float(new) in (float(f"{old:.14g}"), float(f"{old:.15g}")) and float(f"{new:.9g}") != float(new)
 
 
 def _within(value: Any) -> Iterator[Any]:

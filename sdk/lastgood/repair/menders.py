@@ -93,7 +93,8 @@ class _Script:
         if process.stdin is None or process.stdout is None:
             raise RuntimeError("a script has both pipes")
         self._process, self.into, self.out, self._answer_s = process, process.stdin, process.stdout, answer_s
-        widen_pipe(self.into.get_extra_info("pipe").fileno())
+        if not self.into.is_closing():  # else the script has ended already
+            widen_pipe(self.into.get_extra_info("pipe").fileno())
         self._unread = b""
         self._sent_bytes = 0  # of the present line
 

@@ -19,9 +19,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from lastgood import answers
 from lastgood.answers import SpaceInfo
-from lastgood.connection.calls import PAGE, if_there
+from lastgood.connection.calls import if_there
 from lastgood.errors import (
     BadRequest,
     Conflict,
@@ -41,11 +40,11 @@ from lastgood.repair import record as lines
 from lastgood.repair.answers import state_of
 from lastgood.repair.menders import Mender
 from lastgood.repair.outcome import Leave, Progress, Repaired, RepairedSpace, RepairFailed
-from lastgood.repair.past import Moment, Past, Place, Spool, Version, read_past, values_between
+from lastgood.repair.past import Moment, Past, Place, Spool, Version, read_past
 from lastgood.repair.record import Record, Saving
 from lastgood.repair.saved import Saved, check_size
 from lastgood.repair.undo import undone
-from lastgood.requests import ListVersions
+from lastgood.repair.versions import is_in_update, rollbacks, version_named
 from lastgood.space import Space
 from lastgood.states.fields import changes, in_texts, is_same, names_of
 
@@ -130,15 +129,16 @@ async def repair(
         end: Version | None = Version(info.lvc, info.size)
         if last is not None:
             end = await last.version(space, or_before=or_before)
-        if start is not None and first.time and datetime.fromisoformat(info.created) > first.time:
-            raise Leave("it was deleted and made anew since")
+        for moment, version in ((first, start), (last, end)):
+            if moment and moment.time and version and datetime.fromisoformat(info.created) > moment.time:
+                raise Leave("it was deleted and made anew since")
         if start is not None and end is not None and end.lvc < start.lvc and not (first.time and last and last.time):
             raise Leave(f"its version at until (lvc:{end.lvc}) is before that at since (lvc:{start.lvc})")
         if end is None or (not end.size if start is None else end.lvc <= start.lvc):
             return None
 
         async def check_epoch(space: Space) -> None:
-            if not rolled_back_too and await _rollbacks(space, 0 if start is None else start.lvc, first.time):
+            if not rolled_back_too and await rollbacks(space, 0 if start is None else start.lvc, first.time):
                 raise Leave("it was rolled back since, so its damage may be gone (--rolled-back-too repairs it)")
 
         await check_epoch(space)
@@ -173,7 +173,7 @@ async def undo(store: Store, name: str, *, add: Iterable[str], dry_run: bool, pr
         states, lvc = run.spool.put(line.states), line.lvc
 
         async def check_epoch(space: Space) -> None:
-            if any(to < lvc for to in await _rollbacks(space, lvc)):
+            if any(to < lvc for to in await rollbacks(space, lvc)):
                 raise Leave("it was rolled back since the repair")
 
         async def make(now: Saved) -> Any:
@@ -214,49 +214,6 @@ async def _mended(mender: Mender, past: Past, now: Saved) -> Any:
         return state_of(answer, [now, *filter(None, past.states())], partial(past.line, now))
     except msgspec.DecodeError as error:
         raise RepairFailed(f"{past.space}: the answer is no JSON that can be saved: {error}") from None
-
-
-async def _rollbacks(space: Space, lvc: int, time: datetime | None = None) -> list[int]:
-    """Finds the rollbacks and imports that have replaced that version or a later one, after that time. Returns the
-    versions that they went back to, 0 where that is not known. Each has left a snapshot of what it replaced."""
-    if space.epoch == space.uid:  # its first epoch
-        return []
-    found = []
-    async for left in space.snapshots():
-        if left.reason not in ("rollback", "import") or left.lvc < lvc:
-            continue
-        if time is not None and datetime.fromisoformat(left.created) <= time:
-            continue
-        made = await _versions(space, left.lvc, left.lvc + 1)
-        if left.reason == "import" or (not made and (await space.info()).lvc > left.lvc):
-            found.append(0)
-        elif made and made[0].kind == "rollback":  # one of many spaces also leaves snapshots of those that stay
-            found.append(made[0].to_lvc or 0)
-    return found
-
-
-async def _versions(space: Space, after: int, upto: int) -> list[answers.Version]:
-    """Lists some of the versions between two, newest first, as far as the node has them."""
-    found = await space.store.ask(ListVersions(space=space.name, before=upto + 1, limit=min(PAGE, upto - after)))
-    return [one for one in found if one.lvc > after]
-
-
-async def _version_named(space: Space, tx_id: str, after: int, upto: int) -> int | None:
-    """Finds the version that a transaction made between two others. Raises Leave if some of them are not known."""
-    while upto > after and (versions := await _versions(space, after, upto)):
-        for version in versions:
-            if version.tx_id == tx_id:
-                return version.lvc
-        upto = versions[-1].lvc - 1
-    unknown = upto - after
-    async for values in values_between(space, after, upto):  # the archive's
-        for value in values:
-            if value.tx_id == tx_id:
-                return value.lvc
-            unknown -= value.tx_id is not None
-    if unknown > 0:
-        raise Leave("a run was cut off here, and whether it saved is no longer known: look, and use another name")
-    return None
 
 
 class _Run:
@@ -455,6 +412,9 @@ class _Run:
         if line is None:
             self._drop(name)
         await (self._retract(name) if line is None else self.record.add(line))
+        # No condition of a save can exclude an update, which may have begun while the user's code ran.
+        if isinstance(line, lines.Repaired) and await if_there(is_in_update(space, line.lvc)):
+            raise Leave("an update began just before its save: if that is rolled back, repair it under another name")
 
     async def _retract(self, name: str) -> None:
         """Notes that this run has not saved. The announcement of another run stays, because that may still be alive."""
@@ -479,11 +439,11 @@ class _Run:
                 new = await self._make(plan, now)
             if new is None:
                 return None
+            self._show(now, new)  # not after the save, when an error would pass for "not saved"
             placed, writes = place(new, space.page_size, now.state.placed)
             with suppress(Conflict, StaleEpoch):
                 written = await space.tx(writes, size=placed.size, if_lvc=now.lvc, tx_id=self._tx_id)
                 self._saved += 1
-                self._show(now, new)
                 if self._is_undo:
                     return lines.Undone(name)
                 return lines.Repaired(name, space.uid, written.lvc, lines.pack_states(now.state.memento, new))
@@ -494,7 +454,7 @@ class _Run:
         if that is no longer known."""
         if space.uid != saving.uid:
             raise Leave("a run was cut off here, and the space was made anew since")
-        lvc = await _version_named(space, saving.tx_id, saving.lvc, upto)
+        lvc = await version_named(space, saving.tx_id, saving.lvc, upto)
         if lvc is None or saving.tx_id != self._repair_id:
             return None if lvc is None else lines.Undone(space.name)
         states = b""

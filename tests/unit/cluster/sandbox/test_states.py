@@ -20,7 +20,7 @@ from lastgood.memento.frame import Kind, Memento
 from lastgood.memento.placing import read_placed
 from lastgood_server.cluster.sandbox import process as sandbox
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
-from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, Trace, Traced, do
+from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, Trace, Traced, do, trace_in_slices
 from lastgood_server.node.archive.step import Back
 from tests.unit.cluster.sandbox.contents import PAGE, held
 
@@ -254,6 +254,21 @@ async def test_values_of_a_field_one_state_after_the_other(reader: Sandbox) -> N
     assert await trace("/gold", strict=False) == Traced([], 1, None)
     with pytest.raises(StateRefusal, match="no saved state"):
         await trace("/gold")
+
+
+@pytest.mark.parametrize("other", [None, b"no state", {"gold": float("nan")}, {"chat": "x" * 3 * PAGE}])
+async def test_the_node_traces_small_states_as_the_sandbox_does(other: Any) -> None:
+    states = [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": True}, *filter(None, [other]), {"a": 1.0}, {"a": 1.0}, b""]
+    contents = [one if isinstance(one, bytes) else held(one) for one in states]
+    pages = [[(at // PAGE, one[at : at + PAGE]) for at in range(0, len(one), PAGE)] for one in contents]
+    backs = [Back(9 - at, 0, None, 8 - at, len(contents[at]), pages[at]) for at in range(1, len(contents))]
+    task = Trace(contents[0], PAGE, "", backs, 100, True)
+    pauses, found = next(one for one in enumerate(trace_in_slices(task)) if one[1] is not None)
+    if other is not None:
+        assert found is False
+        return
+    assert found == Traced([(1, b'{"b":2,"a":1}'), (2, b'{"a":true}'), (4, b'{"a":1.0}')], 5, None)
+    assert (found, pauses) == (msgspec.msgpack.decode(do(task), type=Traced), len(backs))
 
 
 def versions_of(*statements: str) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""What a script or function has not touched stays exactly as it was, whatever its language does to JSON."""
+"""Values that a script or function has not touched stay exactly as they were, whatever its language does to JSON."""
 
 from __future__ import annotations
 
@@ -165,3 +165,15 @@ def test_a_script_with_decimals_changes_the_last_digit():
 def test_a_rounded_fraction_that_may_be_one_of_two():
     with pytest.raises(Leave, match=f"may be {POT} or {POT[:-1]}9"):
         repaired("{}", f"[{POT},{POT[:-1]}9]", f'{{"pot":{float(POT)}}}', [])
+
+
+@pytest.mark.parametrize("digits", [14, 15], ids=["Lua", "Perl"])
+def test_floats_keep_the_digits_that_a_language_does_not_print(digits):
+    def read(text):
+        return json.loads(text, parse_float=lambda number: float(f"{float(number):.{digits}g}"))
+
+    now = {"seen": 1700000000.1234567, "way": [{"x": 1 / 3}, {"x": 2 / 3}], "price": 0.1 + 0.2}
+    new = answered(now, lambda now, *_: now.update(price=0.3), read=read)
+    assert exactly(new) == exactly(now | {"price": 0.3})
+    new = answered(now, lambda now, *_: now.update(seen=round(now["seen"], 5)))  # on purpose, with all digits
+    assert new == now | {"seen": 1700000000.12346}

@@ -1,4 +1,4 @@
-"""Who changed what, and when: from the undo log, and from the archive."""
+"""Authors and times of changes, from the undo log, and from the archive."""
 
 from __future__ import annotations
 

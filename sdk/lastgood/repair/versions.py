@@ -1,0 +1,84 @@
+"""Finds what else has happened to a space that a repair must know of: rollbacks, updates, and its own saves."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Final
+
+from lastgood import answers
+from lastgood.connection.calls import PAGE
+from lastgood.repair.outcome import Leave
+from lastgood.repair.past import values_between
+from lastgood.requests import ListVersions
+
+if TYPE_CHECKING:
+    from lastgood.space import Space
+
+LISTED_MAX: Final = 64  # versions that are searched for rollbacks one by one
+
+
+async def rollbacks(space: Space, lvc: int, time: datetime | None = None) -> list[int]:
+    """Finds the rollbacks and imports that have replaced that version or a later one, after that time. Returns the
+    versions that they went back to, 0 where that is not known. Each has left a snapshot of what it replaced, which
+    may have been deleted, and has made a version, which may be forgotten or not listed yet."""
+    if space.epoch == space.uid:  # its first epoch
+        return []
+    newest = (await space.info()).lvc
+    listed = await _listed_rollbacks(space, lvc, newest)
+    found = [one.to_lvc or 0 for one in listed if time is None or datetime.fromisoformat(one.at) > time]
+    async for left in space.snapshots():
+        if left.reason not in ("rollback", "import") or left.lvc < lvc:
+            continue
+        if time is not None and datetime.fromisoformat(left.created) <= time:
+            continue
+        made = await _versions(space, left.lvc, left.lvc + 1)
+        if left.reason == "import" or (not made and newest > left.lvc):
+            found.append(0)
+        elif made and made[0].kind == "rollback":  # one of many spaces also leaves snapshots of those that stay
+            found.append(made[0].to_lvc or 0)
+    return found
+
+
+async def _listed_rollbacks(space: Space, after: int, upto: int) -> list[answers.Version]:
+    """Finds the rollbacks between two versions. Each begins an epoch, so most versions need not be looked at."""
+    if upto - after <= LISTED_MAX:
+        return [one for one in await _versions(space, after, upto) if one.kind == "rollback"]
+    first, last = [await _versions(space, lvc - 1, lvc) for lvc in (after + 1, upto)]
+    if not last or (first and first[0].epoch == last[0].epoch):
+        return [one for one in first if one.kind == "rollback"]
+    middle = (after + upto) // 2
+    return await _listed_rollbacks(space, after, middle) + await _listed_rollbacks(space, middle, upto)
+
+
+async def _versions(space: Space, after: int, upto: int) -> list[answers.Version]:
+    """Lists some of the versions between two, newest first, as far as the node has them."""
+    if upto <= after:
+        return []
+    found = await space.store.ask(ListVersions(space=space.name, before=upto + 1, limit=min(PAGE, upto - after)))
+    return [one for one in found if one.lvc > after]
+
+
+async def version_named(space: Space, tx_id: str, after: int, upto: int) -> int | None:
+    """Finds the version that a transaction made between two others. Raises Leave if some of them are not known."""
+    while upto > after and (versions := await _versions(space, after, upto)):
+        for version in versions:
+            if version.tx_id == tx_id:
+                return version.lvc
+        upto = versions[-1].lvc - 1
+    unknown = upto - after
+    async for values in values_between(space, after, upto):  # the archive's
+        for value in values:
+            if value.tx_id == tx_id:
+                return value.lvc
+            unknown -= value.tx_id is not None
+    if unknown > 0:
+        raise Leave("a run was cut off here, and whether it saved is no longer known: look, and use another name")
+    return None
+
+
+async def is_in_update(space: Space, lvc: int) -> bool:
+    """Tells whether an update began right before this version, and is still open or was rolled back."""
+    info = await space.info()
+    if info.state != "updating" and info.epoch == space.epoch:
+        return False
+    return any([one.lvc == lvc - 1 async for one in space.snapshots() if one.reason == "update"])

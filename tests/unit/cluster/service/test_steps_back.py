@@ -1,0 +1,22 @@
+"""Older states of a small space come from the archive, which is the fast way, wherever that has them."""
+
+from __future__ import annotations
+
+from lastgood_server.cluster.sandbox.tasks import Job
+from lastgood_server.node.log.commands import CreateSpaceOp
+from tests.unit.cluster.service.rollback.leader import PAGE, Leader
+
+
+async def test_the_undo_log_gives_only_the_steps_that_the_archive_lacks(tmp_path) -> None:
+    leader, contents = Leader(tmp_path), [b""]
+    leader.one(CreateSpaceOp("room"))
+    await leader.archivist.tick()
+    for turn in range(105):
+        leader.save("room", {"chat": "x" * (turn * 37 % 300), "turn": turn})
+        contents.append(leader.bytes_of("room"))
+        if turn == 99:
+            await leader.archivist.finish()
+    for newest, oldest in ((105, 100), (100, 0)):
+        steps = await leader.reads.back_from(await leader.reads.pin("room", f"lvc:{newest}", "linearizable"))
+        assert [*Job(contents[newest], PAGE, steps).older()] == contents[oldest:newest][::-1]
+    leader.close()
