@@ -3,9 +3,11 @@
 lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 --steps --run 'python tenfold_reward.py'
 """
 
+import gc
 import json
 import sys
 
+gc.disable()  # JSON has no cycles, and the search for them would take a fifth of the time
 for line in sys.stdin:
     case = json.loads(line)
     old = case["before"] or {"players": {}}
