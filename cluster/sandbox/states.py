@@ -82,6 +82,13 @@ class Replace(msgspec.Struct, tag=True):
     whole: bool = False
 
 
+class Holds(msgspec.Struct, tag=True):
+    """Task: find out whether the state in `content` has the values that a save of that JSON gives it. Answers JSON."""
+
+    content: bytes
+    json: bytes
+
+
 class Trace(msgspec.Struct, tag=True):
     """Task: find the values that a field has had, from `content` back over the steps, or some of them. Answers msgpack
     of `Traced`."""
@@ -105,7 +112,7 @@ class Traced(msgspec.Struct, array_like=True):
     has_index: bool = False  # the path leads through a list
 
 
-Task = Show | CompareStates | Replace | Trace
+Task = Show | CompareStates | Replace | Holds | Trace
 
 
 class Many(msgspec.Struct, tag=True):
@@ -124,6 +131,8 @@ def do(task: Task | Many) -> bytes:
         if isinstance(task, CompareStates):
             before, after = (shown_state(each) for each in (task.before, task.after))
             return msgspec.json.encode(StateDiff(*changes(before, after, task.limit)))
+        if isinstance(task, Holds):
+            return msgspec.json.encode(_holds(task))
         if isinstance(task, Trace):
             return msgspec.msgpack.encode(_traced(task))
         return msgspec.msgpack.encode(_replaced(task))
@@ -314,6 +323,14 @@ def _replaced(task: Replace) -> Change:
             new = with_state(memento, exact.decode(text))
     after, writes = place(new, task.page_size, None if task.whole else placed)
     return after.size, writes
+
+
+def _holds(task: Holds) -> bool:
+    size, writes = _replaced(Replace(task.content, task.json, whole=True))
+    again = bytearray(size)
+    for offset, data in writes:
+        again[offset : offset + len(data)] = data
+    return is_same(shown_state(task.content), shown_state(bytes(again)))
 
 
 # ------------------------------------------------------------------

@@ -49,7 +49,7 @@ def identity(args: requests.Seated) -> ops.Ident | None:
     if args.session is not None:
         return ops.Seat(args.session, args.seq or 0, args.ack or 0)
     if args.idempotency_key is not None:
-        return ops.Key(args.idempotency_key, fingerprint(args))
+        return ops.Key(args.idempotency_key, getattr(args, "made_from", None) or fingerprint(args))
     return None
 
 

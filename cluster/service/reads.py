@@ -220,13 +220,13 @@ class Reads:
 
     async def get_moment(self, args: requests.GetMoment, reply: Reply) -> None:
         pinned = await self.pin(args.space, args.at, args.consistency)
-        origin = await self._origin(pinned.space, pinned.lvc)
+        origin = await self.origin(pinned.space, pinned.lvc)
         found = answers.Then(
             pinned.lvc, pinned.epoch, pinned.size, None if pinned.snapshot is None else pinned.snapshot.id, *origin
         )
         reply(Answer(200, found, about=self.about(pinned)))
 
-    async def _origin(self, name: str, lvc: int) -> tuple[str | None, ...]:
+    async def origin(self, name: str, lvc: int) -> tuple[str | None, ...]:
         """Returns the time, transaction and author (token, program, address) of a version. Unknown parts are None."""
         if (pending := self.pending_authors(name).get(lvc)) is not None:
             return None, None, *self.author(pending)

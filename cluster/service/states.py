@@ -31,6 +31,7 @@ from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.pace import Places
 from lastgood_server.cluster.service.ranges import ANY, if_none_match_holds, live_etag, snapshot_etag
 from lastgood_server.cluster.service.reads import Reads, result_of
+from lastgood_server.cluster.service.repeats import Repeats
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads.long_reads import STEPS_MAX
@@ -68,6 +69,7 @@ class States:
         self._host, self._barrier, self._gate, self._reads = host, barrier, gate, reads
         self._dispatch, self._start = dispatch, start
         self._decoders = Decoders()
+        self._repeats = Repeats(host, barrier, reads, self._holds)
         self._sql = [Sandbox(memory_bytes_max=MEMORY_BYTES_MAX, module=sql.__name__) for _ in range(PROCESSES)]
         self._queries = Places(OPEN_MAX, "queries are open on this node, that is the limit")
 
@@ -145,18 +147,32 @@ class States:
 
     def put_state(self, args: requests.PutState, reply: Reply) -> None:
         """Writes the bytes that differ from the present state, on condition that this has not changed meanwhile."""
+        if args.tx_id is not None and args.if_match is not None:
+            reply = partial(self._unless_repeated, args, reply)
+        self._put_when_readable(args, reply)
+
+    def _unless_repeated(self, args: requests.PutState, reply: Reply, answer: Answer) -> None:
+        if answer.status == 412 and is_problem(answer.body) and "epoch" not in answer.body:
+            self._start("putState", self._repeats.reconsider(args, answer, reply), reply)
+        else:
+            reply(answer)
+
+    async def _holds(self, version: PinnedVersion, json: bytes) -> bool:
+        return await self._decode([version], partial(sandbox.Holds, json=json), len(json)) == b"true"
+
+    def _put_when_readable(self, args: requests.PutState, reply: Reply) -> None:
         self._barrier.run("stale", partial(self._put, args, reply), reply)
 
     def _put(self, args: requests.PutState, reply: Reply) -> None:
         """A leader saves the usual state without a ReadIndex round: if the write commits, it was still the leader."""
         if self._gate.holds("putState", args):
-            self._gate.wait(partial(self.put_state, args, reply), reply)
+            self._gate.wait(partial(self._put_when_readable, args, reply), reply)
         elif not (self._host.replica.accepting_writes and self._put_at_once(args, reply, 1)):
             self._put_confirmed(args, reply, 1)
 
     def _put_confirmed(self, args: requests.PutState, reply: Reply, attempt: int) -> None:
         def put() -> None:
-            if not self._put_at_once(args, reply, attempt):
+            if not self._repeats.replay(args, reply) and not self._put_at_once(args, reply, attempt):
                 pinned = unwrap(pin_live(self._host.machine.registry, args.space, for_long=True))
                 whole = self._writes_whole(args, attempt, pinned.uid)
                 self._start("putState", self._put_decoded(args, reply, attempt, pinned, whole=whole), reply)
@@ -187,7 +203,7 @@ class States:
 
     def _writes_whole(self, args: requests.PutState, attempt: int, uid: int) -> bool:
         """Tells whether a save writes all of its state, and so needs no condition besides those of the client."""
-        # With an idempotency key, a retry must send the same request, even if the space has changed since.
+        # Under an idempotency key, apply would keep the refusal of an attempt that was overtaken.
         if args.idempotency_key is not None or attempt == ATTEMPTS_MAX:
             return True
         if args.epoch is not None or args.if_match not in (None, ANY):
@@ -214,6 +230,7 @@ class States:
             tx_id=args.tx_id,
             idempotency_key=args.idempotency_key,
             author=args.author,
+            made_from=self._repeats.digest_of(args),
         )
         if base is not None:
             # With the epoch, because another space of this name may reach the same LVC.

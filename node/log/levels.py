@@ -64,6 +64,7 @@ HOLES: Final = 6  # nodes store blobs of undo records without the evicted ones
 RETURNED: Final = 6  # a rollback to a time is too late if one of its spaces was restored while it was being prepared
 ALIKE: Final = 6  # reverted pages and the author of an automatic snapshot don't depend on what a node has in memory
 CLOSING: Final = 6  # the deletion of a space can have an If-Match
+SAVE_KEYS: Final = 6  # the idempotency key of a save has the digest of the save, and a follower passes that on
 
 
 def _release() -> str:

@@ -75,8 +75,11 @@ class OneSpace:
         fork = args.from_
         if fork is None or conditions.is_snapshot(str(fork.snapshot)):
             self._writes.create_space(args, reply)
-            return None
-        return self._fork(args, fork, reply)
+        elif self._writes.replayed(args):  # apply repeats its earlier answer, even if that moment is gone
+            self._writes.create_space(args, reply, {})
+        else:
+            return self._fork(args, fork, reply)
+        return None
 
     async def _fork(self, args: requests.PutSpace, fork: requests.Fork, reply: Reply) -> None:
         pinned = await self._reads.pin(fork.space, str(fork.snapshot), "linearizable")

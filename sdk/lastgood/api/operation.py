@@ -87,7 +87,7 @@ HEADERS: Final = {
     "if_none_match": "If-None-Match",
     "last_event_id": "Last-Event-ID",
 }
-HIDDEN: Final = frozenset({"session", "seq", "ack", "sse", "by", "author"})
+HIDDEN: Final = frozenset({"session", "seq", "ack", "sse", "by", "author", "made_from"})
 
 READ: Final = ("no_leader", "installing", "unknown_outcome")
 CHANGE: Final = ("gone", "unsupported_media_type", "idempotency_conflict", "skipped", *READ, "storage_full")

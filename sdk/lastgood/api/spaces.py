@@ -477,6 +477,8 @@ class PostTx(Seated, kw_only=True):
     owner: Natural | UnsetType = UNSET
     tx_id: Annotated[str, Meta(min_length=1, max_length=128)] | None = None
     turn: Holder | UnsetType = UNSET
+    # Set by a node: digest of the request that has become this transaction, to compare it under its idempotency key.
+    made_from: Annotated[bytes, Meta(min_length=16, max_length=16)] | UnsetType = UNSET
 
 
 class Read(Struct, frozen=True):

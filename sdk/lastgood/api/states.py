@@ -42,7 +42,8 @@ class PutState(Seated, kw_only=True):
     """Makes any JSON value the state of a space; only pages that differ are written.
 
     data: The new state, any JSON value.
-    tx_id: A name for this save, which `GET …/moment` shows.
+    tx_id: A name for this save, which `GET …/moment` shows. If it is a UUID or 32 hex digits, a repeat with the same
+        `If-Match` and state gets the first answer.
     """
 
     space: SpaceName

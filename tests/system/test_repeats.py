@@ -1,0 +1,133 @@
+"""A client or a proxy sends a request twice: it happens once, and the answer says so."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import uuid
+from typing import Any
+
+import pytest
+
+import lastgood.sync
+from lastgood_server.node.log.levels import SAVE_KEYS
+from tests.system.contract_client import Client, Reply
+from tests.waiting import until
+
+pytestmark = pytest.mark.cluster
+DAY = datetime.date(2026, 12, 21)
+
+
+@dataclasses.dataclass
+class Game:
+    gold: int
+
+
+@pytest.fixture
+def place(api: Client) -> str:
+    """Path of a new space."""
+    path = f"/v1/spaces/repeat-{uuid.uuid4().hex}"
+    api.good("PUT", path, {})
+    return path
+
+
+def python_saves(api: Client, place: str, value: Any) -> None:
+    with lastgood.sync.connect(list(api.endpoints.values())) as store:
+        store.space(place.rpartition("/")[2]).save(value)
+
+
+def tag_of(api: Client, place: str) -> str:
+    return api.ask("GET", f"{place}/state").headers["etag"]
+
+
+def told(reply: Reply) -> tuple[int, Any, str | None]:
+    return reply.status, reply.body, reply.headers.get("etag")
+
+
+@pytest.mark.parametrize(
+    ("before", "saved"),
+    [
+        (None, {"gold": 18}),
+        (None, {"gold": 18, "map": ["x" * 100] * 2000}),
+        ({"gold": 17}, {"gold": 18}),
+        ({"gold": {7: 17}, "day": DAY, "seen": {3, 1}}, {"gold": {"7": 18}, "day": "2026-12-22", "seen": [9, 1, 3]}),
+        (Game(17), {"gold": 18}),
+    ],
+    ids=["text", "long text", "plain values", "types of Python", "schema"],
+)
+def test_a_save_gets_its_first_answer_again(api: Client, place: str, before: Any, saved: dict[str, Any]) -> None:
+    if before is not None:
+        python_saves(api, place, before)
+    target, tag = f"{place}/state?tx_id={uuid.uuid4()}", tag_of(api, place)
+    first = api.ask("PUT", target, saved, If_Match=tag)
+    assert first.status == 200 and "idempotency-replayed" not in first.headers
+    for gold in (19, 20, 21):  # at each node; twice after another client has saved
+        again = api.ask("PUT", target, saved, If_Match=f"W/{tag}")
+        assert told(again) == told(first) and again.headers["idempotency-replayed"] == "true"
+        assert api.ask("PUT", target, saved | {"gold": -1}, If_Match=tag).status == 412
+        assert api.good("PUT", f"{place}/state", saved | {"gold": gold})["lvc"] == first.body["lvc"] + gold - 18
+        api.next_node()
+    assert api.ask("PUT", target, saved, If_Match=first.headers["etag"]).status == 412  # not the version after that one
+    back = api.good("POST", f"{place}/rollback", {"to": f"lvc:{first.body['lvc']}"})
+    refused = api.ask("PUT", target, saved, If_Match=tag)
+    assert (refused.status, refused.body["epoch"]) == (412, back["epoch"])
+
+
+def test_only_a_name_that_no_other_client_has_counts(api: Client, place: str) -> None:
+    drawn = uuid.uuid4()
+    names = {drawn.hex: 200, str(drawn).upper(): 200, "save-1": 412, drawn.hex[1:]: 412, str(uuid.UUID(int=0)): 412}
+    for name, status in names.items():
+        tag = tag_of(api, place)
+        api.good("PUT", f"{place}/state?tx_id={name}", 17, If_Match=tag)
+        assert api.ask("PUT", f"{place}/state?tx_id={name}", 17, If_Match=tag).status == status, name
+        assert api.ask("PUT", f"{place}/state?tx_id={uuid.uuid4()}", 17, If_Match=tag).status == 412
+    uid, epoch, _ = tag.split("-")
+    for lvc in (99, 2**63 - 1):
+        assert api.ask("PUT", f"{place}/state?tx_id={drawn}", 17, If_Match=f'{uid}-{epoch}-{lvc}"').status == 412
+
+
+@pytest.mark.parametrize("length", [1, pytest.param(3 << 20, marks=pytest.mark.full)])
+def test_a_key_compares_the_request(api: Client, place: str, length: int) -> None:
+    python_saves(api, place, {"gold": {7: 17}})
+    saved, key = {"gold": {"7": 117}, "map": "x" * length}, {"Idempotency_Key": place}
+    first = api.ask("PUT", f"{place}/state", saved, **key)
+    assert first.status == 200
+    for meanwhile in ({"gold": {}}, Game(1), [DAY]):
+        python_saves(api, place, meanwhile)
+        for _ in range(3):
+            assert told(api.ask("PUT", f"{place}/state", saved, **key)) == told(first)
+    assert api.ask("PUT", f"{place}/state", saved | {"map": ""}, **key).code == "idempotency_conflict"
+    assert api.good("GET", f"{place}/state") == [DAY.isoformat()]
+    api.good("DELETE", place)
+    assert [api.good("PUT", f"{place}/state", saved, **key) for _ in range(3)] == [first.body] * 3
+
+
+def test_a_fork_is_answered_again_after_its_origin_has_gone(api: Client, place: str) -> None:
+    for gold in (17, 18):
+        api.good("PUT", f"{place}/state", gold)
+    fork = {"from": {"space": place.rpartition("/")[2], "snapshot": "lvc:1"}}
+    first = api.good("PUT", f"{place}-fork", fork, Idempotency_Key=place)
+    api.good("DELETE", place)
+    assert api.good("PUT", f"{place}-fork", fork, Idempotency_Key=place) == first
+
+
+@pytest.mark.full
+def test_repeats_outlast_an_upgrade(started) -> None:
+    cluster = started(settings={"level_max": SAVE_KEYS - 1})
+    api, place = Client({node.id: node.http for node in cluster.nodes}), "/v1/spaces/room"
+    api.good("PUT", place, {})
+    target, tag = f"{place}/state?tx_id={uuid.uuid4()}", tag_of(api, place)
+    named, keyed = api.good("PUT", target, 17, If_Match=tag), api.good("PUT", f"{place}/state", 18, Idempotency_Key="k")
+
+    def repeat() -> None:
+        assert [api.good("PUT", target, 17, If_Match=tag) for _ in range(3)] == [named] * 3
+        assert [api.good("PUT", f"{place}/state", 18, Idempotency_Key="k") for _ in range(3)] == [keyed] * 3
+
+    repeat()
+    cluster.stop()
+    for config in cluster.folder.glob("*/node.toml"):
+        config.write_text(config.read_text().replace("level_max", "# level_max"))
+    cluster.start()
+    cluster.wait_ready()
+    until(lambda: api.good("GET", "/v1/cluster")["cluster_version"] >= SAVE_KEYS)
+    repeat()
