@@ -134,7 +134,7 @@ def _body(data: bytes, start: int, length: int) -> bytes | Taking:
 
 def _chunked_body(data: bytes, start: int) -> bytes | Taking:
     """Joins chunks that have neither extensions nor trailers."""
-    at, chunks = start, []
+    at, chunks = start, list[bytes]()
     while len(chunks) < CHUNKS_MAX:
         size = _CHUNK(data, at)
         if size is None:

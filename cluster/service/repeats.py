@@ -67,8 +67,8 @@ class Repeats:
     # ------------------------------------------------------------ by If-Match and tx_id (RFC 9110, 13.1.1)
 
     async def reconsider(self, args: PutState, refused: Answer, reply: Reply) -> None:
-        """Replies with the success of an earlier attempt, or else with `refused`, the 412 of this one. Raises
-        ProblemError if that can't be found out now, because a 412 would say that another client has saved."""
+        """Replies with the success of an earlier attempt, or else with the refusal of this one. Raises ProblemError if
+        that can't be found out now, because the refusal would say that the save has not happened."""
         tags = set(parse_live(args.if_match or "")) if _UNIQUE.fullmatch(args.tx_id or "") else set()
         try:
             earlier = await self._earlier(args, tags.pop()) if len(tags) == 1 else None

@@ -43,6 +43,7 @@ CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages
 AT_ONCE_BYTES_MAX: Final = 1 << 20  # of a content that is JSON, and is read on the loop
 CUT_BYTES_MAX: Final = 160 << 10  # the same, if only a field of it is wanted
 ATTEMPTS_MAX: Final = 5
+REFUSES_REPEATS: Final = (400, 412, 415, 507)  # by a later state or a disk that is full now, though the first was saved
 LOG_S: Final = 1.0  # time for one answer about the past; the next request continues from there
 STEPS_BYTES: Final = 8 << 20  # memory for the older versions of one `Trace`
 MEMORY_BYTES_MAX: Final = 512 << 20  # for each process that runs queries
@@ -152,7 +153,7 @@ class States:
         self._put_when_readable(args, reply)
 
     def _unless_repeated(self, args: requests.PutState, reply: Reply, answer: Answer) -> None:
-        if answer.status == 412 and is_problem(answer.body) and "epoch" not in answer.body:
+        if answer.status in REFUSES_REPEATS and is_problem(answer.body) and "epoch" not in answer.body:
             self._start("putState", self._repeats.reconsider(args, answer, reply), reply)
         else:
             reply(answer)

@@ -196,7 +196,7 @@ GAUGES: Final[dict[str, str]] = {
     "tls_certificate_expires_seconds": "When this node's certificate expires, in seconds since 1970; 0 without TLS",
 }
 COUNTERS: Final[dict[str, str]] = {
-    "replays": "Requests answered from the idempotency table",
+    "replays": "Repeated requests that got their first answer again",
     "checkpoints": "Checkpoints made durable",
     "archive_losses": "Times that this node lost older states before their time: the log event archive.history_lost",
     "journal_syncs": "Group fdatasyncs of the journal",

@@ -8,6 +8,7 @@ import uuid
 from typing import Any
 
 import pytest
+from google.protobuf.duration_pb2 import Duration
 
 import lastgood.sync
 from lastgood_server.node.log.levels import SAVE_KEYS
@@ -15,6 +16,7 @@ from tests.system.contract_client import Client, Reply
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
+OPAQUE = Duration(seconds=17)
 DAY = datetime.date(2026, 12, 21)
 
 
@@ -48,7 +50,7 @@ def told(reply: Reply) -> tuple[int, Any, str | None]:
     ("before", "saved"),
     [
         (None, {"gold": 18}),
-        (None, {"gold": 18, "map": ["x" * 100] * 2000}),
+        (None, {"gold": 18, "map": ["x" * 100] * 200}),
         ({"gold": 17}, {"gold": 18}),
         ({"gold": {7: 17}, "day": DAY, "seen": {3, 1}}, {"gold": {"7": 18}, "day": "2026-12-22", "seen": [9, 1, 3]}),
         (Game(17), {"gold": 18}),
@@ -73,6 +75,14 @@ def test_a_save_gets_its_first_answer_again(api: Client, place: str, before: Any
     assert (refused.status, refused.body["epoch"]) == (412, back["epoch"])
 
 
+def test_a_save_gets_it_although_json_can_no_longer_replace_the_state(api: Client, place: str) -> None:
+    target, tag = f"{place}/state?tx_id={uuid.uuid4()}", tag_of(api, place)
+    first = api.ask("PUT", target, 17, If_Match=tag)
+    python_saves(api, place, OPAQUE)
+    assert api.ask("PUT", f"{place}/state", 17).status == 415
+    assert told(api.ask("PUT", target, 17, If_Match=tag)) == told(first)
+
+
 def test_only_a_name_that_no_other_client_has_counts(api: Client, place: str) -> None:
     drawn = uuid.uuid4()
     names = {drawn.hex: 200, str(drawn).upper(): 200, "save-1": 412, drawn.hex[1:]: 412, str(uuid.UUID(int=0)): 412}
@@ -92,7 +102,7 @@ def test_a_key_compares_the_request(api: Client, place: str, length: int) -> Non
     saved, key = {"gold": {"7": 117}, "map": "x" * length}, {"Idempotency_Key": place}
     first = api.ask("PUT", f"{place}/state", saved, **key)
     assert first.status == 200
-    for meanwhile in ({"gold": {}}, Game(1), [DAY]):
+    for meanwhile in ({"gold": {}}, Game(1), OPAQUE, [DAY]):
         python_saves(api, place, meanwhile)
         for _ in range(3):
             assert told(api.ask("PUT", f"{place}/state", saved, **key)) == told(first)

@@ -358,7 +358,10 @@ class SimClient:
         """Deletes a space and makes it again under the same name, with an epoch that never was."""
         if seen.pinned:
             return
-        outcome, _ = yield from self.settle("deleteSpace", {"space": seen.name, "epoch": seen.epoch})
+        args = {"space": seen.name, "epoch": seen.epoch}
+        if seen.lvc % 3 == 1:  # the uid of a space is its first epoch
+            args["if_match"] = f'"{seen.epoch}-{seen.epoch}-{seen.lvc}"'
+        outcome, _ = yield from self.settle("deleteSpace", args)
         if outcome == "ok":
             seen.epochs.append(seen.epoch)
             seen.snapshots.clear()

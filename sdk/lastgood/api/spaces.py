@@ -290,7 +290,7 @@ class GetSpace(SpaceQuestion, kw_only=True):
     holder: Holder | None = None
 
 
-@operation("DELETE", SPACE, Role.WRITE, None, "pinned", "update_in_progress", status=204)
+@operation("DELETE", SPACE, Role.WRITE, None, "conflict", "pinned", "update_in_progress", status=204)
 class DeleteSpace(Accountable, kw_only=True):
     """Deletes a space with its snapshots and undo log."""
 

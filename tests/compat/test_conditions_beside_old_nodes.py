@@ -1,0 +1,39 @@
+"""Beside nodes of 0.5.0 no condition is ignored, and a new node recognizes the saves that they have stored."""
+
+from __future__ import annotations
+
+import uuid
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import change, today
+from tests.system.contract_client import Client
+from tests.waiting import until
+
+ROOM = "/v1/spaces/room"
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+def test_whichever_release_leads(tmp_path: Path) -> None:
+    with zipfile.ZipFile(next(Path(__file__).parent.glob("*/lastgood-0.5.0-*.whl"))) as wheel:
+        wheel.extractall(tmp_path / "old")
+    with LocalCluster.create(tmp_path / "c", env={"PYTHONPATH": str(tmp_path / "old")}).up() as old, today(old) as new:
+        change(new, "n1")
+        at_new, at_old = (Client({name: old.node(name).http}) for name in ("n1", "n2"))
+        at_old.good("PUT", ROOM, {})
+        for leader in ("n2", "n1"):
+            until(lambda leader=leader: at_old.ask("POST", "/v1/cluster/leader", {"id": leader}).status == 200)
+            target, tag = f"{ROOM}/state?tx_id={uuid.uuid4()}", at_old.ask("GET", f"{ROOM}/state").headers["etag"]
+            state = {"gold": 17.5, "leader": leader}
+            first = at_old.good("PUT", target, state, If_Match=tag)
+            assert at_new.good("PUT", target, state, If_Match=f"W/{tag}") == first
+            keyed = at_new.good("PUT", f"{ROOM}/state", 18, Idempotency_Key=leader)
+            assert at_new.good("PUT", f"{ROOM}/state", 18, Idempotency_Key=leader) == keyed
+            at_old.good("PUT", f"{ROOM}/state", {})
+            for api in (at_new, at_old):
+                assert api.raw("DELETE", ROOM, None, {"If-Match": tag}).status in (400, 409)
+            assert at_old.good("GET", f"{ROOM}/state") == {}
