@@ -161,6 +161,12 @@ def processor_s(node: LocalNode) -> float:
     return processor_s_of(node.pid or 0)
 
 
+def processor_s_with_children(node: LocalNode) -> float:
+    """The same with its sandboxed processes, as far as these still run."""
+    pids = (pid for path in Path(f"/proc/{node.pid}/task").glob("*/children") for pid in path.read_text().split())
+    return processor_s(node) + sum(processor_s_of(int(pid)) for pid in pids)
+
+
 def processor_s_of(pid: int) -> float:
     stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")

@@ -20,7 +20,7 @@ import lastgood
 from benchmarks import grpc_load, http_load
 from benchmarks.etcd import PUT, RANGE
 from benchmarks.etcd_nodes import EtcdNodes, missing
-from benchmarks.harness import Report, leader_of, local_cluster, machine, options, processor_s, timed
+from benchmarks.harness import Report, leader_of, local_cluster, machine, options, processor_s_with_children, timed
 from lastgood.files import in_parallel
 from lastgood_server.tools.local import LocalCluster
 
@@ -81,7 +81,10 @@ class Rooms:
     async def measure(self, report: Report, name: str, seconds: float) -> Measured:
         async with AsyncExitStack() as stores:
             load = await self._by_sdk(name, stores) if name.startswith("sdk") else self._by_http(name)
-            return await _measure(report, name, load, seconds, lambda: sum(map(processor_s, self.cluster.nodes)))
+            return await _measure(report, name, load, seconds, self._processor_s)
+
+    def _processor_s(self) -> float:
+        return sum(map(processor_s_with_children, self.cluster.nodes))
 
     async def _by_sdk(self, name: str, stores: AsyncExitStack) -> Load:
         """Each client has its own rooms, and has loaded them."""

@@ -3,10 +3,10 @@ and with U+FFFD for half a character. Numbers keep their digits."""
 
 from __future__ import annotations
 
-import gc
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from gc import get_referents
 from math import isinf
 from typing import Any, Final
 
@@ -17,14 +17,10 @@ from lastgood_server.cluster.units import check_names
 
 SHORT_BYTES_MAX: Final = 4096
 BLOCK_BYTES: Final = 500  # an integer with twice as many digits fills one of these, and takes long to convert
-AT_ONCE_BYTES_MAX: Final = 128 << 10  # the usual text of this length takes 1 ms, and none takes 10
-AT_ONCE_NESTED_MAX: Final = 16_000  # lists and objects
-AT_ONCE_LARGE_MAX: Final = 64  # different numbers that have to be converted to see whether a float holds them
+AT_ONCE_BYTES_MAX: Final = 6 << 10  # the usual text of this length takes 0.05 ms; the slowest, of `5e-324`, 5 ms
 SEARCH_BYTES_MAX: Final = 16 << 20  # for the field of an error, which takes seconds then
 DIGITS_MAX: Final = 4_300  # of an integer: Python reads no longer one
 
-# Among numbers between spaces: those with an exponent of 100 or more, or with 200 digits before their point.
-_LARGE: Final = re.compile(r" -?(?:[0-9]{200}|[0-9.]++[eE]\+?0*+[0-9]{3})[^ ]*").findall
 _HIGH, _LOW = rb"[dD][89abAB][0-9a-fA-F]{2}", rb"[dD][c-fC-F][0-9a-fA-F]{2}"
 _HALVES: Final = re.compile(rb"\\u(?:%b(?!\\u%b)|(?<!\\u%b\\u)%b)" % (_HIGH, _LOW, _HIGH, _LOW)).sub
 _TOKENS: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{},:]|[^\[\]{},:"\s]+', re.DOTALL).finditer
@@ -35,24 +31,9 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 def checked_at_once(json: bytes) -> bytes | None:
-    """Returns the text to store. Returns None if it is wrong, or if it takes long to tell."""
-    if len(json) <= SHORT_BYTES_MAX:
-        return _checked_short(json) or _checked_usual(json)
-    if len(json) > AT_ONCE_BYTES_MAX or json.count(b"[") + json.count(b"{") > AT_ONCE_NESTED_MAX:
+    """Returns the text to store. Returns None if it is long, unusual or wrong."""
+    if len(json) > AT_ONCE_BYTES_MAX:
         return None
-    if any(json[at : at + BLOCK_BYTES].isdigit() for at in range(0, len(json), BLOCK_BYTES)):
-        return None
-    was_enabled = gc.isenabled()
-    gc.disable()  # all of the value is freed at once, and to look for cycles in it can take longer than the check
-    try:
-        return _checked_usual(json)
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
-def _checked_short(json: bytes) -> bytes | None:
-    """Converts the numbers too. Most clients write what msgspec would, and then one comparison proves all."""
     try:
         value = _decode(json)
         again = _encode(value)
@@ -60,46 +41,28 @@ def _checked_short(json: bytes) -> bytes | None:
         return None
     if _is_too_deep(json, value):
         return None
-    return json if again == json else None if _may_repeat(json, again) else _compact(json)
-
-
-def _checked_usual(json: bytes) -> bytes | None:
-    try:
-        json, value, large = _parsed(json)
-    except (ValueError, RecursionError):
-        return None
-    if len(large) > AT_ONCE_LARGE_MAX or _beyond(large) or _is_too_deep(json, value):
-        return None
-    return None if _may_repeat(json, _encode(value)) else _compact(json)
+    if again == json:  # most clients write what msgspec would, and then this proves the rest
+        return json
+    return None if _may_repeat(json, again) else _compact(json)
 
 
 def checked(json: bytes) -> bytes:
     """Returns the text to store. Raises ValueError, which names the field."""
+    json = _without_halves(json)
     try:
-        json, value, large = _parsed(json)
+        value = _decode(json)
+        again = _encode(value)
     except RecursionError:
         raise _too_deep(json) from None
-    except ValueError:
-        raise _malformed(_without_halves(json)) from None
-    if beyond := _beyond(large):
-        where = _field(json, lambda token, _: token[0] in beyond)
-        raise ValueError(f"a number is out of range{where}: a float has at most 1.8e308")
+    except ValueError as error:
+        raise _wrong(json, error) from None
     if _is_too_deep(json, value):
         raise _too_deep(json)
-    if _may_repeat(json, _encode(value)):
+    if again == json:
+        return json
+    if _may_repeat(json, again):
         check_names(json.decode())
     return _compact(json)
-
-
-def _parsed(json: bytes) -> tuple[bytes, Any, set[str]]:
-    """Returns the text without halves of characters, its value with None for each number that is no integer, and those
-    of them that may be too large. To convert `5e-324` would take 6 µs. Raises ValueError, RecursionError."""
-    numbers: list[str] = [""]
-    json = _without_halves(json)
-    value = msgspec.json.Decoder(float_hook=numbers.append).decode(json)
-    joined = " ".join(numbers)
-    is_usual = "e" not in joined and "E" not in joined and (len(joined) < 300 or max(map(len, numbers)) < 300)
-    return json, value, set() if is_usual else set(_LARGE(joined))
 
 
 def _without_halves(json: bytes) -> bytes:
@@ -109,15 +72,11 @@ def _without_halves(json: bytes) -> bytes:
     return _HALVES(rb"\\ufffd", json.replace(b"\\\\", b"\0\0")).replace(b"\0\0", b"\\\\")
 
 
-def _beyond(large: set[str]) -> set[bytes]:
-    return {text.strip().encode() for text in large if isinf(float(text))} if large else set()
-
-
 def _is_too_deep(json: bytes, value: Any) -> bool:
     if len(json) <= 2 * DEPTH_MAX:
         return False
     level = [value]
-    return all(level := gc.get_referents(*level) for _ in range(DEPTH_MAX))
+    return all(level := get_referents(*level) for _ in range(DEPTH_MAX))
 
 
 def _may_repeat(json: bytes, again: bytes) -> bool:
@@ -137,21 +96,26 @@ def _compact(json: bytes) -> bytes:
 # Errors.
 
 
-def _malformed(json: bytes) -> ValueError:
+def _wrong(json: bytes, error: ValueError) -> ValueError:
+    if isinstance(error, msgspec.ValidationError):
+        where = _field(json, lambda token, _: _is_out_of_range(token[0]))
+        return ValueError(f"a number is out of range{where}: at most 1.8e308, or an integer of {DIGITS_MAX} digits")
     words, at = "it ends too early", len(json)
-    try:
-        json.decode()
-        msgspec.json.Decoder(float_hook=len).decode(json)
-    except UnicodeDecodeError as error:
-        words, at = "it is not UTF-8", error.start
-    except msgspec.ValidationError:
-        where = _field(json, lambda token, _: len(token[0]) >= DIGITS_MAX and token[0].lstrip(b"-").isdigit())
-        return ValueError(f"an integer is out of range{where}: at most {DIGITS_MAX} digits")
-    except msgspec.DecodeError as error:
-        if (told := _AT_BYTE(str(error))) is not None:
-            words, at = told[1], int(told[2])
+    if (told := _AT_BYTE(str(error))) is not None:
+        words, at = told[1], int(told[2])
+    elif isinstance(error, UnicodeDecodeError):
+        try:
+            json.decode()  # that error counts from the beginning of a string
+        except UnicodeDecodeError as first:
+            words, at = "it is not UTF-8", first.start
     where = _field(json, lambda token, _: token.end() > at)
     return ValueError(f"the JSON is malformed{where} (byte {at}): {words}")
+
+
+def _is_out_of_range(token: bytes) -> bool:
+    with suppress(ValueError):
+        return len(token) >= DIGITS_MAX if token.lstrip(b"-").isdigit() else isinf(float(token))
+    return False
 
 
 def _too_deep(json: bytes) -> ValueError:

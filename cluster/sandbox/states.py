@@ -37,7 +37,7 @@ from lastgood.states.fields import (
     member,
     names_of,
 )
-from lastgood_server.cluster.sandbox.new_json import checked, checked_at_once
+from lastgood_server.cluster.sandbox.new_json import checked
 from lastgood_server.cluster.sandbox.process import StateRefusal, attempt, main
 from lastgood_server.cluster.sandbox.sql import DATABASE, Records
 from lastgood_server.node.archive.step import Back
@@ -70,8 +70,14 @@ class CompareStates(msgspec.Struct, tag=True):
     limit: int = 100
 
 
+class CheckJson(msgspec.Struct, tag=True):
+    """Task: check the JSON of a new state. Answers the text to store; nothing if that is the same."""
+
+    json: bytes
+
+
 class Replace(msgspec.Struct, tag=True):
-    """Task: replace the state in `content` by that JSON. Answers msgpack of the `Change`.
+    """Task: replace the state in `content` by checked JSON. Answers msgpack of the `Change`.
 
     `whole`: writes everything, whatever the space has.
     """
@@ -112,7 +118,7 @@ class Traced(msgspec.Struct, array_like=True):
     has_index: bool = False  # the path leads through a list
 
 
-Task = Show | CompareStates | Replace | Holds | Trace
+Task = Show | CompareStates | CheckJson | Replace | Holds | Trace
 
 
 class Many(msgspec.Struct, tag=True):
@@ -126,6 +132,8 @@ def do(task: Task | Many) -> bytes:
     try:
         if isinstance(task, Show):
             return _shown(task)
+        if isinstance(task, CheckJson):
+            return b"" if (text := checked(task.json)) is task.json else text
         if isinstance(task, Many):
             return msgspec.msgpack.encode([attempt(do, one) for one in task.tasks])
         if isinstance(task, CompareStates):
@@ -313,14 +321,13 @@ def _part(json: bytes | memoryview, path: str) -> bytes | None:
 
 def _replaced(task: Replace) -> Change:
     memento, placed = parse_state(task.content, any_bytes=True)
-    text = checked(task.json)
-    new = pack_text(text)
+    new = pack_text(task.json)
     if memento is not None and not (is_value(memento) and memento.kind is Kind.JSON):
         old = plain_state(memento)
         if exact.text_of(old) is None:
-            new = with_state(memento, fitted(exact.decode(text), old))
+            new = with_state(memento, fitted(exact.decode(task.json), old))
         elif not is_value(memento):
-            new = with_state(memento, exact.decode(text))
+            new = with_state(memento, exact.decode(task.json))
     after, writes = place(new, task.page_size, None if task.whole else placed)
     return after.size, writes
 
@@ -356,12 +363,10 @@ def replace_at_once(content: bytes, json: bytes, page_size: int, *, whole: bool)
             return None
     elif content and ((placed := _placed_text(content)) is None or not is_value(placed.memento)):
         return None
-    if (text := checked_at_once(json)) is None:
-        return None
-    if placed is None and len(text) <= small.PAYLOAD_BYTES_MAX:
-        new = small.content_of_text(text)
+    if placed is None and len(json) <= small.PAYLOAD_BYTES_MAX:
+        new = small.content_of_text(json)
         return len(new), small.writes(new, None if whole else content)
-    after, writes = place(pack_text(text), page_size, None if whole else placed)
+    after, writes = place(pack_text(json), page_size, None if whole else placed)
     return after.size, writes
 
 

@@ -1,7 +1,8 @@
 """Saved Python objects and SQLite databases (states) as JSON: reads, compares and replaces them, and runs SQL queries.
 
 A sandboxed process decodes them, because a damaged or malicious state must not harm the node. Small states of plain
-values are the exception, and states that are kept as JSON: they are read and replaced on the loop, without a task.
+values are the exception: they are read and replaced on the loop, without a task. So are states that are kept as JSON,
+except that a process checks a long text.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from lastgood.memento.offenders import shown as abridged
 from lastgood_server.cluster.answer import About, Answer, Dispatch, ProblemError, Reply, is_problem, problem, rfc3339
 from lastgood_server.cluster.sandbox import sql
 from lastgood_server.cluster.sandbox import states as sandbox
+from lastgood_server.cluster.sandbox.new_json import checked_at_once
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import is_snapshot, unwrap
@@ -41,6 +43,7 @@ from lastgood_server.node.reads.small_spaces import SmallSpace, read_small, read
 JSON_HEADERS: Final = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages are half empty
 AT_ONCE_BYTES_MAX: Final = 1 << 20  # of a content that is JSON, and is read on the loop
+PLACED_BYTES_MAX: Final = 512 << 10  # the same, if it is replaced
 CUT_BYTES_MAX: Final = 160 << 10  # the same, if only a field of it is wanted
 ATTEMPTS_MAX: Final = 5
 REFUSES_REPEATS: Final = (400, 412, 415, 507)  # by a later state or a disk that is full now, though the first was saved
@@ -146,8 +149,19 @@ class States:
 
     # ------------------------------------------------------------ saving
 
-    def put_state(self, args: requests.PutState, reply: Reply) -> None:
-        """Writes the bytes that differ from the present state, on condition that this has not changed meanwhile."""
+    def put_state(self, args: requests.PutState, reply: Reply) -> Work | None:
+        """Checks the JSON, once, and writes the bytes that differ from the present state, on condition that this has
+        not changed meanwhile."""
+        if (text := checked_at_once(args.data)) is None:
+            return self._check_and_put(args, reply)
+        self._put_checked(args if text is args.data else msgspec.structs.replace(args, data=text), reply)
+        return None
+
+    async def _check_and_put(self, args: requests.PutState, reply: Reply) -> None:
+        text = await self._decode([], partial(sandbox.CheckJson, args.data), len(args.data))
+        self._put_checked(msgspec.structs.replace(args, data=text or args.data), reply)
+
+    def _put_checked(self, args: requests.PutState, reply: Reply) -> None:
         if args.tx_id is not None and args.if_match is not None:
             reply = partial(self._unless_repeated, args, reply)
         self._put_when_readable(args, reply)
@@ -184,9 +198,9 @@ class States:
         """Saves the state if that needs no sandboxed process, and returns whether it did."""
         registry = self._host.machine.registry
         old = read_small(registry, args.space) or pin_live(registry, args.space, for_long=False)
-        if isinstance(old, Refusal):
+        if isinstance(old, Refusal) or len(args.data) > PLACED_BYTES_MAX:
             return False
-        content = old.content if isinstance(old, SmallSpace) else _content_at_once(old, AT_ONCE_BYTES_MAX)
+        content = old.content if isinstance(old, SmallSpace) else _content_at_once(old, PLACED_BYTES_MAX)
         if content is None:
             return False
         whole = self._writes_whole(args, attempt, old.uid)

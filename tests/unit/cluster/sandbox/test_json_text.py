@@ -17,7 +17,7 @@ from lastgood.memento.anything import exact_state, pack_anything, pack_text, unp
 from lastgood.memento.frame import Kind, Unsavable
 from lastgood.memento.placing import read_placed
 from lastgood.memento.plain import pack_plain
-from lastgood_server.cluster.sandbox.new_json import AT_ONCE_BYTES_MAX, SHORT_BYTES_MAX, checked, checked_at_once
+from lastgood_server.cluster.sandbox.new_json import AT_ONCE_BYTES_MAX, checked, checked_at_once
 from lastgood_server.cluster.sandbox.process import StateRefusal
 from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, do, replace_at_once, show_at_once
 from lastgood_server.cluster.sandbox.where import parse
@@ -27,7 +27,7 @@ POT, SHARE = "1234567890123456.78", "33.333333333333333333333333333"
 
 
 def saved(content: bytes, text: str) -> bytes:
-    return held(None, content, *msgspec.msgpack.decode(do(Replace(content, text.encode()))))
+    return held(None, content, *msgspec.msgpack.decode(do(Replace(content, checked(text.encode())))))
 
 
 @pytest.mark.parametrize(
@@ -42,8 +42,8 @@ def saved(content: bytes, text: str) -> bytes:
     ],
 )
 def test_text_stays_as_it_came(text: str, stored: str | None) -> None:
-    for sent in (text.encode(), text.encode() + b" " * SHORT_BYTES_MAX):
-        assert checked(sent) == checked_at_once(sent) == (stored or text).encode()
+    assert checked(text.encode()) == (stored or text).encode()
+    assert checked_at_once(text.encode()) == (None if "ufffd" in (stored or "") else checked(text.encode()))
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_text_stays_as_it_came(text: str, stored: str | None) -> None:
         (b"[1] x", r"malformed \(byte"),
         (b'{"a": "1e309", "ann": [0.5, -1E+0309]}', "out of range in ann/1: "),
         (b'{"ann": %b.0}' % (b"9" * 310), "out of range in ann: "),
-        (b'{"ann": %b}' % (b"9" * 5000), "out of range in ann: at most 4300 digits"),
+        (b'{"ann": %b}' % (b"9" * 5000), "out of range in ann: .* 4300 digits"),
         (b'{"ann": %b}' % (b"[" * 500 + b"]" * 500), "too deep in ann/0/0/.*at most 500 levels"),
         (b'{"ann": %b' % (b"[" * 50_000), "too deep in ann/0/0/"),
         (b'{"ann": {"a": 1, "a" : "\\u003a"}}', "'a' is given twice in ann"),
@@ -66,7 +66,7 @@ def test_text_stays_as_it_came(text: str, stored: str | None) -> None:
     ids=lambda given: repr(given)[:40],
 )
 def test_an_error_names_the_field(text: bytes, said: str) -> None:
-    assert checked_at_once(text) is checked_at_once(text + b" " * SHORT_BYTES_MAX) is None
+    assert checked_at_once(text) is None
     with pytest.raises(ValueError, match=said):
         checked(text)
 
@@ -77,7 +77,8 @@ def test_escapes_mean_what_they_mean_to_another_parser(parts: list[str]) -> None
     text = '{"a": "%s"}' % "".join(parts)  # noqa: UP031
     whole = json.loads(text)["a"].encode("utf-16", "surrogatepass").decode("utf-16", "replace")
     assert json.loads(checked(text.encode())) == {"a": whole}
-    assert checked_at_once(('{"a": 1, ' + text[1:]).encode()) is None
+    with pytest.raises(ValueError, match="twice"):
+        checked(('{"a": 1, ' + text[1:]).encode())
 
 
 def test_the_loop_stores_what_a_process_would() -> None:
@@ -85,7 +86,7 @@ def test_the_loop_stores_what_a_process_would() -> None:
     content = small.content_of({"gold": 17})
     for state in ({"gold": [1.5, None]}, {"gold": 2}, lines, [*lines[:50], "new", *lines[50:]], "short"):
         text = json.dumps(state)
-        size, writes = replace_at_once(content, text.encode(), PAGE, whole=False)
+        size, writes = replace_at_once(content, checked(text.encode()), PAGE, whole=False)
         at_once, content = held(None, content, size, writes), saved(content, text)
         assert at_once == content
         assert show_at_once(content, "") == do(Show(content)) == msgspec.json.encode(state)
@@ -98,8 +99,7 @@ def test_the_loop_leaves_the_rest_to_a_process() -> None:
     others = [{1: 2}, {"key": b"bytes"}, [float("nan")], ["x" * 5000], pack_plain({}, "state of v1")]
     for other in (*others, lastgood.JsonCodec(dict, name="scores", version=1).pack({})):
         assert replace_at_once(held(other), b"{}", PAGE, whole=False) is None
-    assert replace_at_once(b"", b'"%b"' % (b"x" * AT_ONCE_BYTES_MAX), PAGE, whole=False) is None
-    assert checked_at_once(b"[%b]" % b",".join([b"9" * 1000] * 5)) is None
+    assert checked_at_once(b'"%b"' % (b"x" * AT_ONCE_BYTES_MAX)) is None
     damaged = held(pack_text(b'"%b"' % (b"x" * 9000)))[:-2] + b'y"'
     for content, path in ((held([float("inf")]), ""), (held({}), "/lead"), (b"x", ""), (damaged, "")):
         assert show_at_once(content, path) is None

@@ -20,7 +20,16 @@ from lastgood.memento.frame import Kind, Memento
 from lastgood.memento.placing import read_placed
 from lastgood_server.cluster.sandbox import process as sandbox
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
-from lastgood_server.cluster.sandbox.states import CompareStates, Replace, Show, Trace, Traced, do, trace_in_slices
+from lastgood_server.cluster.sandbox.states import (
+    CheckJson,
+    CompareStates,
+    Replace,
+    Show,
+    Trace,
+    Traced,
+    do,
+    trace_in_slices,
+)
 from lastgood_server.node.archive.step import Back
 from tests.unit.cluster.sandbox.contents import PAGE, held
 
@@ -191,7 +200,7 @@ async def test_two_keys_with_one_text_are_named(reader: Sandbox) -> None:
         (Show(b""), "not_found", "nothing has been saved"),
         (Show(b"some bytes"), "unsupported_media_type", "no saved state"),
         (Show(held(STATE)[:-1]), "unsupported_media_type", "ends after"),
-        (Replace(held(STATE), b'{"a": '), "bad_request", "ends too early"),
+        (CheckJson(b'{"a": '), "bad_request", "ends too early"),
     ],
 )
 async def test_refusals_name_the_reason(reader: Sandbox, task: Any, code: str, words: str) -> None:
@@ -344,5 +353,5 @@ async def test_what_names_no_row_is_told(reader: Sandbox, path: str, words: str)
 )
 async def test_a_name_that_is_there_twice(reader: Sandbox, text: str, said: str) -> None:
     with pytest.raises(StateRefusal, match=f"^{said}$") as refused:
-        await reader.do(Replace(b"", text.encode()))
+        await reader.do(CheckJson(text.encode()))
     assert refused.value.code == "bad_request"
