@@ -121,6 +121,19 @@ def test_rot_of_a_running_node_is_never_returned(running: LocalCluster, room: Ro
     assert facts == ["page.repaired", "n1", room.name, 3] and found[0]["peer"] in ("n2", "n3")
 
 
+def test_rot_in_a_state_that_is_json_is_found_by_its_own_checksum(running: LocalCluster, room: Room) -> None:
+    state, text = f"/v1/spaces/{room.name}/state", random.Random(room.name).randbytes(4 * PAGE).hex()
+    get_json(room.url("n1") + state, text, "PUT")
+    room.checkpointed(get_json(f"{room.url('n1')}/v1/spaces/{room.name}/snapshots", {})["index"])
+    room.content = get(f"{room.url('n1')}/v1/spaces/{room.name}/data")[1]
+    for node, page in zip(running.nodes, (0, 2, 7), strict=True):
+        assert get_json(node.http + state) == text
+        before = metric(node.http, "pages_repaired_total")
+        room.rot(node.id, [page])
+        assert get_json(node.http + state) == text
+        assert metric(node.http, "pages_repaired_total") == before + 1
+
+
 def test_entries_that_meet_rot_wait_for_the_repair(running: LocalCluster, room: Room) -> None:
     """The others have long written over those pages: what they were is made from their before-images."""
     running.kill("n3")

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from shutil import rmtree
 from tempfile import mkdtemp
-from typing import IO, Final, cast
+from typing import IO, Final
 from urllib.parse import quote
 
 import click
@@ -207,7 +207,7 @@ async def difference(store: lastgood.Store, space: str, first: str, second: str)
     moments = [moment if moment == "live" else await home.moment_text(moment) for moment in (first, second)]
     params = {"from": moments[0], "to": moments[1], "limit": str(CHANGES_MAX)}
     reply = await home.door.request("GET", f"{_path(space)}/diff", params=params)
-    return cast(StateDiff, exact.decoder(StateDiff)(reply.body))
+    return exact.decoder(StateDiff)(reply.body)
 
 
 def tell(out: Output, found: StateDiff) -> None:

@@ -7,9 +7,11 @@ from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
 from gc import get_referents
 from itertools import repeat
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
+
+T = TypeVar("T")
 
 
 def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Number, object], Any]:
@@ -66,12 +68,12 @@ def as_raw(value: Any) -> msgspec.Raw:
     return msgspec.Raw(value.text)
 
 
-def decoder(kind: Any = Any) -> Callable[[bytes | memoryview | str], Any]:
+def decoder(kind: type[T]) -> Callable[[bytes], T]:
     """Makes a function that decodes JSON as `kind`. Numbers are exact wherever that has `Any`."""
     return msgspec.json.Decoder(kind, float_hook=number_of).decode
 
 
-decode: Final = decoder()
+decode: Final = msgspec.json.Decoder(float_hook=number_of).decode
 encode: Final = msgspec.json.Encoder(enc_hook=as_raw).encode
 
 
