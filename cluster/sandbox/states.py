@@ -16,6 +16,7 @@ from time import perf_counter
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
+from isal.isal_zlib import crc32
 
 from lastgood.answers import StateDiff
 from lastgood.memento import exact, small
@@ -385,7 +386,9 @@ def _text_in(content: bytes) -> bytes | memoryview | None:
 
 def _placed_text(content: bytes) -> Placed | None:
     try:
-        placed = read_placed(content) if small.is_text(content) and is_modest(content, AT_ONCE_RUNS_MAX) else None
+        placed = (
+            read_placed(content, crc32) if small.is_text(content) and is_modest(content, AT_ONCE_RUNS_MAX) else None
+        )
     except MementoError:
         return None
     return placed if placed is not None and placed.size <= len(content) else None

@@ -8,17 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import IntEnum
 from struct import Struct
-from typing import Final
+from typing import Final, TypeAlias
+from zlib import crc32
 
 import msgspec
 from msgspec.structs import force_setattr
 
 from lastgood.errors import LastgoodError
-
-try:
-    from isal.isal_zlib import crc32  # nodes have it: the same checksum in a tenth of the time
-except ImportError:
-    from zlib import crc32
 
 HEAD: Final = Struct(
     ">4sBBHIIQ16sII"
@@ -32,6 +28,8 @@ VERSION_MAX: Final = 0xFFFF_FFFF
 MEMENTO_BYTES_MAX: Final = 64 * 1024 * 1024 - 4096
 """Size that fits into one transaction of a space, with a label."""
 _HEAD_CRC_AT: Final = HEAD_BYTES - 4
+
+Crc32: TypeAlias = Callable[[memoryview], int]
 
 if HEAD.size != HEAD_BYTES:
     raise RuntimeError("docs/format.md: a memento's header has 48 bytes")
@@ -90,12 +88,16 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def from_bytes(cls, frame: bytes | bytearray | memoryview) -> Memento:
         """Decodes a memento. Bytes after its end are ignored. Raises DamagedMemento."""
+        return cls._checked(frame, crc32)
+
+    @classmethod
+    def _checked(cls, frame: bytes | bytearray | memoryview, crc_of: Crc32) -> Memento:
         size = memento_size(frame)
         if len(frame) < size:
             raise DamagedMemento(f"a memento of {size} bytes ends after {len(frame)}")
         whole = memoryview(bytes(frame))[:size]
         _, _, code, name_bytes, version, reads_from, _, fingerprint, checksum, _ = HEAD.unpack_from(whole)
-        if crc32(whole[HEAD_BYTES:]) != checksum:
+        if crc_of(whole[HEAD_BYTES:]) != checksum:
             raise DamagedMemento(f"the checksum of a memento's {size} bytes does not fit")
         start = HEAD_BYTES + name_bytes
         try:

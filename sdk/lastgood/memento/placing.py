@@ -21,7 +21,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from lastgood.memento.frame import MEMENTO_BYTES_MAX, DamagedMemento, Memento, head_of
+from lastgood.memento.frame import MEMENTO_BYTES_MAX, Crc32, DamagedMemento, Memento, head_of
 
 HEAD: Final = Struct(">4sBBHIIQI")  # magic format page_bits memento_head_bytes runs first_page payload_bytes crc
 MAGIC: Final = b"LGST"
@@ -99,8 +99,8 @@ def place(memento: Memento, page_size: int, before: Placed | None = None) -> tup
     return placed, [(0, placed.header), *_writes(payload, pieces, page_size)]
 
 
-def read_placed(content: bytes) -> Placed:
-    """Decodes the state that a space holds. Raises DamagedMemento."""
+def read_placed(content: bytes, crc_of: Crc32 = crc32) -> Placed:
+    """Decodes the state that a space holds. `crc_of`: nodes have a faster one. Raises DamagedMemento."""
     if len(content) < HEAD.size:
         raise DamagedMemento(f"{len(content)} bytes are no state: its header alone has {HEAD.size}")
     magic, version, page_bits, head_bytes, count, first, payload_bytes, crc = HEAD.unpack_from(content)
@@ -118,7 +118,8 @@ def read_placed(content: bytes) -> Placed:
     page_size = 1 << page_bits
     view = memoryview(content)
     parts = [view[page * page_size : page * page_size + length] for page, length in runs]
-    return Placed(Memento.from_bytes(b"".join((header[HEAD.size : runs_at], *parts))), page_size, first, runs, header)
+    memento = Memento._checked(b"".join((header[HEAD.size : runs_at], *parts)), crc_of)
+    return Placed(memento, page_size, first, runs, header)
 
 
 def looks_placed(start: bytes) -> bool:
