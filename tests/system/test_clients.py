@@ -51,7 +51,7 @@ def build(client: Path, source: str, tmp_path: Path) -> list:
     (tmp_path / "lastgood").mkdir()
     shutil.copy(client, tmp_path / "lastgood")
     (tmp_path / "go.mod").write_text("module driver\n\ngo 1.19\n")
-    settings = {"GOCACHE": str(tmp_path / "cache"), "GOPATH": str(tmp_path / "path"), "GOFLAGS": "-buildvcs=false"}
+    settings = {"GOCACHE": str(tmp_path.parent / "go"), "GOPATH": str(tmp_path / "path"), "GOFLAGS": "-buildvcs=false"}
     subprocess.run(["go", "build", "-o", "driver"], cwd=tmp_path, env=os.environ | settings, check=True)
     return [tmp_path / "driver"]
 
