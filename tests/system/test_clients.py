@@ -139,11 +139,7 @@ def lose_answer(then=lambda: None):
 
 @clients(*TODAY, *RELEASED)
 @pytest.mark.parametrize("proxied", [False, True], ids=["direct", "nginx"])
-def test_a_client_saves_each_state_once_and_no_bad_one_after_a_rollback(
-    whole, meddler, command, proxied, tmp_path, request
-):
-    if proxied and request.node.callspec.params["command"] in RELEASED:
-        pytest.skip("nodes don't recognize a repeated save yet")
+def test_a_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, meddler, command, proxied, tmp_path):
     leader = until(whole.leader, "no leader")
     room = Room(api := Client({node.id: node.http for node in whole.nodes if node.id != leader}))
     base = room.path
