@@ -750,27 +750,27 @@ class Slicer:
             self._open -= 1
             reply(answer)
 
-        failure: list[Exception] = []
+        self._spawn(self._drain(begin, finish, end))
 
-        def attempt() -> None:
-            if failure:
-                raise failure.pop()  # the barrier handles it
-            self._spawn(drain())
+    async def _drain(self, begin: Begin, finish: Finish, end: Reply) -> None:
+        """Makes no cycle of references: that would keep the result, maybe megabytes, until the collector runs."""
+        try:
+            async with self._places:
+                found = await drained(begin(), self._host.replica.now, self._until_applied)
+        except Exception as error:
+            failure = [error]
 
-        async def drain() -> None:
-            try:
-                async with self._places:
-                    found = await drained(begin(), self._host.replica.now, self._until_applied)
-            except Exception as error:
-                failure.append(error)
-                self._barrier.guard(attempt, end)
+            def attempt() -> None:
+                if failure:
+                    raise failure.pop()  # the barrier handles it
+                self._spawn(self._drain(begin, finish, end))
+
+            self._barrier.guard(attempt, end)
+        else:
+            if self._host.replica.state_invalid:  # the state was lost meanwhile, so an empty result may be wrong
+                end(self._barrier.unreadable())
             else:
-                if self._host.replica.state_invalid:  # the state was lost meanwhile, so an empty result may be wrong
-                    end(self._barrier.unreadable())
-                else:
-                    self._barrier.guard(lambda: finish(found, end), end)
-
-        attempt()
+                self._barrier.guard(lambda: finish(found, end), end)
 
     async def _until_applied(self) -> None:
         while self._host.replica.job_running:

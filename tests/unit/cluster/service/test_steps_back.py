@@ -1,6 +1,10 @@
-"""Older states of a small space come from the archive, which is the fast way, wherever that has them."""
+"""Long reads of older states: the archive gives those that it has, and no result stays in memory."""
 
 from __future__ import annotations
+
+import asyncio
+import gc
+import weakref
 
 from lastgood_server.cluster.sandbox.tasks import Job
 from lastgood_server.node.log.commands import CreateSpaceOp
@@ -20,3 +24,15 @@ async def test_the_undo_log_gives_only_the_steps_that_the_archive_lacks(tmp_path
         steps = await leader.reads.back_from(await leader.reads.pin("room", f"lvc:{newest}", "linearizable"))
         assert [*Job(contents[newest], PAGE, steps).older()] == contents[oldest:newest][::-1]
     leader.close()
+
+
+async def test_the_result_of_a_long_read_is_freed_without_the_collector(tmp_path) -> None:
+    leader = Leader(tmp_path)
+    gc.disable()
+    try:
+        result = weakref.ref(await leader.reads.sliced(lambda: iter([None, {"steps"}])))
+        await asyncio.sleep(0)
+        assert result() is None
+    finally:
+        gc.enable()
+        leader.close()
