@@ -3,19 +3,23 @@
 300 states of 1 KB are saved each second, whatever became of earlier saves. Nine rooms begin and end each second, 3,000
 players stay, and `game-world` is saved each second throughout. Every five minutes all get a snapshot or a guard, in
 turns. Columns: `us` is processor time for a save; memory and files are in MiB; `change`, `second` and `minute` are the
-seconds for which `game-world` has each of these."""
+seconds for which `game-world` has each of these.
+
+The speed of a shared machine drifts. So during the last five rows a new cluster plays the same beside it, and the costs
+of the same minutes are compared."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import random
-import statistics
 import time
 from collections import Counter
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
 from dataclasses import fields
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import count
 from typing import Any, Final
 
@@ -34,8 +38,8 @@ PLAYERS: Final = 3_000
 PLAYER_SAVES_PER_S: Final = 30
 COVER_S: Final = 300
 TICK_S: Final = 0.01
-BASE_ROW: Final = 5  # the cost of the last rows is compared with this one
-LAST_ROWS: Final = 3
+YOUNG_ROWS: Final = 5
+COMPARED_ROWS: Final = 3
 FILES: Final = ("undo", "archive", "changes", "heap", "checkpoint", "journal")
 COLUMNS: Final = ("time", "saves/s", "deleted", "us", "private", *FILES, "change", "second", "minute", "failed")
 
@@ -156,42 +160,57 @@ async def reach_s(world: lastgood.Space) -> list[object]:
     return [round(time.time() - datetime.fromisoformat(at).timestamp()) if at else 0 for at in times]
 
 
-async def print_rows(load: Load, world: lastgood.Space, node: LocalNode, rows: int, row_s: float) -> list[float]:
-    """Returns the microseconds for a save of each row."""
-    costs: list[float] = []
+async def costs_by_row(load: Load, node: LocalNode, rows: int, row_s: float) -> AsyncIterator[tuple[float, float]]:
+    """Yields at the end of each row its saves a second, and the node's microseconds for a save."""
     began = time.monotonic()
     before = began, processor_s(node), load.saves
-    show(*COLUMNS)
     for row in range(1, rows + 1):
         await asyncio.sleep(began + row * row_s - time.monotonic())
         now = time.monotonic(), processor_s(node), load.saves
         seconds, used_s, saves = (one - other for one, other in zip(now, before, strict=True))
         before = now
-        costs.append(used_s / max(saves, 1) * 1e6)
-        files = await asyncio.to_thread(disk_mib, node)
-        show(
-            "{}:{:02}".format(*divmod(round(row * row_s), 60)), round(saves / seconds), load.deleted, round(costs[-1]),
-            round(resident_mib(node)), *(files[kind] for kind in FILES), *await reach_s(world), load.failed.total(),
-        )  # fmt: skip
-    return costs
+        yield saves / seconds, used_s / max(saves, 1) * 1e6
 
 
-async def measure(cluster: LocalCluster, rows: int, row_s: float) -> int:
-    """Returns how many requests of the load failed."""
+@asynccontextmanager
+async def played(cluster: LocalCluster) -> AsyncIterator[tuple[Load, lastgood.Space]]:
     async with lastgood.connect(cluster.endpoints) as store:
         load, world = Load(store), await store.space(f"{PREFIX}world", create=True)
         await load.fill()
         load.start(world)
         try:
-            costs = await print_rows(load, world, cluster.nodes[0], rows, row_s)
+            yield load, world
         finally:
             await load.stop()
-        if rows >= BASE_ROW + LAST_ROWS:
-            ratio = statistics.mean(costs[-LAST_ROWS:]) / costs[BASE_ROW - 1]
-            print(f"# a save in the last {LAST_ROWS} rows costs {ratio:.2f} times as much as in row {BASE_ROW}")
+
+
+async def young_costs(cluster: LocalCluster, wait_s: float, row_s: float) -> list[float]:
+    await asyncio.sleep(wait_s)
+    async with played(cluster) as (load, _):
+        return [cost async for _, cost in costs_by_row(load, cluster.nodes[0], YOUNG_ROWS, row_s)]
+
+
+async def measure(cluster: LocalCluster, twin: LocalCluster, rows: int, row_s: float) -> int:
+    """Returns how many requests of the load failed."""
+    node, costs = cluster.nodes[0], list[float]()
+    async with played(cluster) as (load, world):
+        young = asyncio.create_task(young_costs(twin, (rows - YOUNG_ROWS) * row_s, row_s))
+        show(*COLUMNS)
+        async for rate, cost in costs_by_row(load, node, rows, row_s):
+            costs.append(cost)
+            files = await asyncio.to_thread(disk_mib, node)
+            show(
+                "{}:{:02}".format(*divmod(round(len(costs) * row_s), 60)), round(rate), load.deleted, round(cost),
+                round(resident_mib(node)), *(files[kind] for kind in FILES), *await reach_s(world), load.failed.total(),
+            )  # fmt: skip
+        beside = await young
+        await load.stop()
+        ratio = sum(costs[-COMPARED_ROWS:]) / sum(beside[-COMPARED_ROWS:])
+        print(f"# us of a new cluster beside the last {YOUNG_ROWS} rows:", *map(round, beside))
+        print(f"# a save in the last {COMPARED_ROWS} rows costs {ratio:.2f} times as much as there")
         ago_s = min(300, round(rows * row_s / 2))
         try:
-            planned = await store.rollback_dry_run(PREFIX, to=timedelta(seconds=ago_s))
+            planned = await load.store.rollback_dry_run(PREFIX, to=timedelta(seconds=ago_s))
             print(f"# a rollback by {ago_s} s would change {planned.changed} spaces and restore {planned.restored}")
         except lastgood.LastgoodError as error:
             print(f"# a rollback by {ago_s} s is refused: {error}")
@@ -218,8 +237,11 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--set", type=setting, action="append", default=[], metavar="NAME=VALUE", help="of the nodes")
     parser.add_argument("--folder", type=made_folder, default=None, help="where the data goes")
     given = parser.parse_args(arguments)
-    if not 0 < given.row <= given.minutes * 60:
-        parser.error(f"--row is {given.row} s: it must be above 0, and fit into {given.minutes} minutes")
-    with local_cluster(given.folder, nodes=given.nodes, env=dict(given.set)) as cluster:
-        failed = uvloop.run(measure(cluster, round(given.minutes * 60 / given.row), given.row))
+    if not 0 < given.row * YOUNG_ROWS <= given.minutes * 60:
+        parser.error(
+            f"--row is {given.row} s: it must be above 0, and {YOUNG_ROWS} must fit into {given.minutes} minutes"
+        )
+    new = partial(local_cluster, given.folder, nodes=given.nodes, env=dict(given.set))
+    with new() as cluster, new() as twin:
+        failed = uvloop.run(measure(cluster, twin, round(given.minutes * 60 / given.row), given.row))
     return 1 if failed else 0

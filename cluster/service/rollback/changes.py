@@ -215,6 +215,8 @@ class ChangeReads:
         stored, the state counts that the refusal names as `nearest`, so that no change is left out."""
         if then.at_ms == EVER or has_gone(space, then.has, then.at_ms):
             return space.lvc
+        if not then.has(space.uid, space.created_ms):
+            return 0
         deleted_ms = _deleted_ms(space, then)
         at_ms = then.at_ms if deleted_ms is None else deleted_ms - 1
         try:
