@@ -92,7 +92,9 @@ class Caller:
             return
         found = table.still(self.token)
         self.role = found.role if found is not None else Role.NOBODY
-        if found is None and self._on_revoked is not None:
+        if found is not None:
+            self.author = msgspec.structs.replace(self.author, token=found.name)
+        elif self._on_revoked is not None:
             self._on_revoked()
 
 

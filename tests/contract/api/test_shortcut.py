@@ -3,6 +3,7 @@
 import asyncio
 import tomllib
 from contextlib import asynccontextmanager
+from hashlib import sha256
 from itertools import count, pairwise
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from lastgood_server.cluster.answer import About, Answer, problem
 from lastgood_server.cluster.api import connections, http
 from lastgood_server.cluster.api.connections import ConnectionLimits
 from lastgood_server.cluster.api.http import Api, ApiOptions
+from lastgood_server.cluster.security.tokens import parse_tokens
 from lastgood_server.cluster.service.pace import LoopBudget
 from tests.contract.api.scripted import NoFleet, running
 from tests.contract.api.tokens import TOKENS, table
@@ -266,6 +268,13 @@ async def test_a_token_that_was_removed_is_refused():
         line.door.access.replace_tokens(table("read"))
         assert (await line.ask(put()))[0] == (await line.ask(get()))[0] == 401
         assert len(line.service.asked) == 2
+
+
+async def test_a_token_that_was_renamed_saves_under_its_new_name():
+    async with known() as line:
+        line.door.access.replace_tokens(parse_tokens(f"write {sha256(b'tok-w').hexdigest()} lobby", "tokens"))
+        assert (await line.ask(put()))[0] == 200
+        assert (line.service.asked[-1][1].author.token, Line.parsed) == ("lobby", 0)
 
 
 async def test_a_space_of_another_cluster_is_left_to_the_fleet(monkeypatch):
