@@ -27,13 +27,16 @@ export class Problem extends Error {
 export const drawKey = () =>
   Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
 
-// Counters of games can be above 2^53, where numbers of JavaScript skip some.
+const digits = (number) => number.replace(/e.*|[-.]/gi, "").replace(/^0+|0+$/g, "");
+
+// Counters of games can be above 2^53, and money can have more digits than a number of JavaScript holds.
 function exact(_name, value, context) {
-  const long = typeof value === "number" && !Number.isSafeInteger(value) && /^-?\d+$/.test(context?.source ?? "");
-  return long ? BigInt(context.source) : value;
+  if (typeof value !== "number" || !context) return value;
+  if (/^-?\d+$/.test(context.source)) return Number.isSafeInteger(value) ? value : BigInt(context.source);
+  return Number.isFinite(value) && digits(context.source) !== digits(`${value}`) ? JSON.rawJSON(context.source) : value;
 }
 
-export const parse = (text) => JSON.parse(text, /\d{16}/.test(text) ? exact : undefined);
+export const parse = (text) => JSON.parse(text, /[\d.]{16}|\d[eE]-\d{3}/.test(text) ? exact : undefined);
 
 /** The other way round. Browsers without `rawJSON` have made no BigInt. */
 export const json = (value) => JSON.stringify(value, (_name, one) => typeof one === "bigint" ? JSON.rawJSON(`${one}`) : one);

@@ -5,13 +5,13 @@ import { many } from "./format.js";
 
 const OPEN_MAX = 12, OPEN_DEPTH = 3, SHOWN = 100, TEXT_MAX = 2000;
 
-const isTree = (value) => typeof value === "object" && value !== null;
+const isTree = (value) => typeof value === "object" && value !== null && !JSON.isRawJSON?.(value);
 
 export const line = (text, most = 120) => text.length > most ? `${text.slice(0, most)}…` : text;
 
 /** A value in one line, at most `most` characters. */
 export const brief = (value, most) =>
-  line(typeof value === "string" || isTree(value) ? json(value) : String(value), most);
+  line(["string", "object"].includes(typeof value) ? json(value) : String(value), most);
 
 const Name = ({ name }) => name !== undefined && html`<span class="key">${name}</span> `;
 

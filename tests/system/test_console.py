@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 import lastgood
 import lastgood.sqlite
+from lastgood.memento.anything import pack_text
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.status import _warnings
 from lastgood_server.tools.local import LocalCluster
@@ -547,6 +548,18 @@ async def test_the_address_names_any_moment(page, endpoint):
         store.space("lately", create=True).save("version 1 of a namesake")
     await page.value(f"location.hash = '#/spaces/lately?at={then.isoformat(timespec='seconds')}'")
     await page.until(shown("Another space had this name then."))
+
+
+@pytest.mark.full
+async def test_numbers_are_shown_with_all_their_digits(page, endpoint):
+    with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
+        room = store.space("bank", create=True)
+        room.save(pack_text(b'{"pot":99999999999999.98,"odds":0.5}'))
+        room.snapshot("good")
+        room.save(pack_text(b'{"pot":99999999999999.99,"odds":0.5,"bets":[1e-400,null]}'))
+    await sign_in(page, endpoint, "read", "/#/spaces/bank?at=@good")
+    for text in ("99999999999999.98\t99999999999999.99", "[1e-400,null]", "odds 0.5"):
+        await page.until(shown(text))
 
 
 async def test_a_token_that_only_reads_sees_rows_and_is_offered_no_way_back(page, endpoint):
