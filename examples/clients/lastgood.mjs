@@ -246,7 +246,9 @@ async function following(url, options) {
 // JSON.parse would round 76561198000000001. So such numbers pass through it, and JSON.stringify, as marked strings.
 const MARK = randomUUID(), MARKED = new RegExp(`"${MARK}([^"]+)"`, 'g');
 const digits = (number) => number.replace(/e.*|[-.]/gi, '').replace(/^0+|0+$/g, '');
-const fits = (number, nearest = String(Number(number))) => number === nearest || digits(number) === digits(nearest);
+// From 22 digits on, an integer would be saved as 1e+21, which other languages read as a float.
+const fits = (number, nearest = String(Number(number))) =>
+  number === nearest || (digits(number) === digits(nearest) && !/^-?\d{22,}$/.test(number));
 
 function parse(text) {
   if (!/\d[\d.]{15}|\de[+-]?\d{3}/i.test(text)) return JSON.parse(text); // a number holds any 15 digits

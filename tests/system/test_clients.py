@@ -377,6 +377,8 @@ def test_javascript_has_other_types_only_for_what_no_number_holds(do, meddler):
     assert do("types") == [
         "Number:17 Number:0.1 Number:123450000000000000000 BigInt:76561198000000001 LongDecimal:99999999999999.99"
     ]
+    meddler.once(LOAD, loading(f"[{10**21}, 1e21]"))
+    assert do("types") == [f"BigInt:{10**21} Number:1e+21"]
 
 
 @clients(GO)
