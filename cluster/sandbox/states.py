@@ -23,6 +23,7 @@ from lastgood.memento import exact, small
 from lastgood.memento.anything import READABLE, exact_state, is_value, pack_text, with_state
 from lastgood.memento.frame import Kind, Memento, MementoError, Unsavable, looks_like_memento
 from lastgood.memento.placing import Placed, is_modest, looks_placed, place, read_placed
+from lastgood.memento.plain import NO_SCHEMA
 from lastgood.states.fields import (
     ABSENT,
     NoSuchField,
@@ -325,10 +326,13 @@ def _replaced(task: Replace) -> Change:
     new = pack_text(task.json)
     if memento is not None and not (is_value(memento) and memento.kind is Kind.JSON):
         old = plain_state(memento)
-        if exact.text_of(old) is None:
-            new = with_state(memento, fitted(exact.decode(task.json), old))
-        elif not is_value(memento):
-            new = with_state(memento, exact.decode(task.json))
+        has_types = exact.text_of(old) is None
+        if has_types or not is_value(memento):
+            state = exact.decode(task.json)
+            of_class = memento.kind is Kind.STRUCT and memento.fingerprint != NO_SCHEMA
+            if has_types or (of_class and any(map(exact.is_long, exact.survey(state)[1]))):
+                state = fitted(state, old, of_class=of_class)
+            new = with_state(memento, state)
     after, writes = place(new, task.page_size, None if task.whole else placed)
     return after.size, writes
 

@@ -109,7 +109,7 @@ def with_state(memento: Memento, state: Any) -> Memento:
     as `exact_state` gives it. Raises Unsavable."""
     depth, numbers = exact.survey(state)
     if is_value(memento) and depth <= DEPTH_MAX:
-        long = next((one for one in numbers if one != float(one)), None)
+        long = next(filter(exact.is_long, numbers), None)
         if (memento.kind is Kind.JSON or long is not None) and (text := exact.text_of(state)) is not None:
             return pack_text(text)
         if memento.kind is Kind.JSON and long is not None:

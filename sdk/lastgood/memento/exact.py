@@ -54,6 +54,11 @@ def number_of(text: str) -> float:
     return number
 
 
+def is_long(value: Any) -> bool:
+    """Tells whether a value is a number that a float would round."""
+    return type(value) is Number and value != float(value)
+
+
 def decimal_of(number: float) -> Decimal:
     try:
         return Decimal(repr(number) if isinstance(number, float) else number)

@@ -3,8 +3,10 @@ those that differ between two states. In place of an index, a pointer may name a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from decimal import Decimal
+from functools import partial
 from itertools import islice
 from math import isfinite
 from typing import Any, Final, TypeAlias
@@ -13,7 +15,7 @@ from unicodedata import normalize
 import msgspec
 
 from lastgood.answers import FieldChange
-from lastgood.memento.exact import Number, as_raw, decimal_of, with_numbers
+from lastgood.memento.exact import Number, as_raw, decimal_of, is_long, with_numbers
 from lastgood.states.items import (
     Matched,
     Row,
@@ -28,6 +30,7 @@ from lastgood.states.items import (
 )
 
 ABSENT: Final[Any] = msgspec.UNSET
+_DECIMAL: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?(E[+-][0-9]+)?")
 
 Names: TypeAlias = tuple[str | None, ...]  # of a path; None stands for any member
 
@@ -118,19 +121,23 @@ def _keys(state: dict[Any, Any]) -> dict[str, Any]:
     return keys
 
 
-def fitted(new: Any, old: Any) -> Any:
+def fitted(new: Any, old: Any, *, of_class: bool = False) -> Any:
     """Converts the JSON value `new` to the types of `old`, because JSON has no times, bytes and sets, and only text as
-    keys."""
+    keys. `of_class`: `old` has the fields of a class, where a Decimal is a text. A number that a float would round
+    becomes such a text too."""
+    fit = partial(fitted, of_class=True) if of_class else fitted
     if isinstance(old, dict) and isinstance(new, dict):
         keys, kinds = _keys(old), set(map(type, old))
         return {
-            keys[name] if name in keys else _key(name, kinds): fitted(inner, old[keys[name]]) if name in keys else inner
+            keys[name] if name in keys else _key(name, kinds): fit(inner, old[keys[name]]) if name in keys else inner
             for name, inner in new.items()
         }
     if isinstance(old, list) and isinstance(new, list):
-        return [fitted(inner, old[min(at, len(old) - 1)]) for at, inner in enumerate(new)] if old else new
+        return [fit(inner, old[min(at, len(old) - 1)]) for at, inner in enumerate(new)] if old else new
     if isinstance(old, float) and new in ("NaN", "Infinity", "-Infinity"):
         return float(new)
+    if of_class and isinstance(old, str) and is_long(new) and _DECIMAL.fullmatch(old):
+        return new.text
     if old is None or isinstance(old, str | int | float | dict | list):
         return new
     return old if msgspec.json.decode(json_of(old)) == new else _made(new, type(old), new)

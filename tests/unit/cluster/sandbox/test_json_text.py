@@ -177,6 +177,19 @@ def test_states_keep_their_types_and_schemas() -> None:
     assert hosted == pack_plain({"x": 0.1}, "state of v1")
 
 
+class Purse(msgspec.Struct):
+    pot: Decimal
+    bets: list[Decimal]
+    odds: float
+
+
+def test_a_decimal_field_of_a_class_takes_a_number_with_all_its_digits() -> None:
+    before = held(pack_anything(Purse(Decimal(0), [Decimal("1.50")], 0.5)))
+    content = saved(before, f'{{"pot": {POT}, "bets": [19.90, {SHARE}], "odds": {SHARE}}}')
+    wanted = Purse(Decimal(POT), [Decimal("19.90"), Decimal(SHARE)], float(SHARE))
+    assert unpack_anything(read_placed(content).memento, Purse) == wanted
+
+
 def test_a_part_from_a_state_of_the_other_kind() -> None:
     text, state = pack_text(b"{}"), exact.decode(f'{{"pot":{POT}}}')
     assert with_state(pack_anything({}), state) == pack_text(exact.encode(state))
