@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, suppress
-from functools import partial
 from time import perf_counter
 from typing import Any, Final, Literal, TypeAlias
 
@@ -46,6 +45,7 @@ from lastgood_server.node.archive.step import Back
 
 # A number that is not finite in msgpack, or bytes that look like one.
 NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+FLOAT: Final = 0xCB  # the first of these bytes, which `in` finds much faster
 NOTHING_SAVED: Final = "nothing has been saved in this space yet"
 TRACE_S: Final = 0.5  # for one `Trace`, because other tasks wait
 TRACE_BYTES_MAX: Final = 8 << 20  # for all values together
@@ -55,6 +55,7 @@ AT_ONCE_RUNS_MAX: Final = 512  # in the header of a state
 Change: TypeAlias = tuple[int, list[tuple[int, bytes]]]  # new size, and writes: offset and data
 
 _members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw]).decode
+_unpacked: Final = msgspec.msgpack.Decoder().decode
 
 
 class Show(msgspec.Struct, tag=True):
@@ -157,64 +158,82 @@ def do(task: Task | Many) -> bytes:
 
 
 def _traced(task: Trace) -> Traced:
+    refused, is_readable = list[StateRefusal | None](), False
+
+    def values() -> Iterator[Any]:
+        nonlocal is_readable
+        for pages, size in _contents(task):
+            value, refusal = _value(pages, size, task.path, anchor, records)
+            is_readable |= refusal is None and size > 0
+            refused.append(refusal)
+            yield value
+
     with closing(Records(task.path)) as records:
         anchor = _anchor(task)
-        slices = _tracing(task, partial(_value, path=task.path, anchor=anchor, records=records))
-        found = next(filter(None, slices))
+        found = next(filter(None, _tracing(task, values())))
+    if task.strict and refused[0] is not None and not is_readable:
+        raise refused[0]
+    if task.strict and found.last is None and not found.values and "*" in names_of(task.path):  # it may be a key
+        raise StateRefusal(
+            "bad_request", f"path: a log is of one field, so name a member in place of * in {task.path!r:.80}"
+        )
     found.has_index = anchor is not ABSENT
     return found
+
+
+def _contents(task: Trace) -> Iterator[tuple[bytearray, int]]:
+    """Yields pages and size of the content, and of that after each step. The pages are valid until the next."""
+    pages = bytearray(task.content)
+    yield pages, len(pages)
+    for step in task.steps:
+        for page, content in step.pages:
+            start = page * task.page_size
+            pages.extend(bytes(max(0, start - len(pages))))
+            pages[start : start + task.page_size] = content.ljust(task.page_size, b"\0")
+        pages.extend(bytes(max(0, step.size - len(pages))))
+        yield pages, step.size
 
 
 def trace_in_slices(task: Trace) -> Iterator[Traced | Literal[False] | None]:
     """Does what `Trace` does within the node, for the whole of small states of plain values. Yields None after each
     step, and at last the answer; False for other tasks and for all errors."""
-
-    def read(pages: bytearray, size: int) -> tuple[Any, None]:
-        state = _small_state(bytes(pages[:size])) if 0 < size <= small.BYTES_MAX else ABSENT
-        if size and state is ABSENT:
-            raise ValueError("no small state")
-        return state, None
-
     if not task.path and all(step.size <= small.BYTES_MAX for step in task.steps):
         with suppress(msgspec.MsgspecError, TypeError, ValueError, RecursionError):
-            yield from _tracing(task, read)
+            yield from _tracing(task, _small_states(task))
     yield False
 
 
-def _tracing(task: Trace, read: Callable[[bytearray, int], tuple[Any, StateRefusal | None]]) -> Iterator[Traced | None]:
-    """Yields None after each step, and at last the answer. `read`: like `_value`."""
-    until_s = perf_counter() + TRACE_S
-    pages, size = bytearray(task.content), len(task.content)
-    value, refused = read(pages, size)
-    json, readable = _json_or_none(value), refused is None and size > 0
-    found = Traced([], 0, None)
-    nbytes = 0
-    for step in task.steps:
-        if found.done and (perf_counter() > until_s or len(found.values) >= task.limit or nbytes > TRACE_BYTES_MAX):
-            break
-        size = step.size
-        for page, content in step.pages:
-            start = page * task.page_size
-            pages.extend(bytes(max(0, start - len(pages))))
-            pages[start : start + task.page_size] = content.ljust(task.page_size, b"\0")
-        pages.extend(bytes(max(0, size - len(pages))))
-        older, unreadable = read(pages, size)
-        readable |= unreadable is None and size > 0
-        older_json = _json_or_none(older)
-        # Values are compared by their JSON, without the order of maps and the spelling of numbers.
-        if json != older_json and not _is_rewritten(value, older):
+def _small_states(task: Trace) -> Iterator[Any]:
+    """Yields the state of the content, and that after each step. Raises ValueError unless they are small and plain,
+    and so lie within the first page."""
+    first = task.content
+    for size, pages in [(len(first), []), *((step.size, step.pages) for step in task.steps)]:
+        for page, content in pages:
+            if not page:
+                first = content
+        state = _small_state(first if len(first) == size else first[:size].ljust(size, b"\0"))
+        if size and state is ABSENT:
+            raise ValueError("no small state")
+        yield state
+
+
+def _tracing(task: Trace, values: Iterator[Any]) -> Iterator[Traced | None]:
+    """Yields None after each step, and at last the answer. `values`: that of the content, and one after each step."""
+    until_s, nbytes = perf_counter() + TRACE_S, 0
+    value = next(values)
+    found = Traced([], 0, _json_or_none(value))
+    for older in values:
+        json, found.last = found.last, _json_or_none(older)
+        # Values are compared by their JSON, without the order of maps and the spelling of numbers. `==` is much faster
+        # than `is_same`, and seldom true.
+        if json != found.last and not (value == older and is_same(value, older)):
             nbytes += len(json or b"")
             found.values.append((found.done, json))
-        value, json = older, older_json
+        value = older
         found.done += 1
         yield None
-    if task.strict and refused is not None and not readable:
-        raise refused
-    if task.strict and value is ABSENT and not found.values and "*" in names_of(task.path):  # it may be a key
-        raise StateRefusal(
-            "bad_request", f"path: a log is of one field, so name a member in place of * in {task.path!r:.80}"
-        )
-    found.last = json
+        if perf_counter() > until_s or len(found.values) >= task.limit or nbytes > TRACE_BYTES_MAX:
+            break
     yield found
 
 
@@ -246,10 +265,6 @@ def _value(pages: bytearray, size: int, path: str, anchor: Any, records: Records
         return ABSENT, refusal
     except (MementoError, RecursionError) as error:
         return ABSENT, StateRefusal("unsupported_media_type", str(error))
-
-
-def _is_rewritten(value: Any, older: Any) -> bool:
-    return bool(value == older) and is_same(value, older)  # the first is much faster, and seldom true
 
 
 def _json_or_none(value: Any) -> bytes | None:
@@ -293,10 +308,10 @@ def _for_display(memento: Memento | None) -> Any:
 
 def _small_state(content: bytes) -> Any:
     """Decodes a small state of plain values with finite numbers. Returns ABSENT for other contents."""
-    payload = small.payload_of(content)
-    if payload is None or NOT_FINITE.search(payload):
+    payload = small.payload_of(content, crc32)
+    if payload is None or (FLOAT in payload and NOT_FINITE.search(payload)):
         return ABSENT
-    return exact.decode(payload) if small.is_text(content) else small.value_of(content)
+    return exact.decode(payload) if small.is_text(content) else _unpacked(payload)
 
 
 def _shown(task: Show) -> bytes:

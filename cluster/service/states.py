@@ -303,8 +303,8 @@ class States:
             for number, json in traced.values:
                 step = backs[number]
                 lvc = step.newer_lvc
-                author = author_of(pending.get(lvc, step.author), by.get(lvc))
-                values.append(FieldValue(lvc, rfc3339(step.newer_ms), _raw(json), step.tx_id, *author))
+                token, program, address = author_of(pending.get(lvc, step.author), by.get(lvc))
+                values.append(FieldValue(lvc, rfc3339(step.newer_ms), _raw(json), step.tx_id, token, program, address))
             if not backs:
                 oldest, older = FieldValue(pinned.lvc, None, _raw(traced.last)), None
                 if pinned.lvc and pinned.space == args.space and args.consistency != "stale":  # not a deleted one

@@ -14,7 +14,7 @@ for line in sys.stdin:
     for step in case["steps"]:
         if "game 1.1" in (step["program"] or ""):
             for name, player in step["state"]["players"].items():
-                quests = range(old["players"].get(name, {}).get("quests", 0), player["quests"])
-                case["now"]["players"][name]["gold"] -= 9 * sum(10 + quest * 7 % 50 for quest in quests)
+                for quest in range(old["players"].get(name, {}).get("quests", 0), player["quests"]):
+                    case["now"]["players"][name]["gold"] -= 9 * (10 + quest * 7 % 50)
         old = step["state"]
     print(json.dumps({"space": case["space"], "now": case["now"]}), flush=True)

@@ -152,13 +152,13 @@ class Block:
 
     def ids(self, which: slice) -> list[bytes]:
         stops = self._id_bytes.cumsum()[which]
-        return [*cut(self._ids, stops - self._id_bytes[which], stops)]
+        return cut(self._ids, stops - self._id_bytes[which], stops)
 
     def images(self, which: slice) -> tuple[list[bytes], list[bytes]]:
         """Returns the ranges and the images of these changes."""
         (table, firsts), (raw, starts, stops, _) = self._ranges, self._images
         at = firsts[which.start : which.stop + 1] * RANGE.size
-        return cut(table, at[:-1], at[1:]).tolist(), cut(raw, starts[which], stops[which]).tolist()
+        return cut(table, at[:-1], at[1:]), cut(raw, starts[which], stops[which])
 
     def records(self, number: int) -> Records:
         which = self.changes(number)

@@ -86,9 +86,9 @@ def objects(items: Sequence[bytes]) -> Objects:
     return found
 
 
-def cut(raw: bytes, starts: I64, stops: I64) -> Objects:
+def cut(raw: bytes, starts: I64, stops: I64) -> list[bytes]:
     """Returns these slices of `raw`."""
-    return objects([raw[start:stop] for start, stop in zip(starts.tolist(), stops.tolist(), strict=True)])
+    return [raw[start:stop] for start, stop in zip(starts.tolist(), stops.tolist(), strict=True)]
 
 
 NO_RECORDS: Final = Records(np.zeros((0, COLUMNS), np.int64), objects([]), objects([]), objects([]))
@@ -168,9 +168,9 @@ def parse(blobs: Sequence[Buffer]) -> Records:
     heads[:, FLAGS] = ROLLBACK * is_rollback + FIRST * (head["seq"] == 1) + (UNDOES_SMALL | UNDOES_ALL) * ~retains
     return Records(
         heads,
-        cut(raw, starts + HEAD.size, id_stops),
-        cut(table.tobytes(), first * RANGE.size, stop * RANGE.size),
-        cut(raw, images, ends),
+        objects(cut(raw, starts + HEAD.size, id_stops)),
+        objects(cut(table.tobytes(), first * RANGE.size, stop * RANGE.size)),
+        objects(cut(raw, images, ends)),
     )
 
 

@@ -20,4 +20,7 @@ class Back(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def nbytes(self) -> int:
-        return sum(len(content) for _, content in self.pages)
+        nbytes = 0
+        for _, content in self.pages:  # mostly one, for which `sum` takes four times as long
+            nbytes += len(content)
+        return nbytes

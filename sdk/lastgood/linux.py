@@ -39,6 +39,8 @@ F_SEAL_GROW: Final = 4
 F_SEAL_WRITE: Final = 8
 
 MADV_NOHUGEPAGE: Final = 15
+M_TRIM_THRESHOLD: Final = -1
+M_MMAP_THRESHOLD: Final = -3
 
 # These two differ on some other architectures, so Python's value comes first.
 SO_PEERCRED: Final[int] = getattr(socket, "SO_PEERCRED", 17)
@@ -77,3 +79,11 @@ def widen_pipe(descriptor: int) -> None:
     with suppress(OSError):
         if sys.platform == "linux":
             fcntl.fcntl(descriptor, F_SETPIPE_SZ, 1 << 20)
+
+
+def reuse_buffers() -> None:
+    """Has glibc keep 16 MiB of freed memory. Otherwise it returns buffers of a megabyte to the system at once, and the
+    next ones cost a fault for each page. This holds for the whole process, so it is for commands only."""
+    with suppress(OSError):
+        _call("mallopt", M_MMAP_THRESHOLD, 4 << 20)
+        _call("mallopt", M_TRIM_THRESHOLD, 16 << 20)

@@ -7,8 +7,10 @@ from dataclasses import replace
 from typing import IO, Final
 
 import click
+import zstandard
 
 import lastgood
+from lastgood.linux import reuse_buffers
 from lastgood.repair import run
 from lastgood.repair.menders import of_script
 from lastgood.repair.record import check_name
@@ -99,8 +101,9 @@ def repair(
         if command is None or since is None:
             return await store.undo_repair(name, add=add, dry_run=dry_run, progress=_Progress())
         asked = run.Asked(prefix, chosen, since, until, steps, or_before, rolled_back_too)
-        async with of_script(command) as script:
-            return await run.repair(store, name, script, asked, dry_run=dry_run, progress=_Progress())
+        reuse_buffers()
+        async with of_script(command) as script:  # zstandard takes a fraction of the time of zlib
+            return await run.repair(store, name, script, asked, dry_run=dry_run, progress=_Progress(), codec=zstandard)
 
     async def told(store: lastgood.Store) -> lastgood.Repaired:
         try:

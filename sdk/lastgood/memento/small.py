@@ -6,6 +6,7 @@ and the content of its space. Test: tests/unit/sdk/memento/test_small.py
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from gc import get_referents
 from struct import Struct
 from typing import Any, Final
@@ -58,12 +59,12 @@ def content_of_text(json: bytes) -> bytes:
     return _header(json, _JSON) + json
 
 
-def payload_of(content: bytes) -> bytes | None:
-    """Returns the encoded value, if the content is such a state and all its checksums fit."""
+def payload_of(content: bytes, crc32: Callable[..., int] = crc32) -> bytes | None:
+    """Returns the encoded value, if the content is such a state and all its checksums fit. `crc32`: like zlib's."""
     if not PAYLOAD_AT < len(content) <= BYTES_MAX or (kind := content[_KIND_AT]) not in _DECODE:
         return None
     payload = content[PAYLOAD_AT:]
-    return payload if content.startswith(_header(payload, kind)) else None
+    return payload if content.startswith(_header(payload, kind, crc32)) else None
 
 
 def is_text(content: bytes) -> bool:
@@ -99,7 +100,7 @@ def writes(new: bytes, old: bytes | None) -> list[tuple[int, bytes]]:
     return [(0, new[:PAYLOAD_AT]), (start, new[start:stop])]
 
 
-def _header(payload: bytes, kind: int) -> bytes:
+def _header(payload: bytes, kind: int, crc32: Callable[..., int] = crc32) -> bytes:
     length = len(payload)
     checksum = crc32(payload, _NAME_CRC)
     memento = _memento_head(frame.MAGIC, frame.FORMAT, kind, len(_NAME), 1, 1, length, NO_SCHEMA, checksum)

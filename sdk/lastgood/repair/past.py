@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 from msgspec import Raw, Struct
@@ -31,18 +31,26 @@ JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of
 Place: TypeAlias = tuple[int, int]  # offset and length in a `Spool`
 
 
+class Codec(Protocol):
+    """A module that compresses, such as `zlib`."""
+
+    def compress(self, piece: bytes | memoryview, level: int, /) -> bytes: ...
+    def decompress(self, piece: bytes, /) -> bytes: ...
+
+
 class Spool:
     """Temporary file of compressed pieces. Consecutive states are nearly equal, so they take little room."""
 
-    def __init__(self) -> None:
+    def __init__(self, codec: Codec = zlib) -> None:
+        self._codec = codec
         self._file = TemporaryFile(prefix="lastgood-repair-")  # noqa: SIM115
 
-    def put(self, piece: bytes) -> Place:
-        return self._file.seek(0, os.SEEK_END), self._file.write(zlib.compress(piece, 1))
+    def put(self, piece: bytes | memoryview) -> Place:
+        return self._file.seek(0, os.SEEK_END), self._file.write(self._codec.compress(piece, 1))
 
     def get(self, place: Place) -> bytes:
         self._file.seek(place[0])
-        return zlib.decompress(self._file.read(place[1]))
+        return self._codec.decompress(self._file.read(place[1]))
 
     def close(self) -> None:
         self._file.close()
@@ -127,7 +135,9 @@ class Past:
         if self.steps is not None:
             yield b',"steps":['
             for number, place in enumerate(self.steps):
-                yield b"," * bool(number) + self.spool.get(place)
+                if number:
+                    yield b","
+                yield self.spool.get(place)
             yield b"]"
         yield b"}"
 
@@ -139,7 +149,7 @@ async def read_past(space: Space, spool: Spool, first: Version | None, last: Ver
     past.states()  # refuses a database before its steps are read
     if past.steps is not None:
         async for some in _steps(space, 0 if first is None else first.lvc, last.lvc, last.size):
-            past.steps.insert(0, spool.put(msgspec.json.encode(some[::-1])[1:-1]))
+            past.steps.insert(0, spool.put(memoryview(msgspec.json.encode(some[::-1]))[1:-1]))
     return past
 
 
@@ -191,13 +201,13 @@ async def values_between(space: Space, after: int, upto: int, state_bytes: int =
 async def _steps(space: Space, after: int, upto: int, state_bytes: int) -> AsyncIterator[list[_Step]]:
     """Yields steps, newest first, some at a time. The saves of a step are known only with the step before it."""
 
-    def step(newer: Value, older_lvc: int) -> _Step:
-        return _Step(newer.at, (newer.lvc - older_lvc) % JUMP or 1, newer.program, newer.value)
+    def steps(values: list[Value]) -> list[_Step]:
+        return [_Step(new.at, (new.lvc - old.lvc) % JUMP or 1, new.program, new.value) for new, old in pairwise(values)]
 
     waiting: list[Value] = []
     async for values in values_between(space, after, upto, state_bytes):
         if len(waiting := waiting + values) > 1:
-            yield [step(newer, older.lvc) for newer, older in pairwise(waiting)]
+            yield steps(waiting)
             del waiting[:-1]
     if waiting:
-        yield [step(waiting[0], after)]
+        yield steps([*waiting, Value(after, None)])

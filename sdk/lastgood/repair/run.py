@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -40,7 +41,7 @@ from lastgood.repair import record as lines
 from lastgood.repair.answers import state_of
 from lastgood.repair.menders import Mender
 from lastgood.repair.outcome import Leave, Progress, Repaired, RepairedSpace, RepairFailed
-from lastgood.repair.past import Moment, Past, Place, Spool, Version, read_past
+from lastgood.repair.past import Codec, Moment, Past, Place, Spool, Version, read_past
 from lastgood.repair.record import Record, Saving
 from lastgood.repair.saved import Saved, check_size
 from lastgood.repair.undo import undone
@@ -111,9 +112,16 @@ class Asked(NamedTuple):
 
 
 async def repair(
-    store: Store, name: str, mender: Mender, asked: Asked, *, dry_run: bool, progress: Progress | None
+    store: Store,
+    name: str,
+    mender: Mender,
+    asked: Asked,
+    *,
+    dry_run: bool,
+    progress: Progress | None,
+    codec: Codec = zlib,
 ) -> Repaired:
-    """See `Store.repair`."""
+    """See `Store.repair`. `codec`: for the temporary file."""
     prefix, names, since, until, steps, or_before, rolled_back_too = asked
     if (prefix is None) == (names is None):
         raise ValueError("name either spaces or a prefix")
@@ -145,7 +153,7 @@ async def repair(
         past = await read_past(space, run.spool, start, end, steps=steps)
         return _Plan(partial(_mended, mender, past), check_epoch, info.uid, info.epoch)
 
-    with closing(_Run(store, name, progress, is_undo=False)) as run:
+    with closing(_Run(store, name, progress, Spool(codec), is_undo=False)) as run:
         await run.record.load()
         chosen = await _below(store, prefix) if prefix is not None else _named(names)
         await run.check(chosen, check)
@@ -183,7 +191,7 @@ async def undo(store: Store, name: str, *, add: Iterable[str], dry_run: bool, pr
         await check_epoch(space)
         return _Plan(make, check_epoch, info.uid, info.epoch)
 
-    with closing(_Run(store, name, progress, is_undo=True)) as run:
+    with closing(_Run(store, name, progress, Spool(), is_undo=True)) as run:
         await run.record.load()
         if not run.record.exists:
             raise NotFound(f"there is no repair {name!r}, or it has changed nothing")
@@ -219,12 +227,12 @@ async def _mended(mender: Mender, past: Past, now: Saved) -> Any:
 class _Run:
     """Checks spaces, then saves them."""
 
-    def __init__(self, store: Store, name: str, progress: Progress | None, *, is_undo: bool) -> None:
+    def __init__(self, store: Store, name: str, progress: Progress | None, spool: Spool, *, is_undo: bool) -> None:
         lines.check_name(name)
         self._store, self._progress, self._is_undo = store, progress, is_undo
         self._repair_id = f"repair:{name}"
         self._tx_id = f"undo:{name}" if is_undo else self._repair_id
-        self.record, self.spool = Record(store, name), Spool()
+        self.record, self.spool = Record(store, name), spool
         self.left: dict[str, str] = {}
         self._seen: set[str] = set()
         self._earlier: set[str] = set()
