@@ -122,14 +122,20 @@ async def in_thread(submit: Post, post: Post, work: Callable[[], T]) -> T:
     return done.result()
 
 
-async def drained(slices: Iterator[Any], now: Callable[[], float], quiet: Callable[[], Awaitable[None]]) -> Any:
+async def drained(
+    slices: Iterator[Any],
+    now: Callable[[], float],
+    quiet: Callable[[], Awaitable[None]],
+    running: Callable[[], int] = lambda: 1,
+) -> Any:
     """Runs slices to their result, for a few milliseconds in each tick of the loop (node/reads/long_reads.py).
 
     `now`: monotonic seconds. `quiet` returns when the state may be read; it is awaited before each tick.
+    `running`: counts the reads that share these milliseconds.
     """
     while True:
         await quiet()
-        until_s = now() + SLICE_S
+        until_s = now() + SLICE_S / running()
         for found in slices:
             if found is not None:
                 return found

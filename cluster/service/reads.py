@@ -756,7 +756,7 @@ class Slicer:
         """Makes no cycle of references: that would keep the result, maybe megabytes, until the collector runs."""
         try:
             async with self._places:
-                found = await drained(begin(), self._host.replica.now, self._until_applied)
+                found = await drained(begin(), self._host.replica.now, self._until_applied, self._running)
         except Exception as error:
             failure = [error]
 
@@ -771,6 +771,9 @@ class Slicer:
                 end(self._barrier.unreadable())
             else:
                 self._barrier.guard(lambda: finish(found, end), end)
+
+    def _running(self) -> int:
+        return min(self._open, RUNNING_MAX) or 1
 
     async def _until_applied(self) -> None:
         while self._host.replica.job_running:

@@ -280,6 +280,16 @@ async def test_the_node_traces_small_states_as_the_sandbox_does(other: Any) -> N
     assert (found, pauses) == (msgspec.msgpack.decode(do(task), type=Traced), len(backs))
 
 
+async def test_the_node_traces_steps_with_whole_pages_and_with_none() -> None:
+    newest, older = held({"a": 1}), held({"a": 2, "b": 0})  # this one ends with a zero, which a step may leave out
+    pages = [[], [(0, older.ljust(PAGE, b"\0")), (1, b"")], [(0, newest)], [(0, older.rstrip(b"\0"))]]
+    backs = [Back(9, 0, None, 8, len(one), some) for one, some in zip([newest, older] * 2, pages, strict=True)]
+    task = Trace(newest, PAGE, "", backs, 100, True)
+    found = next(filter(None, trace_in_slices(task)))
+    assert found == Traced([(1, b'{"a":1}'), (2, b'{"a":2,"b":0}'), (3, b'{"a":1}')], 4, b'{"a":2,"b":0}')
+    assert found == msgspec.msgpack.decode(do(task), type=Traced)
+
+
 def versions_of(*statements: str) -> list[bytes]:
     """A database after each of them."""
     sql, found = sqlite3.connect(":memory:", isolation_level=None), []

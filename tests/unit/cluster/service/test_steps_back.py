@@ -1,12 +1,14 @@
-"""Long reads of older states: the archive gives those that it has, and no result stays in memory."""
+"""Long reads of older states: the archive gives those that it has, and they spare the loop and the memory."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 import weakref
+from collections import Counter
 
 from lastgood_server.cluster.sandbox.tasks import Job
+from lastgood_server.cluster.threads import SLICE_S
 from lastgood_server.node.log.commands import CreateSpaceOp
 from tests.unit.cluster.service.rollback.leader import PAGE, Leader
 
@@ -36,3 +38,22 @@ async def test_the_result_of_a_long_read_is_freed_without_the_collector(tmp_path
     finally:
         gc.enable()
         leader.close()
+
+
+async def test_long_reads_together_hold_the_loop_no_longer_than_one(tmp_path, monkeypatch) -> None:
+    leader, slices_by_tick, tick = Leader(tmp_path), Counter[int](), 0
+    monkeypatch.setattr(leader.reads._host.replica, "now", lambda: slices_by_tick.total() * SLICE_S / 100)
+
+    def slices():
+        for _ in range(1000):
+            slices_by_tick[tick] += 1
+            yield None
+        yield True
+
+    reads = asyncio.gather(*(leader.reads.sliced(slices) for _ in range(4)))
+    while not reads.done():
+        await asyncio.sleep(0)
+        tick += 1
+    leader.close()
+    assert slices_by_tick.total() == 4000
+    assert 100 <= max(slices_by_tick.values()) < 160  # in the tick in which a read ends, another may have all of it
