@@ -61,11 +61,11 @@ class Arena(LinkedArena):
         await self._linked().flush()
 
     async def load(self) -> Loaded:
-        """Replaces the arena's content by that of the space, and copies only pages that differ. Uncommitted changes are
-        lost.
+        """Replaces the arena's content by that of the space. Uncommitted changes are lost.
 
-        For a new process, and after a StaleEpoch or Conflict. The new content is also a local snapshot. Raises
-        ArenaBusy if other threads keep writing, ArenaError if the space is larger than the arena.
+        For a new process, where it reads all pages, and after a StaleEpoch or Conflict, where it reads those that have
+        changed. The new content is also a local snapshot. Raises ArenaBusy if other threads keep writing, ArenaError
+        if the space is larger than the arena.
         """
         return await self._linked().load()
 

@@ -262,6 +262,9 @@ def _repeat(state: State, record: memoryview) -> None:
         label = bytes(record[RECORD_BYTES : RECORD_BYTES + label_bytes]).decode() or None
         moved = np.frombuffer(body, dtype="<u4", count=count).astype(np.int64)
         frames = np.frombuffer(body, dtype="<u4", count=count, offset=4 * count).astype(np.uint32)
+        if count > 1:  # releases up to 0.5.0 could name a page twice; its last frame counts
+            moved, last = np.unique(moved[::-1], return_index=True)
+            frames = frames[::-1][last]
         taken = LocalSnapshot(number=number, label=label, at_ns=at_ns, pages=count)
         state.note(taken, moved, frames, kind == AMENDED)
     elif kind == ROLLBACK:

@@ -132,13 +132,22 @@ class KernelTracker:
         """Decodes an answer, and repeats the scan if not all pages fitted into it."""
         found = [self._runs(count)]
         try:
-            while (end := self._answer[_WALK_END]) != self._stop:
+            while (end := self._scanned_to(count)) != self._stop:
                 self._answer[2] = end
-                found.append(self._runs(fcntl.ioctl(self._pagemap_fd, _PAGEMAP_SCAN, self._ask)))
+                count = fcntl.ioctl(self._pagemap_fd, _PAGEMAP_SCAN, self._ask)
+                found.append(self._runs(count))
         finally:
             self._answer[2] = self._start
         pages = found[0] if len(found) == 1 else np.concatenate(found)
         return pages if self._page_size == KERNEL_PAGE else np.unique(pages)
+
+    def _scanned_to(self, count: int) -> int:
+        """Returns the address at which a scan that found `count` runs has stopped.
+
+        The kernel collects 512 runs at a time, and may name the end of such a batch although it went on. A scan from
+        there would report a page again if another thread has written it meanwhile.
+        """
+        return max(self._answer[_WALK_END], self._words[3 * count - 2] if count else 0)
 
     def _runs(self, count: int) -> Pages:
         runs = self._vector[: 3 * count].reshape(count, 3).astype(np.int64)
@@ -311,7 +320,7 @@ class Tracker(Protocol):
     kind: str
 
     def written(self) -> Pages | list[int]:
-        """Returns the pages written since the last call, ascending."""
+        """Returns the pages written since the last call, ascending, each once."""
         ...
 
     def forget(self) -> None:

@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from lastgood.answers import RolledBack, Snapshot, SpaceInfo, Written
+from lastgood.api.operation import TX_BYTES_MAX
 from lastgood.arena.errors import ArenaBusy, ArenaError
 from lastgood.arena.history import LocalSnapshot, Table
 from lastgood.arena.index import Position
@@ -70,6 +71,8 @@ class ArenaLink:
         """Whether the arena's position is surely that of the space: no transaction has an unknown outcome."""
         self._found: int | None = arena.mark
         """Mark with which the arena was opened, until it is known to belong to the state of the space."""
+        self._from_files = arena.recovered is not None
+        """Whether the memory has pages from files that no load has checked. A power failure may have spoilt any."""
         self._sized = False
         self._behind: asyncio.Task[None] | None = None
         self._next: HeldRanges | None = None
@@ -222,7 +225,7 @@ class ArenaLink:
             async with held_snapshot(self.space, None) as (source, held):
                 known = self.arena.position
                 same = known is not None and known.uid == source.uid and known.lvc <= source.lvc
-                return await self._load(source, held, known if same else None)
+                return await self._load(source, held, known if same and not self._from_files else None)
 
     async def _load(self, source: Snapshot, held: Held, known: Position | None) -> Loaded:
         """Copies all pages that have changed in the space or the arena since `known`; if that is None, all pages
@@ -238,6 +241,7 @@ class ArenaLink:
             if taken is not None:
                 self._sure = True
                 self._found = None
+                self._from_files = False
                 self._sized = source.size == arena.size
                 self._memory.knows(position.epoch, position.lvc)
                 return Loaded(lvc=source.lvc, epoch=self.space.epoch, pages=len(fetched), snapshot=taken)
@@ -297,9 +301,6 @@ class ArenaLink:
 # ------------------------------------------------------------ from written pages to transactions
 
 
-TX_BYTES_MAX: Final = 64 << 20
-TX_RANGES_MAX: Final = 1024
-
 Range = tuple[int, int]
 """First page, and number of pages."""
 
@@ -307,34 +308,12 @@ Range = tuple[int, int]
 def transactions(pages: npt.NDArray[np.int64], page_size: int) -> list[list[Range]]:
     """Groups `pages` (ascending, each once) into ranges, with one list for each transaction, in order.
 
-    Uses a single transaction if possible. If there are too many ranges, it joins those with the smallest gaps, and
-    sends the unchanged pages between them too.
+    Only bytes fill a transaction: it may have as many ranges as it has room for the smallest pages.
     """
-    if len(pages) == 0:
-        return []
-    pages_max = TX_BYTES_MAX // page_size
-    breaks = np.flatnonzero(np.diff(pages) > 1)
-    gaps = pages[breaks + 1] - pages[breaks] - 1
-    excess = len(breaks) + 1 - TX_RANGES_MAX
-    if excess > 0 and len(pages) + int(np.partition(gaps, excess - 1)[:excess].sum()) <= pages_max:
-        smallest = np.argpartition(gaps, excess - 1)[:excess]
-        breaks = np.delete(breaks, smallest)
-    first = pages[np.concatenate(([0], breaks + 1))]
-    stop = pages[np.concatenate((breaks, [len(pages) - 1]))] + 1
-    return _cut(first.tolist(), stop.tolist(), pages_max)
+    step = TX_BYTES_MAX // page_size
+    return [_ranges(pages[at : at + step]) for at in range(0, len(pages), step)]
 
 
-def _cut(firsts: list[int], stops: list[int], pages_max: int) -> list[list[Range]]:
-    parts: list[list[Range]] = [[]]
-    room = pages_max
-    for first, stop in zip(firsts, stops, strict=True):
-        at = first
-        while at < stop:
-            if room == 0 or len(parts[-1]) == TX_RANGES_MAX:
-                parts.append([])
-                room = pages_max
-            count = min(stop - at, room)
-            parts[-1].append((at, count))
-            at += count
-            room -= count
-    return parts
+def _ranges(pages: npt.NDArray[np.int64]) -> list[Range]:
+    starts = np.concatenate(([0], np.flatnonzero(np.diff(pages) > 1) + 1))
+    return list(zip(pages[starts].tolist(), np.diff(starts, append=len(pages)).tolist(), strict=True))

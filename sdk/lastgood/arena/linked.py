@@ -204,10 +204,14 @@ class LinkedArena(LocalArena):
             self.generation += 1
             size = self.page_size
             for page, content in fetched.items():
-                self.memory[page * size : (page + 1) * size] = content
+                if self._mapping[page * size : (page + 1) * size] != content:  # or it would need a before-image
+                    self.memory[page * size : (page + 1) * size] = content
             self.generation += 1
             taken = self._take(None)
-            self._state.position = msgspec.structs.replace(position, number=taken.number)
+            # A write of another thread may have got into the snapshot. The next commit then sends its pages.
+            copied = np.flatnonzero(self._state.changed == np.uint64(taken.number)).tolist()
+            pure = all(self.frames_bytes(self._history.table, page, 1) == fetched.get(page) for page in copied)
+            self._state.position = msgspec.structs.replace(position, number=taken.number if pure else taken.number - 1)
             if self._index is not None:
                 self._index.committed(self._state.position, self._floor)
             return taken

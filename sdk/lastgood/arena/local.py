@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from lastgood import linux
-from lastgood.arena.errors import ArenaBusy, ArenaError, ArenaFull
+from lastgood.arena.errors import ArenaBusy, ArenaDamaged, ArenaError, ArenaFull
 from lastgood.arena.folder import Folder
 from lastgood.arena.history import History, Holds, LocalSnapshot
 from lastgood.arena.index import Index, State
@@ -113,7 +113,7 @@ class LocalArena:
         self.page_size = settings.page_size
         self.generation = 0
         self.recovered: LocalSnapshot | None = None
-        """Snapshot that was found in `path` and is now in memory; None if the arena began with zeros."""
+        """Snapshot that was found in `path` and is now in memory; None if no process has stored anything there."""
         self._settings = settings
         self._clock = clock
         self._durable = settings.durable
@@ -192,7 +192,8 @@ class LocalArena:
         history = found.history
         self._pool.reserve(history.frames())
         put_back(self._live, self._pool.frames, history.table, np.flatnonzero(history.table).astype(np.int64))
-        self.recovered = history.snapshots[-1]
+        if found.next_number > 1 or found.position is not None:  # else the last process only opened the files
+            self.recovered = history.snapshots[-1]
 
     # ------------------------------------------------------------ views
 
@@ -503,26 +504,32 @@ class Pool:
         self.view = memoryview(self.memory)
         self.frames: npt.NDArray[np.uint8] = np.frombuffer(self.memory, dtype=np.uint8).reshape(frames_max, page_size)
         self._free: list[int] = []
+        self._taken = bytearray()
+        """1 for each frame that is in use."""
         self._grown = 0
         self._grow(1)
         self._free.clear()
         self._free.extend(range(self._grown - 1, 0, -1))
 
     def reserve(self, used: npt.NDArray[np.uint32]) -> None:
-        """Marks exactly the frames in `used` as taken, after a restart. Raises ArenaFull."""
+        """Marks exactly the frames in `used` as taken, after a restart. Raises ArenaFull, ArenaDamaged."""
         highest = int(used.max(initial=0))
         if highest >= self._grown:
             self._grow(highest + 1 - self._grown)
-        idle = np.ones(self._grown, dtype=bool)
-        idle[used] = False
-        idle[0] = False
-        self._free = np.flatnonzero(idle)[::-1].tolist()
+        owners = np.bincount(used, minlength=self._grown)
+        owners[0] = 1
+        if owners.max() > 1:
+            raise ArenaDamaged(f"the index names frame {owners.argmax()} for {owners.max()} pages")
+        self._taken = bytearray(owners.astype(np.uint8))
+        self._free = np.flatnonzero(owners == 0)[::-1].tolist()
 
     def take_one(self) -> int:
         """Takes a free frame. Raises ArenaFull if the file can't grow."""
         if not self._free:
             self._grow(1)
-        return self._free.pop()
+        frame = self._free.pop()
+        self._taken[frame] = 1
+        return frame
 
     def take(self, count: int) -> Frames:
         """Takes free frames, in ascending order. Raises ArenaFull, and takes none, if the file can't grow."""
@@ -531,11 +538,17 @@ class Pool:
         taken = np.array(self._free[len(self._free) - count :], dtype=np.uint32)
         del self._free[len(self._free) - count :]
         taken.sort()
+        np.frombuffer(self._taken, dtype=np.uint8)[taken] = 1
         return taken
 
     def give(self, frames: Sequence[int]) -> None:
-        """Frees frames. Ignores frame 0."""
-        self._free.extend(frame for frame in frames if frame)
+        """Frees frames. Ignores frame 0. Raises RuntimeError for one that is free: two pages would come to share it."""
+        taken, free = self._taken, self._free
+        for frame in filter(None, frames):
+            if not taken[frame]:
+                raise RuntimeError(f"frame {frame} of the arena is freed twice")
+            taken[frame] = 0
+            free.append(frame)
 
     def _grow(self, count: int) -> None:
         """Allocates disk space before it is used. So a full file system raises ArenaFull here, not SIGBUS at the
@@ -550,4 +563,5 @@ class Pool:
         except OSError as error:
             raise ArenaFull(f"no room for {(stop - start) * self.page_size} bytes more: {error}") from error
         self._grown = stop
+        self._taken.extend(bytes(stop - start))
         self._free[:0] = range(stop - 1, start - 1, -1)  # older frames are used first

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import random
 import shutil
+import threading
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +17,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import lastgood
+from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.arena import Arena, ArenaBusy, ArenaError, SyncArena
-from lastgood.arena.link import TX_BYTES_MAX, TX_RANGES_MAX, transactions
+from lastgood.arena.link import transactions
 from lastgood.errors import Conflict, LastgoodError, NoLeader, StaleEpoch, UnknownOutcome
 from tests.effort import first
 from tests.unit.sdk.arena.linked import PAGES, made
+from tests.unit.sdk.arena.tracking import BOTH
 from tests.unit.sdk.fake_cluster import PAGE, FakeCluster
 
 
@@ -370,18 +375,108 @@ def test_every_page_is_sent_once_and_within_bounds(starts: set[int], length: int
         assert sum(count for _, count in ranges) * page_size <= TX_BYTES_MAX
         for start, count in ranges:
             sent.extend(range(start, start + count))
-    assert set(pages.tolist()) <= set(sent) and len(sent) == len(set(sent))
+    assert sent == pages.tolist()
 
 
-def test_scattered_pages_are_one_transaction() -> None:
-    """15 % of 64 MiB, in more places than a transaction has ranges: the smallest gaps are sent too."""
-    chance = np.random.default_rng(3)
-    pages = np.sort(chance.choice(16384, 2458, replace=False)).astype(np.int64)
-    parts = transactions(pages, PAGE)
-    assert len(parts) == 1 and len(parts[0]) == TX_RANGES_MAX
-    assert sum(count for _, count in parts[0]) < 2.1 * len(pages)
-    assert [len(part) for part in transactions(np.arange(0, 65536, 2), PAGE)] == [1024] * 32
-    assert transactions(np.arange(16385), PAGE) == [[(0, 16384)], [(16384, 1)]]
+@pytest.mark.parametrize("apart", [1, 2, 21, 1000])
+def test_64_mib_are_one_transaction_wherever_they_lie(apart: int) -> None:
+    pages = np.arange(16385) * apart
+    (whole,) = transactions(pages[:-1], PAGE)
+    assert len(whole) <= TX_RANGES_MAX and sum(count for _, count in whole) == 16384
+    assert transactions(pages, PAGE) == [whole, [(16384 * apart, 1)]]
+
+
+@pytest.mark.parametrize("tracking", BOTH)
+@pytest.mark.parametrize("left", [b"\0", b"?"])
+@pytest.mark.parametrize("commits_first", [False, True])
+async def test_the_first_load_trusts_no_file(
+    room: Room, tmp_path: Path, tracking: str, left: bytes, commits_first: bool
+) -> None:
+    """After a power failure the index may be whole, and the frames not."""
+    path, frames = str(tmp_path / "arena"), tmp_path / "arena" / "pages"
+    with Arena(await room.open(), PAGES * PAGE, path=path, tracking=tracking) as arena:
+        arena.memory[: 3 * PAGE] = b"1" * (3 * PAGE)
+        await arena.commit()
+    frames.write_bytes(bytes(PAGE) + left * (frames.stat().st_size - PAGE))
+    with Arena(await room.open(), PAGES * PAGE, path=path, tracking=tracking) as arena:
+        if commits_first:
+            await arena.commit()
+        await arena.load()
+        arena.rollback()
+        assert bytes(arena.memory) == room.content == (b"1" * (3 * PAGE)).ljust(PAGES * PAGE, b"\0")
+        assert (await arena.load()).pages == (await arena.commit()).pages == 0
+
+
+async def test_a_process_that_ended_before_its_load_leaves_nothing_to_recover(room: Room, tmp_path: Path) -> None:
+    await (await room.open()).write(0, b"there")
+    made(await room.open(), tmp_path).close()
+    with made(await room.open(), tmp_path) as arena:
+        assert arena.recovered is None
+        loaded = await arena.load()
+    with made(await room.open(), tmp_path) as arena:
+        assert arena.recovered == loaded.snapshot and bytes(arena.memory[:5]) == b"there"
+
+
+@pytest.mark.parametrize("page", [0, 9])
+async def test_a_write_beside_a_load_is_committed(room: Room, monkeypatch: pytest.MonkeyPatch, page: int) -> None:
+    await (await room.open()).write(0, b"there")
+    arena = made(await room.open())
+    take = arena._take
+
+    def meddled(label: str | None) -> Any:
+        arena.memory[page * PAGE + 7] = 1
+        return take(label)
+
+    monkeypatch.setattr(arena, "_take", meddled)
+    await arena.load()
+    await arena.commit()
+    assert room.content == bytes(arena.memory)
+
+
+@pytest.mark.parametrize("tracking", BOTH)
+@pytest.mark.parametrize("seed", first(1, range(4)))
+async def test_beside_a_thread_that_writes_all_the_time(room: Room, tracking: str, seed: int) -> None:
+    """Random snapshots, rollbacks, commits and loads, with more runs of pages than the kernel collects at a time."""
+    chance, count = random.Random(seed), 1400
+    players = np.arange(0, count, 2)
+    with Arena(await room.open(), count * PAGE, ring=3, tracking=tracking) as arena:
+        rows = arena.array(0, "<u8", (count, PAGE // 8))
+        rows[:, 0] = np.arange(count)  # each page says which one it is
+        await arena.commit()
+        kept = arena.snapshot().number
+        turn, over = threading.Lock(), threading.Event()
+
+        def play() -> None:
+            while not over.is_set():
+                with turn:
+                    rows[players, 1] += 1
+                time.sleep(0)
+
+        writer = threading.Thread(target=play)
+        writer.start()
+        try:
+            for _ in range(6):
+                for act in chance.choices(["snapshot", "rollback", "commit", "load"], [12, 2, 1, 1], k=12):
+                    if act == "snapshot":
+                        arena.snapshot()
+                    elif act == "rollback":
+                        arena.rollback(chance.choice([one for one in arena.snapshots() if one.number >= kept]))
+                    elif act == "commit":
+                        await arena.commit()
+                    else:
+                        with suppress(ArenaBusy):
+                            await arena.load()
+                with turn:
+                    held = rows.copy()
+                    assert np.array_equal(held[:, 0], np.arange(count))
+                    await arena.commit()
+                    assert np.array_equal(np.frombuffer(room.content, "<u8"), held.ravel())
+                    rows[:] = 0
+                    arena.rollback()
+                    assert np.array_equal(rows, held)
+        finally:
+            over.set()
+            writer.join()
 
 
 @pytest.mark.parametrize("seed", first(5, range(20)))

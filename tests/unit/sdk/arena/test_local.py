@@ -20,7 +20,16 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from lastgood.arena import ArenaBusy, ArenaError, LocalArena, LocalSnapshot, NoSuchSnapshot, Settings, local
+from lastgood.arena import (
+    ArenaBusy,
+    ArenaDamaged,
+    ArenaError,
+    LocalArena,
+    LocalSnapshot,
+    NoSuchSnapshot,
+    Settings,
+    local,
+)
 from lastgood.linux import MFD_NOEXEC_SEAL, memfd_create
 from tests.unit.sdk.arena.tracking import BOTH, WHY_NOT
 
@@ -45,6 +54,7 @@ class Machine(RuleBasedStateMachine):
         self.settings = Settings(path=path, ring=RING, ring_bytes_max=PAGES * 3 // 2 * PAGE, tracking=self.tracking)
         self.arena = LocalArena(PAGES * PAGE, self.settings)
         self.live = bytearray(PAGES * PAGE)
+        self.stored = False
         self.kept = [(self.arena.snapshots()[0], bytes(self.live))]
 
     @rule(page=st.integers(0, PAGES - 1), offset=st.integers(0, PAGE - 8), value=st.binary(min_size=1, max_size=8))
@@ -62,6 +72,7 @@ class Machine(RuleBasedStateMachine):
         taken = self.arena.snapshot(label)
         assert taken.label == label and taken.number > self.kept[-1][0].number
         self.kept.append((taken, bytes(self.live)))
+        self.stored = True
 
     @rule(chance=st.randoms(use_true_random=False))
     def rollback(self, chance: Any) -> None:
@@ -83,7 +94,7 @@ class Machine(RuleBasedStateMachine):
         self.arena.close()
         self.arena = LocalArena(PAGES * PAGE, self.settings)
         self.live[:] = self.kept[-1][1]
-        assert self.arena.recovered == self.arena.snapshots()[0]
+        assert self.arena.recovered == (self.arena.snapshots()[0] if self.stored else None)
 
     @invariant()
     def same(self) -> None:
@@ -480,6 +491,45 @@ class WithoutHugePages(mmap.mmap):
 
     def madvise(self, *advice: int) -> None:
         raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+
+
+def test_a_frame_is_never_freed_twice(arena: LocalArena, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A tracker that names a page twice stops the arena, before two pages share a frame."""
+    arena.memory[0] = 1
+    arena.snapshot()
+    monkeypatch.setattr(arena._tracker, "written", lambda: np.array([0, 0]))
+    with pytest.raises(RuntimeError, match="freed twice"):
+        for _ in range(17):
+            arena.snapshot()
+    with pytest.raises(ArenaError, match="open it again"):
+        arena.snapshot()
+
+
+def test_files_that_name_a_page_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As 0.5.0 wrote them beside a writing thread."""
+    settings = Settings(path=str(tmp_path / "arena"), ring=4, tracking="compare")
+    with LocalArena(PAGES * PAGE, settings) as arena:
+        monkeypatch.setattr(arena._tracker, "written", lambda: np.array([0, 1, 0]))
+        for value in (1, 2):
+            arena.memory[0], arena.memory[PAGE] = value, value + 10
+            arena.snapshot()
+    with LocalArena(PAGES * PAGE, settings) as arena:
+        for value in range(8):
+            arena.memory[2 * PAGE] = value
+            arena.snapshot()
+        arena.memory[0] = arena.memory[PAGE] = 0
+        arena.rollback()
+        assert [arena.memory[page * PAGE] for page in range(3)] == [2, 12, 7]
+
+
+def test_files_in_which_pages_share_a_frame_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = Settings(path=str(tmp_path / "arena"), tracking="compare")
+    with LocalArena(PAGES * PAGE, settings) as arena:
+        monkeypatch.setattr(arena._pool, "take", lambda count: np.full(count, 3, dtype=np.uint32))
+        arena.memory[0], arena.memory[PAGE] = 1, 2
+        arena.snapshot()
+    with pytest.raises(ArenaDamaged, match="frame 3 for 2 pages"):
+        LocalArena(PAGES * PAGE, settings)
 
 
 def test_a_kernel_without_huge_pages_is_good_enough(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ import random
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import numpy as np
 import pytest
@@ -77,6 +78,25 @@ def test_an_answer_in_many_parts(monkeypatch: pytest.MonkeyPatch) -> None:
             assert memory.look(tracker) == pages
             assert memory.look(tracker) == []
         tracker.forget()
+
+
+@pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT or "-")
+@pytest.mark.parametrize("runs_max", [600, 65_536])
+def test_a_page_that_is_written_during_a_long_scan_comes_once(monkeypatch: pytest.MonkeyPatch, runs_max: int) -> None:
+    """Above 512 runs the kernel may name an end that is too early."""
+    monkeypatch.setattr(kernel, "_RUNS_MAX", runs_max)
+    memory, pages = Memory(2000), list(range(0, 2000, 2))
+    tracker, ioctl = memory.tracker("kernel"), kernel.fcntl.ioctl
+
+    def beside_a_writer(*given: Any) -> Any:
+        count = ioctl(*given)
+        memory.live[pages, 0] += 1
+        return count
+
+    memory.live[pages, 0] += 1
+    monkeypatch.setattr(kernel.fcntl, "ioctl", beside_a_writer)
+    assert memory.look(tracker) == memory.look(tracker) == pages
+    tracker.forget()
 
 
 @pytest.mark.parametrize("kind", BOTH)
