@@ -640,13 +640,19 @@ class SpaceVFS(apsw.VFS):
     """File system of one connection, which can attach other spaces by name, or as of a moment with
     `file:NAME?at=@good`."""
 
+    _together = ""
+    """Name of the common journal of a transaction over several databases.
+
+    The garbage collector may empty this object before its connection rolls back. So `xDelete` and `xAccess` must then
+    need no more than this default.
+    """
+
     def __init__(self, store: SyncStore, *given: SyncSpace) -> None:
         self.name = f"lastgood-{next(_NUMBERS)}"
         self._store = store
         self._given = {space.name: space for space in given}
         self._databases: WeakSet[PagesFile] = WeakSet()
         self.patience = Patience()
-        self._together = ""  # name of the common journal of a transaction over several databases
         super().__init__(self.name, "")
 
     def xOpen(self, name: Any, flags: list[int]) -> Any:  # noqa: N802

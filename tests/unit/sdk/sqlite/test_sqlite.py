@@ -727,6 +727,31 @@ def test_cursors_go_while_their_connection_waits(
     assert sys.getrefcount(kind) == before - 1  # the one of the connection
 
 
+@pytest.mark.parametrize("spaces", [1, 2])
+def test_a_collected_connection_rolls_back_in_silence(
+    db: lastgood.sqlite.Connection, store: lastgood.sync.Store, monkeypatch: pytest.MonkeyPatch, spaces: int
+) -> None:
+    """The collector empties the connection's file system first, which is older."""
+    said: list[str] = []
+    monkeypatch.setattr(sys, "unraisablehook", lambda told: said.append(repr(told.exc_value)))
+    monkeypatch.setattr(sys, "excepthook", lambda _, error, __: said.append(repr(error)))
+    gc.collect()
+    gc.disable()  # a collection in between would change the order
+    try:
+        lost = lastgood.sqlite.connect(store, "shop.db")
+        if spaces == 2:
+            lost.execute("attach 'other.db' as other; begin; create table other.a(x)")
+        lost.execute("savepoint request; update items set price = 5")
+        lost.me = lost  # type: ignore[attr-defined]
+        del lost
+        gc.collect()
+    finally:
+        gc.enable()
+    assert said == []
+    db.execute("update items set price = price + 1")
+    assert prices(db) == [2, 3]
+
+
 def test_a_refused_commit_leaves_nothing_to_collect(db: lastgood.sqlite.Connection, store: lastgood.sync.Store) -> None:
     shop = store.space("shop.db")
     db.execute("begin immediate; update items set price = 5")
