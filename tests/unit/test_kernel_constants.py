@@ -21,6 +21,7 @@ from lastgood_server.wal import kernel_sync
 HEADERS = """
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <malloc.h>
 #include <stddef.h>
 #include <sys/eventfd.h>
 #include <sys/ioctl.h>
