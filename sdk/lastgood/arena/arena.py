@@ -32,7 +32,7 @@ class Arena(LinkedArena):
     def __init__(
         self, space: Space | None, size: int, *, clock: Callable[[], int] = time.time_ns, **settings: Any
     ) -> None:
-        super().__init__(size, Settings(**settings), clock)
+        super().__init__(size, Settings(**settings), clock, has_space=space is not None)
         self.space = space
         try:
             self._link = ArenaLink(self, space) if space is not None else None
@@ -76,7 +76,7 @@ class SyncArena(LinkedArena):
     def __init__(
         self, space: SyncSpace, size: int, *, clock: Callable[[], int] = time.time_ns, **settings: Any
     ) -> None:
-        super().__init__(size, Settings(**settings), clock)
+        super().__init__(size, Settings(**settings), clock, has_space=True)
         self.space = space
         self._run = space._worker.run
 

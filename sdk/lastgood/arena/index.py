@@ -10,8 +10,8 @@ from __future__ import annotations
 import os
 import struct
 import zlib
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -30,6 +30,7 @@ HEADER_BYTES: Final = 4096
 RECORD: Final = struct.Struct(">IBBHQQQI")  # crc kind zero label_bytes number floor at_ns pages
 RECORD_BYTES: Final = 36
 POSITION: Final = struct.Struct(">QQQ8x")  # uid epoch lvc zero
+SUM: Final = struct.Struct("<II")  # frame crc
 SNAPSHOT, ROLLBACK, FLOOR, COMMITTED, AMENDED = 1, 2, 3, 4, 5
 _BODY_BYTES: Final = {SNAPSHOT: 0, ROLLBACK: 8, FLOOR: 0, COMMITTED: POSITION.size, AMENDED: 0}  # and 8 a page
 LOG_BYTES_MIN: Final = 1 << 20
@@ -56,6 +57,7 @@ class State:
 
     `changed`: for each page the number of the snapshot or rollback that last changed it. `next_number`: number of the
     next one. `floor`: the oldest snapshot that is still complete for sure. `owner`: random number of the arena.
+    `sums`: checksums of frames (`frame_sums`); the last one of a frame counts. Releases up to 0.5.0 wrote none.
     """
 
     history: History
@@ -64,6 +66,7 @@ class State:
     next_number: int = 1
     floor: int = 0
     position: Position | None = None
+    sums: bytearray = field(default_factory=bytearray)
 
     def note(self, snapshot: LocalSnapshot, pages: npt.NDArray[np.int64], frames: Table, amends: bool) -> list[int]:
         """Applies the record of a snapshot. Returns the freed frames."""
@@ -76,6 +79,26 @@ class State:
         self.changed[pages] = np.maximum(self.changed[pages], np.uint64(snapshot.number))
         self.next_number = snapshot.number + 1
         return free
+
+    def check_frames(self, read: Callable[[int], bytes]) -> None:
+        """Checks the frames of all snapshots, and notes the checksums that were missing. Raises ArenaDamaged."""
+        recorded = dict(SUM.iter_unpack(self.sums))
+        used = self.history.frames()
+        found = frame_sums(used[used > 0].tolist(), read)
+        if wrong := sum(recorded.get(frame, crc) != crc for frame, crc in SUM.iter_unpack(found)):
+            raise ArenaDamaged(f"file pages: {wrong} of {len(found) // SUM.size} pages have a wrong checksum")
+        self.sums = bytearray(found)
+
+    def trim_sums(self) -> None:
+        """Keeps only the checksums that count, of frames that are in use."""
+        newest_first = np.frombuffer(bytes(self.sums), dtype="<u4").reshape(-1, 2)[::-1]
+        frames, places = np.unique(newest_first[:, 0], return_index=True)
+        self.sums = bytearray(newest_first[places[np.isin(frames, self.history.frames())]].tobytes())
+
+
+def frame_sums(frames: Iterable[int], read: Callable[[int], bytes | memoryview]) -> bytes:
+    """Returns each frame with the checksum of its content, as the index stores them."""
+    return b"".join([SUM.pack(frame, zlib.crc32(read(frame))) for frame in frames])
 
 
 class Index:
@@ -92,34 +115,38 @@ class Index:
 
     # ------------------------------------------------------------ writing
 
-    def snapshot(self, taken: LocalSnapshot, floor: int, pages: bytes, frames: bytes, amends: bool = False) -> None:
+    def snapshot(
+        self, taken: LocalSnapshot, floor: int, pages: bytes, frames: bytes, amends: bool = False, sums: bytes = b""
+    ) -> None:
         """Records a snapshot in which `pages` moved to `frames` (u32 little-endian). Snapshots below `floor` may be
         gone.
 
-        `amends`: it replaces the newest one.
+        `amends`: it replaces the newest one. `sums`: `frame_sums` of `frames`.
         """
         label = taken.label.encode() if taken.label else b""
-        self._append(
-            AMENDED if amends else SNAPSHOT, taken.number, floor, taken.at_ns, label, len(pages) // 4, pages + frames
-        )
+        kind, generation = AMENDED if amends else SNAPSHOT, self._generation
+        record = _record(generation, kind, taken.number, floor, taken.at_ns, label, len(pages) // 4, pages + frames)
+        self._write(_sums_record(generation, taken.number, floor, sums) + record)
 
     def rollback(self, number: int, target: int, floor: int) -> None:
         """Records a rollback to snapshot `target`, which dropped all newer ones. `number` is that of the rollback."""
-        self._append(ROLLBACK, number, floor, 0, b"", 0, target.to_bytes(8, "big"))
+        self._append(ROLLBACK, number, floor, target.to_bytes(8, "big"))
 
     def floor(self, number: int, floor: int) -> None:
         """Records that snapshots below `floor` are gone, and all others complete."""
-        self._append(FLOOR, number, floor, 0, b"", 0, b"")
+        self._append(FLOOR, number, floor, b"")
 
     def committed(self, position: Position, floor: int) -> None:
         """Records the state that the cluster has."""
-        self._append(COMMITTED, position.number, floor, 0, b"", 0, position.pack())
+        self._append(COMMITTED, position.number, floor, position.pack())
 
-    def _append(self, kind: int, number: int, floor: int, at_ns: int, label: bytes, pages: int, body: bytes) -> None:
-        record = _record(self._generation, kind, number, floor, at_ns, label, pages, body)
+    def _append(self, kind: int, number: int, floor: int, body: bytes) -> None:
+        self._write(_record(self._generation, kind, number, floor, 0, b"", 0, body))
+
+    def _write(self, records: bytes) -> None:
         fd = self._fds[self._current]
         try:
-            tail = write_at(fd, record, self._tail)
+            tail = write_at(fd, records, self._tail)
         except OSError:
             os.ftruncate(fd, self._tail)  # half a record, followed by a whole one, would count as damage
             raise
@@ -138,6 +165,7 @@ class Index:
         other, generation = 1 - self._current, self._generation + 1
         fd, history = self._fds[other], state.history
         whole = history.table_of(0).astype("<u4").tobytes() + state.changed.astype("<u8").tobytes()
+        state.trim_sums()
         os.ftruncate(fd, 0)
         tail = write_at(fd, whole, HEADER_BYTES)
         for record in _records(state, generation):
@@ -191,6 +219,11 @@ def _record(
     return zlib.crc32(rest, generation & 0xFFFFFFFF).to_bytes(4, "big") + rest
 
 
+def _sums_record(generation: int, number: int, floor: int, sums: bytes) -> bytes:
+    """Puts checksums into a record of the floor, whose body older releases skip. They refuse an unknown kind."""
+    return _record(generation, FLOOR, number, floor, 0, b"", len(sums) // SUM.size, sums) if sums else b""
+
+
 def _forward(history: History) -> list[Table]:
     """Returns for each entry the frames that its pages moved to."""
     table = history.table.copy()
@@ -208,6 +241,7 @@ def _records(state: State, generation: int) -> Iterator[bytes]:
     moved += [
         (np.asarray(entry.pages), frames) for entry, frames in zip(history.entries, _forward(history), strict=True)
     ]
+    yield _sums_record(generation, state.next_number, state.floor, bytes(state.sums))
     for taken, (pages, frames) in zip(history.snapshots, moved, strict=True):
         body = pages.astype("<u4").tobytes() + frames.astype("<u4").tobytes()
         label = (taken.label or "").encode()
@@ -271,6 +305,8 @@ def _repeat(state: State, record: memoryview) -> None:
         pages, _free = history.go_back(history.find(int.from_bytes(body, "big")))
         state.changed[pages] = number
         state.next_number = number + 1
+    elif kind == FLOOR:
+        state.sums += body
     elif kind == COMMITTED:
         uid, epoch, lvc = POSITION.unpack(body)
         state.position = Position(uid=uid, epoch=epoch, lvc=lvc, number=number)

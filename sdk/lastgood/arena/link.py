@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -16,12 +17,12 @@ import numpy as np
 import numpy.typing as npt
 
 from lastgood.answers import RolledBack, Snapshot, SpaceInfo, Written
-from lastgood.api.operation import TX_BYTES_MAX
+from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.arena.errors import ArenaBusy, ArenaError
 from lastgood.arena.history import LocalSnapshot, Table
 from lastgood.arena.index import Position
 from lastgood.arena.linked import HeldRanges, LinkedArena
-from lastgood.errors import Conflict, StaleEpoch
+from lastgood.errors import Conflict, StaleEpoch, TooLarge
 from lastgood.files import in_parallel
 from lastgood.files.hidden_spaces import Held, held_snapshot
 from lastgood.loaded_states import Memory
@@ -30,6 +31,7 @@ from lastgood.space import READ_BYTES_MAX, Space
 _LOAD_ATTEMPTS: Final = 5
 _SEND_ATTEMPTS: Final = 5
 _READS_AT_ONCE: Final = 16
+_LEVEL_1_RANGES_MAX: Final = 1024
 
 
 class Committed(msgspec.Struct, frozen=True):
@@ -72,7 +74,7 @@ class ArenaLink:
         self._found: int | None = arena.mark
         """Mark with which the arena was opened, until it is known to belong to the state of the space."""
         self._from_files = arena.recovered is not None
-        """Whether the memory has pages from files that no load has checked. A power failure may have spoilt any."""
+        """Whether the memory has pages from files that no load has checked. Old files have no checksums."""
         self._sized = False
         self._behind: asyncio.Task[None] | None = None
         self._next: HeldRanges | None = None
@@ -138,8 +140,17 @@ class ArenaLink:
         return done
 
     async def _send_held(self, held: HeldRanges, position: Position) -> Committed:
+        try:
+            return await self._send_parts(held, position, TX_RANGES_MAX)
+        except TooLarge as error:
+            if "ranges, at most" not in str(error):
+                raise
+        # The cluster is at feature level 1. It may have taken the first parts.
+        return await self._send_parts(held, await self._position(), _LEVEL_1_RANGES_MAX)
+
+    async def _send_parts(self, held: HeldRanges, position: Position, ranges_max: int) -> Committed:
         arena = self.arena
-        parts = transactions(held.pages_since(position.number), arena.page_size)
+        parts = transactions(held.pages_since(position.number), arena.page_size, ranges_max)
         for place, ranges in enumerate(parts):
             last = place == len(parts) - 1
             number = held.mark if last else position.number
@@ -305,13 +316,21 @@ Range = tuple[int, int]
 """First page, and number of pages."""
 
 
-def transactions(pages: npt.NDArray[np.int64], page_size: int) -> list[list[Range]]:
+def transactions(pages: npt.NDArray[np.int64], page_size: int, ranges_max: int = TX_RANGES_MAX) -> list[list[Range]]:
     """Groups `pages` (ascending, each once) into ranges, with one list for each transaction, in order.
 
-    Only bytes fill a transaction: it may have as many ranges as it has room for the smallest pages.
+    TX_RANGES_MAX is enough for any 64 MiB. With a lower `ranges_max`, the smallest gaps are sent too if that makes it a
+    single transaction.
     """
     step = TX_BYTES_MAX // page_size
-    return [_ranges(pages[at : at + step]) for at in range(0, len(pages), step)]
+    ranges = _ranges(pages) if ranges_max < len(pages) <= step else []
+    if len(ranges) > ranges_max:
+        gaps = sorted((range(first + count, after) for (first, count), (after, _) in pairwise(ranges)), key=len)
+        filled = gaps[: len(ranges) - ranges_max]
+        if len(pages) + sum(map(len, filled)) <= step:
+            pages = np.union1d(pages, [page for gap in filled for page in gap])
+    parts = [_ranges(pages[at : at + step]) for at in range(0, len(pages), step)]
+    return [part[at : at + ranges_max] for part in parts for at in range(0, len(part), ranges_max)]
 
 
 def _ranges(pages: npt.NDArray[np.int64]) -> list[Range]:

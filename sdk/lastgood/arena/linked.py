@@ -50,9 +50,9 @@ class HeldRanges:
 class LinkedArena(LocalArena):
     """Arena whose snapshots others can read."""
 
-    def __init__(self, size: int, settings: Settings, clock: Callable[[], int]) -> None:
+    def __init__(self, size: int, settings: Settings, clock: Callable[[], int], *, has_space: bool = False) -> None:
         self._leases: Leases | None = None
-        super().__init__(size, settings, clock)
+        super().__init__(size, settings, clock, has_space=has_space)
 
     # ------------------------------------------------------------ readers
 

@@ -28,7 +28,7 @@ from lastgood import linux
 from lastgood.arena.errors import ArenaBusy, ArenaDamaged, ArenaError, ArenaFull
 from lastgood.arena.folder import Folder
 from lastgood.arena.history import History, Holds, LocalSnapshot
-from lastgood.arena.index import Index, State
+from lastgood.arena.index import Index, State, frame_sums
 from lastgood.arena.kernel import CompareTracker, KernelTracker, Tracker, choose, differing, put_back, save
 from lastgood.arena.settings import Settings
 from lastgood.arena.views import Record, check_view, typed
@@ -107,16 +107,19 @@ class LocalArena:
     reader that found it even, and the same afterwards, has read a consistent state.
     """
 
-    def __init__(self, size: int, settings: Settings, clock: Callable[[], int] = time.time_ns) -> None:
+    def __init__(
+        self, size: int, settings: Settings, clock: Callable[[], int] = time.time_ns, *, has_space: bool = False
+    ) -> None:
         settings.check(size)
         self.size = size
         self.page_size = settings.page_size
         self.generation = 0
         self.recovered: LocalSnapshot | None = None
-        """Snapshot that was found in `path` and is now in memory; None if no process has stored anything there."""
+        """Snapshot that was found in `path` and is now in memory; None if nothing usable is stored there."""
         self._settings = settings
         self._clock = clock
         self._durable = settings.durable
+        self._has_space = has_space
         self._gate = Gate(settings.wait_s)
         self._carried: npt.NDArray[np.int64] | None = None
         self._freed: list[int] = []
@@ -178,7 +181,19 @@ class LocalArena:
         if self._folder.index is None:
             return None
         self._index = Index(self._folder.index, page_size=self.page_size, durable=self._durable)
-        return self._index.read(lambda: self._empty_history(pages))
+        found = self._index.read(lambda: self._empty_history(pages))
+        if found is not None:
+            fd, size = self._folder.pages, self.page_size
+            try:
+                found.check_frames(lambda frame: os.pread(fd, size, frame * size).ljust(size, b"\0"))
+            except ArenaDamaged as error:
+                if self._durable or not self._has_space:
+                    raise
+                # Files that were never synced are not meant to survive a power failure. An arena that begins anew
+                # can't commit to a space with content before it has loaded it.
+                _log.warning("arena.files_discarded: %s: %s, as after a power failure", self._settings.path, error)
+                return None
+        return found
 
     def _leave_to_readers(self, found: State | None) -> None:
         """Copies the frames that are needed if readers still use those of the last owner, and leaves the old ones to
@@ -276,7 +291,7 @@ class LocalArena:
                 frames.append(frame)
                 target[frame * size : (frame + 1) * size] = source[page * size : (page + 1) * size]
             if self._index is not None:
-                self._record(taken, array("I", pages).tobytes(), array("I", frames).tobytes())
+                self._record(taken, array("I", pages).tobytes(), frames)
         except BaseException:
             pool.give(frames)
             raise
@@ -295,14 +310,14 @@ class LocalArena:
         try:
             save(self._pool.frames, frames, self._live, pages)
             if self._index is not None:
-                self._record(taken, pages.astype("<u4").tobytes(), frames.astype("<u4").tobytes(), amends)
+                self._record(taken, pages.astype("<u4").tobytes(), frames.tolist(), amends)
         except BaseException:
             self._pool.give(frames.tolist())
             raise
         self._give(self._state.note(taken, pages, frames, amends))
         return taken
 
-    def _record(self, taken: LocalSnapshot, pages: bytes, frames: bytes, amends: bool = False) -> None:
+    def _record(self, taken: LocalSnapshot, pages: bytes, frames: list[int], amends: bool = False) -> None:
         """Records the snapshot, which survives this process from then on. Raises ArenaFull."""
         index, history = self._index, self._history
         if index is None:
@@ -311,12 +326,14 @@ class LocalArena:
         # record.
         kept, full = history.snapshots, len(history.snapshots) + (not amends) >= history.ring
         floor = kept[0].number if not full else kept[1].number if len(kept) > 1 else taken.number
+        sums = frame_sums(frames, self._pool.content)
         try:
             if self._durable:
                 os.fdatasync(self._folder.pages)
-            index.snapshot(taken, floor, pages, frames, amends)
+            index.snapshot(taken, floor, pages, array("I", frames).tobytes(), amends, sums)
         except OSError as error:
             raise ArenaFull(f"the snapshot could not be recorded: {error}") from error
+        self._state.sums += sums
         self._floor = floor
 
     def _make_room(self, count: int, amends: bool = False) -> None:
@@ -508,6 +525,7 @@ class Pool:
         """1 for each frame that is in use."""
         self._grown = 0
         self._grow(1)
+        self.frames[0] = 0  # a power failure may have left anything
         self._free.clear()
         self._free.extend(range(self._grown - 1, 0, -1))
 
@@ -522,6 +540,10 @@ class Pool:
             raise ArenaDamaged(f"the index names frame {owners.argmax()} for {owners.max()} pages")
         self._taken = bytearray(owners.astype(np.uint8))
         self._free = np.flatnonzero(owners == 0)[::-1].tolist()
+
+    def content(self, frame: int) -> memoryview:
+        """Returns the bytes of a frame, without a copy."""
+        return self.view[frame * self.page_size : (frame + 1) * self.page_size]
 
     def take_one(self) -> int:
         """Takes a free frame. Raises ArenaFull if the file can't grow."""

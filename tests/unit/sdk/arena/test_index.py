@@ -70,6 +70,18 @@ def test_golden_files_are_read(tmp_path: Path, name: str) -> None:
     assert (state.owner, state.floor, state.next_number) == (0x0102030405060708, 1, 6)
 
 
+def test_the_golden_file_with_checksums(tmp_path: Path) -> None:
+    fds = files(tmp_path)
+    sums = index.frame_sums([3], lambda frame: b"1" * PAGE)
+    write_every_record(fds).snapshot(LocalSnapshot(6, None, 0, 1), 1, b"\2\0\0\0", b"\3\0\0\0", sums=sums)
+    assert (tmp_path / "b").read_bytes() == (GOLDEN / "arena-index-sums.bin").read_bytes()
+    state = read(fds)
+    assert state is not None
+    with pytest.raises(ArenaDamaged, match="1 of 4 pages"):
+        state.check_frames(lambda frame: b"2" * PAGE)
+    state.check_frames(lambda frame: b"1" * PAGE)
+
+
 def test_a_rewritten_file_says_the_same(tmp_path: Path) -> None:
     fds = files(tmp_path)
     write_every_record(fds)

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 import lastgood
 from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
-from lastgood.arena import Arena, ArenaBusy, ArenaError, SyncArena
+from lastgood.arena import Arena, ArenaBusy, ArenaDamaged, ArenaError, SyncArena
 from lastgood.arena.link import transactions
 from lastgood.errors import Conflict, LastgoodError, NoLeader, StaleEpoch, UnknownOutcome
 from tests.effort import first
@@ -390,9 +390,10 @@ def test_64_mib_are_one_transaction_wherever_they_lie(apart: int) -> None:
 @pytest.mark.parametrize("left", [b"\0", b"?"])
 @pytest.mark.parametrize("commits_first", [False, True])
 async def test_the_first_load_trusts_no_file(
-    room: Room, tmp_path: Path, tracking: str, left: bytes, commits_first: bool
+    room: Room, tmp_path: Path, tracking: str, left: bytes, commits_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a power failure the index may be whole, and the frames not."""
+    """After a power failure the index may be whole, and the frames not. Files of 0.5.0 have no checksums."""
+    monkeypatch.setattr("lastgood.arena.local.frame_sums", lambda frames, read: b"")
     path, frames = str(tmp_path / "arena"), tmp_path / "arena" / "pages"
     with Arena(await room.open(), PAGES * PAGE, path=path, tracking=tracking) as arena:
         arena.memory[: 3 * PAGE] = b"1" * (3 * PAGE)
@@ -405,6 +406,48 @@ async def test_the_first_load_trusts_no_file(
         arena.rollback()
         assert bytes(arena.memory) == room.content == (b"1" * (3 * PAGE)).ljust(PAGES * PAGE, b"\0")
         assert (await arena.load()).pages == (await arena.commit()).pages == 0
+
+
+@pytest.mark.parametrize("left", ["zeros", "noise", "nothing", "earlier pages", "all but the last snapshot"])
+@pytest.mark.parametrize("reopened", [False, True])
+async def test_spoilt_files_never_reach_the_space(
+    room: Room, tmp_path: Path, caplog: pytest.LogCaptureFixture, left: str, reopened: bool
+) -> None:
+    """A power failure has left the index whole, and the program does not load."""
+    frames = tmp_path / "arena" / "pages"
+    with made(await room.open(), tmp_path, ring=2) as arena:
+        for value in range(1, 9):
+            earlier = frames.read_bytes()
+            arena.memory[0] = arena.memory[PAGE] = value
+            arena.snapshot()
+        await arena.commit()
+        committed, good = frames.read_bytes(), room.content
+        arena.memory[0] = 9
+        arena.snapshot()
+    if reopened:
+        with made(await room.open(), tmp_path, ring=2) as arena:
+            assert arena.recovered is not None and arena.memory[0] == 9
+    spoilt = {"zeros": bytes(len(earlier)), "noise": b"?" * len(earlier), "nothing": b"", "earlier pages": earlier}
+    frames.write_bytes(spoilt.get(left, committed))
+    for space, durable in ((None, False), (await room.open(), True)):
+        with pytest.raises(ArenaDamaged, match="wrong checksum"):
+            made(space, tmp_path, durable=durable)
+    with made(await room.open(), tmp_path, ring=2) as arena:
+        assert arena.recovered is None and "arena.files_discarded" in caplog.text
+        arena.memory[1] = 1
+        with pytest.raises(Conflict):
+            await arena.commit()
+        await arena.load()
+        arena.rollback()
+        assert bytes(arena.memory) == room.content == good
+
+
+@pytest.mark.parametrize(("apart", "lengths"), [(2, [1024]), (40, [1024, 1024, 952])])
+def test_with_few_ranges_small_gaps_are_sent_too(apart: int, lengths: list[int]) -> None:
+    pages = np.arange(3000) * apart
+    parts = transactions(pages, PAGE, 1024)
+    assert [len(part) for part in parts] == lengths
+    assert {first + at for part in parts for first, count in part for at in range(count)} >= set(pages.tolist())
 
 
 async def test_a_process_that_ended_before_its_load_leaves_nothing_to_recover(room: Room, tmp_path: Path) -> None:

@@ -1,0 +1,59 @@
+"""Arenas beside releases: their nodes, and their SDK on the same files."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+import lastgood
+from lastgood.arena import Arena
+from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import WHEELS
+
+PAGE = 4096
+pytestmark = pytest.mark.full
+
+
+def unpacked(release: str, folder: Path) -> dict[str, str]:
+    """Returns the environment in which Python imports that release."""
+    with zipfile.ZipFile(WHEELS[release]) as wheel:
+        wheel.extractall(folder / "old")
+    return {"PYTHONPATH": str(folder / "old")}
+
+
+@pytest.mark.cluster
+def test_scattered_pages_at_level_1(tmp_path: Path) -> None:
+    """The wheel of 0.1.0 has no nodes, so one of 0.2.0 is kept from raising the level."""
+    env = unpacked("0.2.0", tmp_path)
+    levels = tmp_path / "old" / "lastgood_server" / "node" / "levels.py"
+    levels.write_text(levels.read_text().replace("LEVEL: Final = 2", "LEVEL: Final = 1"))
+    made = LocalCluster.create(tmp_path / "c", nodes=1, env=env)
+    with made.up() as old, lastgood.sync.connect(old.endpoints) as store:
+        room = store.space("room", create=True)
+        with lastgood.SyncArena(room, 2400 * PAGE) as arena:
+            arena.array(0, "u1", (2400, PAGE))[::2, 0] = 7
+            done = arena.commit()
+            assert (done.parts, done.pages) == (1, 1200 + 1200 - 1024)
+            assert room.read() == bytes(arena.memory)
+
+
+def test_files_go_back_and_forth_between_releases(tmp_path: Path) -> None:
+    path, env = str(tmp_path / "arena"), os.environ | unpacked("0.5.0", tmp_path)
+    program = f"""import lastgood
+assert lastgood.__file__.startswith({str(tmp_path)!r})
+with lastgood.Arena(None, {4 * PAGE}, path={path!r}, ring=2) as arena:
+    for _ in range(5):
+        arena.memory[0] += 1
+        arena.snapshot()
+"""
+    for value in (5, 11):
+        subprocess.run([sys.executable, "-c", program], env=env, cwd=tmp_path, check=True)
+        with Arena(None, 4 * PAGE, path=path, ring=2) as arena:
+            assert arena.recovered is not None and arena.memory[0] == value
+            arena.memory[0] += 1
+            arena.snapshot()
