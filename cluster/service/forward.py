@@ -363,14 +363,16 @@ class PeerHistory:
     def __init__(self, replica: Replica, peers: Forwarder) -> None:
         self._replica, self._peers = replica, peers
 
-    async def find(self, space: str, at: str, live: PinnedVersion, refused: Answer) -> Past:
+    async def find(self, space: str, at: str, live: PinnedVersion, refused: Answer, index: int = 0) -> Past:
         """Returns the state of a space at the moment `at`, as the present state `live` and the pages that differ.
 
         `refused`: answer of this node, which does not have that moment. Raises ProblemError if no other node has it, or
-        it is too large; the problem names the nearest moments of all nodes.
+        it is too large; the problem names the nearest moments of all nodes. `index`: see `_has_applied`.
         """
         refusals = [refused]
         for peer in self._replica.peers():
+            if not await self._has_applied(peer.id, index):
+                continue
             answer = await self._call(peer.id, "getMoment", requests.GetMoment(space=space, at=at, consistency="stale"))
             body: Any = answer.body
             if answer.status == 200 and body["size"] <= SIZE_MAX:
@@ -381,11 +383,11 @@ class PeerHistory:
                 refusals.append(answer)
         raise ProblemError.of(_nearest(space, refusals))
 
-    async def log(self, args: requests.LogState, lvc: int) -> FieldLog | None:
+    async def log(self, args: requests.LogState, lvc: int, index: int = 0) -> FieldLog | None:
         """Returns the values of a field before that LVC, from the first node that has any; None if no node has."""
         asked = msgspec.structs.replace(args, from_=f"lvc:{lvc}", consistency="stale")
         for peer in self._replica.peers():
-            found = await self._ask(peer.id, "logState", asked)
+            found = await self._ask(peer.id, "logState", asked) if await self._has_applied(peer.id, index) else None
             if found is None:
                 continue
             log = exact.decoder(FieldLog)(found)
@@ -402,6 +404,14 @@ class PeerHistory:
             if there is not None:
                 found.append(tuple(there[name] for name in Reach.__struct_fields__))
         return Reach(*(min(filter(None, since), default=None) for since in zip(*found, strict=True)))
+
+    async def _has_applied(self, peer: str, index: int) -> bool:
+        """Tells whether a node has applied that log entry. One that lags takes its present for any later time, and an
+        earlier space of the same name for this one."""
+        if not index:
+            return True
+        view = await self._ask(peer, "getCluster", requests.GetCluster())
+        return view is not None and int(view["applied_index"]) >= index
 
     async def _fetch(
         self, peer: str, space: str, when: str, then: Mapping[str, Any], live: PinnedVersion

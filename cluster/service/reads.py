@@ -154,9 +154,14 @@ class Reads:
                 raise
             if found.name != live.space and moment.at_ms is None:  # other nodes find a deleted space only by a time
                 raise
-            return unwrap(
-                await archivist.take(await self._host.peer_history.find(found.name, at or "live", live, refused.answer))
-            )
+            index = 0 if moment.at_ms is None else self._index_after(moment.at_ms)
+            past = await self._host.peer_history.find(found.name, at or "live", live, refused.answer, index)
+            return unwrap(await archivist.take(past))
+
+    def _index_after(self, at_ms: int) -> int:
+        """Returns a log entry after which all is applied that had happened by that time."""
+        machine = self._host.machine
+        return min(machine.registry.clock.when(at_ms).stop >> 12, machine.applied_index)
 
     async def pin_at_time(self, space: str, at_ms: int) -> PinnedVersion:
         """Pins the state of a space at a time. Asks other nodes if this one does not have it. Raises ProblemError."""
@@ -195,7 +200,9 @@ class Reads:
 
     async def log_elsewhere(self, args: requests.LogState, lvc: int) -> answers.FieldLog | None:
         """Returns older values of a field, before that LVC, from a node that goes further back."""
-        return await self._host.peer_history.log(args, lvc)
+        registry = self._host.machine.registry
+        space = registry.look_up(registry.spaces.uid_of(args.space))
+        return await self._host.peer_history.log(args, lvc, 0 if space is None else self._index_after(space.created_ms))
 
     def key_at(self, name: str, moment: conditions.Moment) -> str:
         """Key by which to find the space that had this name at that moment: its name, or another key if it was deleted

@@ -12,7 +12,7 @@ from lastgood_server.node.machine import StateMachine
 BUSY_S: Final = 0.002
 # After its work the thread pauses for this many times as long, because the event loop needs the GIL.
 REST: Final = 20
-REST_SHORT: Final = 3  # if it would fall behind otherwise, or a read may wait for it
+REST_SHORT: Final = 3  # if it would fall behind otherwise
 REST_S_MAX: Final = 1.0
 
 T = TypeVar("T")

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from lastgood_server.cluster.storage.archive_thread import ArchiveThread, Changed
 from lastgood_server.node.archive.records import Gatherer
@@ -36,6 +36,8 @@ ASKED_MS: Final = 1_000  # reads may end one period in this time,
 ASKED_AT_ONCE: Final = 16  # and so many after a pause: short periods take more disk space
 SPACES_AT_ONCE: Final = 256  # whose states are copied and written
 MET_AT_ONCE: Final = 512  # spaces whose versions are compared with the recorded ones
+
+T = TypeVar("T")
 
 
 def _copied(registry: Registry, uid: int) -> Copied | None:
@@ -80,6 +82,7 @@ class Recorder:
         self._meeting: list[int] = []  # those that are compared next
         self._ended_ms = self._asked_ms = 0  # by this node's clock
         self._is_behind = False
+        self._readers = 0  # that wait for a period
 
     # ------------------------------------------------------------ when
 
@@ -156,13 +159,20 @@ class Recorder:
         """Ends the period for a read, unless the file has the changes of these spaces up to these versions."""
         if not await self._lacks_any(versions):
             return
-        async with self._lock:
-            if not await self._lacks_any(versions):  # another read has ended it meanwhile
-                return
-            now_ms = self._wall_ms()
-            self._asked_ms = min(now_ms, max(self._asked_ms, now_ms - ASKED_AT_ONCE * ASKED_MS)) + ASKED_MS
-            await asyncio.sleep(max(0, self._asked_ms - now_ms) / 1000)
-            await self._end_period()
+        self._readers += 1
+        try:
+            async with self._lock:
+                if not await self._lacks_any(versions):  # another read has ended it meanwhile
+                    return
+                now_ms = self._wall_ms()
+                self._asked_ms = min(now_ms, max(self._asked_ms, now_ms - ASKED_AT_ONCE * ASKED_MS)) + ASKED_MS
+                await asyncio.sleep(max(0, self._asked_ms - now_ms) / 1000)
+                await self._end_period()
+        finally:
+            self._readers -= 1
+
+    async def _do(self, work: Callable[[], T]) -> T:
+        return await (self._thread.do if self._readers else self._thread.do_gently)(work)
 
     # ------------------------------------------------------------ a period
 
@@ -207,7 +217,7 @@ class Recorder:
             return [], True
         gatherer = Gatherer()
         position = await self._read(gatherer, self._follower.position)
-        uids = await self._thread.do_gently(gatherer.uids)
+        uids = await self._do(gatherer.uids)
         for start in range(0, len(uids), SPACES_AT_ONCE):
             await self._thread.quiet()
             some = uids[start : start + SPACES_AT_ONCE]
@@ -229,14 +239,14 @@ class Recorder:
             extent: Extent | None = first
             try:
                 while extent is not None and follower is self._follower:
-                    extent = await self._thread.do_gently(partial(gatherer.read, extent))
+                    extent = await self._do(partial(gatherer.read, extent))
             except Corrupt:  # or the end of a segment of an earlier run
                 gatherer.has_gap |= first.position >= self._first_position
         return tail
 
     async def _noting_gaps(self, work: Callable[[Runs], list[Gap]]) -> None:
         until_ms = min(self.watched_ms, self._machine.wall_ms)
-        await self._thread.do_gently(lambda: self._archive.note_gaps(self._archive.changes.do(work, []), until_ms))
+        await self._do(lambda: self._archive.note_gaps(self._archive.changes.do(work, []), until_ms))
 
     # ------------------------------------------------------------ after a gap
 

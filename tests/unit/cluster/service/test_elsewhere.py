@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood.answers import Reach
+from lastgood.requests import LogState
 from lastgood_server.cluster.answer import Answer, ProblemError, problem
 from lastgood_server.cluster.service.forward import PeerHistory
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
@@ -79,3 +80,21 @@ def test_a_space_reaches_back_as_far_as_on_any_node():
     peers = SimpleNamespace(call=lambda peer, op, args, reply: reply(answers[peer]))
     here = Reach("5", "4", "3", None, None)
     assert asyncio.run(PeerHistory(replica, peers).reach("room", here)) == Reach("5", "2", "3", None, None)
+
+
+def test_a_node_that_lags_is_not_asked_about_a_time_or_a_space_that_it_has_not_reached():
+    applied, asked = {"n2": 39, "n3": 51}, []
+
+    def call(peer, op, args, reply):
+        if op == "getCluster":
+            reply(Answer(200, {"applied_index": applied[peer]}))
+        else:
+            asked.append((peer, op))
+            reply(GONE)
+
+    replica = SimpleNamespace(peers=lambda: [SimpleNamespace(id=name) for name in applied])
+    history = PeerHistory(replica, SimpleNamespace(call=call))
+    with pytest.raises(ProblemError):
+        asyncio.run(history.find("room", "2026-01-01T10:12:12Z", None, GONE, 51))
+    assert asyncio.run(history.log(LogState(space="room"), 7, 51)) is None
+    assert asked == [("n3", "getMoment"), ("n3", "logState")]

@@ -143,6 +143,9 @@ class Service:
 
     def call(self, peer: str, op: str, args, reply) -> None:
         """What one node asks another one."""
+        if op == "getCluster":
+            reply(Answer(200, {"applied_index": self.rig.machine.applied_index}))
+            return
         reads = next(node.reads for node in self.nodes if node.name == peer)
         asked = {"getMoment": reads.get_moment, "getData": reads.get_data}[op](args, lambda answer: reply(sent(answer)))
 

@@ -94,7 +94,7 @@ class Leader:
     def registry(self):
         return self.node.machine.registry
 
-    async def nowhere(self, space: str, at: str, live: object, refused: Answer) -> None:
+    async def nowhere(self, space: str, at: str, live: object, refused: Answer, index: int) -> None:
         raise ProblemError.of(refused)
 
     def submit(self, operation: LogOperation, nbytes: int, reply) -> None:
