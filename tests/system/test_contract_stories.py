@@ -168,7 +168,7 @@ def test_a_condition_that_a_change_does_not_know_is_refused(api, room):
     refused = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0", b"over", If_None_Match="*")
     assert (refused.code, "If-None-Match" in refused.body["detail"]) == ("bad_request", True)
     assert api.ask("POST", f"/v1/spaces/{room}/tx", {"writes": [write]}, If_None_Match="*").code == "bad_request"
-    assert api.ask("DELETE", f"/v1/spaces/{room}", If_Match='"1-1-1"').code == "bad_request"
+    assert api.ask("DELETE", f"/v1/spaces/{room}", If_None_Match="*").code == "bad_request"
     assert api.good("GET", f"/v1/spaces/{room}/data") == before
 
 
