@@ -23,6 +23,7 @@ from lastgood.memento.anything import unpack_anything
 from lastgood.memento.frame import NAME_BYTES_MAX, Memento
 from lastgood.memento.plain import pack_plain
 from lastgood.memento.structs import unchecked
+from lastgood.verdicts import is_false
 
 # ------------------------------------------------------------------
 # Duration of ticks, judged over many of them: a single slow one may be due to the garbage collector or the machine.
@@ -370,7 +371,7 @@ class Swap:
         """Runs the candidate's health check on the migrated copy of the state."""
         code, state = self.candidate
         check = code.get("health_check")
-        if check is not None and check(state) is False:
+        if check is not None and is_false(check(state)):
             raise BrokenRule("health_check returned False")
 
     @property
@@ -442,7 +443,7 @@ def check_invariant(charge: InCharge) -> None:
         held = rule(charge.state)
     except Exception as error:
         raise BrokenRule(f"{type(error).__name__}: {error}") from error
-    if held is False:
+    if is_false(held):
         raise BrokenRule("invariant returned False")
 
 

@@ -12,6 +12,7 @@ import aiohttp
 import msgspec
 
 from lastgood.errors import LastgoodError
+from lastgood.verdicts import is_false
 
 Check = Callable[[], object]
 """Checks a version. Its result may be awaitable."""
@@ -90,7 +91,7 @@ async def passes(check: Check) -> Any:
     found = check()
     while isawaitable(found):  # a function may return an awaitable
         found = await found
-    if found is False:
+    if is_false(found):
         raise CheckFailed("the check returned False")
 
 

@@ -1,0 +1,33 @@
+"""Which results of a user's check fail it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from lastgood.hotswap import Reason
+from lastgood.routes.checks import CheckFailed, passes
+from tests.unit.sdk.hotswap import plugins
+from tests.unit.sdk.hotswap.hosts import made, swap
+
+
+@pytest.mark.parametrize("result", [False, np.False_, np.array(False), np.array([[True], [False]])])
+async def test_what_fails(result: Any) -> None:
+    with pytest.raises(CheckFailed):
+        await passes(lambda: result)
+
+
+@pytest.mark.parametrize("result", [True, None, 0, "", [False], np.True_, np.int64(0), np.zeros(2), np.ones(0, bool)])
+async def test_what_passes(result: Any) -> None:
+    await passes(lambda: result)
+
+
+@pytest.mark.parametrize(("check", "reason"), [("invariant", Reason.MIGRATION), ("health_check", Reason.HEALTH)])
+async def test_checks_of_a_swap(tmp_path: Path, check: str, reason: Reason) -> None:
+    more = f"import numpy\ndef {check}(state): return numpy.arange(3) > 0"
+    async with made(tmp_path) as host:
+        outcome, _ = await swap(host, plugins.good(tmp_path, more=more))
+    assert (outcome.reason, outcome.error) == (reason, f"{check} returned False")
