@@ -13,8 +13,10 @@ from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
+import msgspec.inspect
 
 from lastgood.memento import exact
+from lastgood.memento.defaults import Defaults
 from lastgood.memento.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 from lastgood.memento.mirrors import has_fields
 from lastgood.memento.offenders import DEPTH_MAX
@@ -82,7 +84,11 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
     try:
         if memento.schema == ARRAY and memento.kind is Kind.STRUCT:
             return _array(msgspec.msgpack.decode(memento.payload, type=_Array))
-        return READABLE[memento.kind](memento.payload, type=Any if kind is None else kind)
+        if kind is None:
+            return READABLE[memento.kind](memento.payload)
+        value = READABLE[memento.kind](memento.payload, type=kind)
+        _defaults_of(kind).fill(value)  # within a dict or list it is saved again without a codec
+        return value
     except msgspec.ValidationError as error:
         raise Incompatible(f"{error}: the state was saved as {memento.schema!r} version {memento.version}") from error
     except (ValueError, RecursionError) as error:
@@ -126,6 +132,11 @@ def with_state(memento: Memento, state: Any) -> Memento:
 @lru_cache(maxsize=256)
 def _codec_of(kind: Any) -> Codec[Any]:
     return ProtobufCodec(kind, version=1) if hasattr(kind, "DESCRIPTOR") else StructCodec(kind, version=1)
+
+
+@lru_cache(maxsize=256)
+def _defaults_of(kind: Any) -> Defaults:
+    return Defaults(msgspec.inspect.type_info(kind))
 
 
 def _array(found: _Array) -> Any:

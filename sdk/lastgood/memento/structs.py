@@ -14,6 +14,7 @@ import msgspec
 from msgspec import inspect
 
 from lastgood.memento import offenders
+from lastgood.memento.defaults import OBJECTS, Defaults, parts
 from lastgood.memento.frame import (
     FINGERPRINT_BYTES,
     DamagedMemento,
@@ -169,6 +170,7 @@ class _TypedCodec(Versioned, Generic[S]):
             refuse_bytes(root, self.name)
         self._fingerprint = fingerprint(root)
         self._renames = Renames(root, renamed or {})
+        self._defaults = Defaults(root)
         self._exact = isinstance(kind, type)
         self._decode = self._format.Decoder(self._mirror.kind).decode
         self._proof: Proof | None = None
@@ -194,6 +196,8 @@ class _TypedCodec(Versioned, Generic[S]):
             except (TypeError, AttributeError) as error:
                 raise Unsavable(f"{self.name} is not of the declared types: {error}") from error
         payload = encoded(self._format, saved, self.name)
+        if self._defaults.fill(saved):
+            payload = encoded(self._format, saved, self.name)
         if self._checked and self._proof is not None:
             proof = prove(saved, self._proof)
             if later is not None and len(payload) >= LARGE_BYTES:
@@ -295,7 +299,6 @@ class JsonCodec(_TypedCodec[S]):
 #
 # Works on msgspec's description of the types (`msgspec.inspect`), so a class is known by its fields, not by its name.
 
-OBJECTS: Final = (inspect.StructType, inspect.DataclassType, inspect.TypedDictType)
 _BY_POSITION: Final = (
     "is saved by position, so a field that is added or moved would be misread: use a dataclass or Struct"
 )
@@ -358,20 +361,6 @@ def refuse_bytes(root: inspect.Type, name: str) -> None:
     for path, node, _ in _walk(root, name, "", ()):
         if isinstance(node, inspect.BytesType | inspect.ByteArrayType | inspect.MemoryViewType):
             raise Unsavable(f"{path} is of bytes, which JSON can't tell from a text: use StructCodec", path=path)
-
-
-def parts(node: inspect.Type) -> list[tuple[str, inspect.Type]]:
-    """Returns the types directly inside a type, with their steps of the path."""
-    if isinstance(node, OBJECTS):
-        return [(f".{field.name}", field.type) for field in node.fields]
-    if isinstance(node, inspect.UnionType):
-        return [("", one) for one in node.types]
-    if isinstance(node, inspect.TupleType):
-        return [(f"[{at}]", one) for at, one in enumerate(node.item_types)]
-    if isinstance(node, inspect.DictType):
-        return [("[key]", node.key_type), ("[]", node.value_type)]
-    item = getattr(node, "item_type", None)
-    return [] if item is None else [("[]", item)]
 
 
 def _walk(node: inspect.Type, path: str, field: str, above: tuple[int, ...]) -> Iterator[tuple[str, inspect.Type, str]]:

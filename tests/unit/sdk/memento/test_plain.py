@@ -236,3 +236,13 @@ def test_a_newer_extension_is_damage_by_name() -> None:
     memento = lastgood.Memento(kind=Kind.PLAIN, schema="value", version=1, fingerprint=bytes(16), payload=content)
     with pytest.raises(lastgood.DamagedMemento, match="'quaternion' of a newer version"):
         unpack_anything(memento)
+
+
+def test_a_field_that_came_from_its_default_is_saved() -> None:
+    kind: Any = dataclasses.make_dataclass("Player", [("gold", int), ("lives", int, 3)])
+    players = unpack_anything(pack_anything({"ann": {"gold": 17}}), dict[str, kind])
+    assert unpack_anything(pack_anything(players)) == {"ann": {"gold": 17, "lives": 3}}
+    late = dataclasses.make_dataclass(
+        "Player", [("gold", int), ("lives", int, dataclasses.field(default=3, init=False))]
+    )
+    assert unpack_anything(pack_anything(late(17))) == {"gold": 17, "lives": 3}

@@ -171,3 +171,20 @@ def test_nothing_changes_when_reading_fails(make: Any) -> None:
     with pytest.raises(lastgood.Incompatible):
         scores.restore(old)
     assert scores.by_name == {"ann": 1}
+
+
+@pytest.mark.parametrize("around", ["alone", "list", "dict", "optional", "field"])
+def test_a_field_that_came_from_its_default_is_saved(make: Any, around: str) -> None:
+    def kind(*more: Any) -> Any:
+        inner: Any = make_dataclass("Player", [("gold", int), *more], frozen=True)
+        kinds = {"list": list[inner], "dict": dict[str, tuple[int, inner]], "optional": list[inner | None]}
+        return {**kinds, "alone": inner, "field": make_dataclass("Game", [("ann", inner)])}[around]
+
+    def state(ann: Any) -> Any:
+        states = {"list": [ann], "dict": {"ann": (1, ann)}, "optional": [None, ann]}
+        return {**states, "alone": ann, "field": {"ann": ann}}[around]
+
+    kinds = [kind(), kind(("lives", int, 3)), kind(("lives", int, 5))]
+    one, two, three = (make(each, name="game", version=at) for at, each in enumerate(kinds, 1))
+    loaded = two.unpack(one.pack(msgspec.convert(state({"gold": 17}), kinds[0])))
+    assert msgspec.to_builtins(three.unpack(two.pack(loaded))) == state({"gold": 17, "lives": 3})
