@@ -126,6 +126,14 @@ def canned(code: str, detail: str) -> bytes:
     return "\r\n".join(lines).encode() + body
 
 
+def _send(transport: asyncio.Transport, head: bytes, body: bytes) -> None:
+    """Sends both with one call, because the client would otherwise wake up for the head alone."""
+    if len(body) < LARGE_BYTES:
+        transport.write(head + body)
+    else:
+        transport.writelines((head, body))
+
+
 class HttpConnection(RequestHandler):
     """One HTTP connection. Errors of the HTTP parser are answered as problems; aiohttp would send text or HTML."""
 
@@ -236,16 +244,16 @@ class HttpConnection(RequestHandler):
         self._later = b""
         self._stay()
 
-    def finish(self, response: bytes, *, closing: bool) -> None:
+    def finish(self, head: bytes, body: bytes, *, closing: bool) -> None:
         """Sends the answer to that request, and continues with the next one or closes."""
         later, self._later = self._later, None
         transport = self.transport
         if transport is None or transport.is_closing():
             return
         if closing:
-            self.end(response)
+            self.end(head + body)
             return
-        transport.write(response)
+        _send(transport, head, body)
         self._stay()
         if later:
             transport.resume_reading()
@@ -305,12 +313,7 @@ class HttpConnection(RequestHandler):
         """Sends one message over the WebSocket. Raises ConnectionError."""
         if self.transport is None or self.transport.is_closing():
             raise ConnectionResetError("the client has gone")
-        head = head_of(len(message))
-        # In one piece, because the client would otherwise wake up for the head alone.
-        if len(message) < LARGE_BYTES:
-            self.transport.write(head + message)
-        else:
-            self.transport.writelines((head, message))
+        _send(self.transport, head_of(len(message)), message)
 
     def resume_writing(self) -> None:
         super().resume_writing()

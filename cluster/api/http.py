@@ -328,7 +328,7 @@ class Api:
         answer = self._within_bounds(answer)
         self._metrics.count_request(taken.asked.operation.id, answer.status, perf_counter() - taken.began_s)
         closing = self._leaving or taken.sender.closes
-        taken.connection.finish(render.response_bytes(answer, closing=closing), closing=closing)
+        taken.connection.finish(*render.head_and_body(answer, closing=closing), closing=closing)
 
     def _within_bounds(self, answer: Answer) -> Answer:
         """Returns the answer, or a refusal if it is a long one and slow clients have not read earlier ones."""

@@ -81,9 +81,9 @@ def respond(answer: Answer, path: str = "", raw_query: str = "") -> web.Response
     return web.Response(status=answer.status, body=_encode(body), headers=headers)
 
 
-def response_bytes(answer: Answer, *, closing: bool) -> bytes:
-    """Makes the whole response that `respond` would make for the load or save of a state. `closing`: it is the last one
-    on its connection."""
+def head_and_body(answer: Answer, *, closing: bool) -> tuple[bytes, bytes]:
+    """Makes the response that `respond` would make for the load or save of a state. `closing`: it is the last one on
+    its connection."""
     headers, body = base_headers(answer), answer.body
     if body is None:
         body = b""
@@ -95,7 +95,7 @@ def response_bytes(answer: Answer, *, closing: bool) -> bytes:
     if closing:
         headers["Connection"] = "close"
     lines = "\r\n".join(map(": ".join, headers.items()))
-    return b"".join((_first_lines(answer.status, int(time())), lines.encode(), b"\r\n\r\n", body))
+    return b"".join((_first_lines(answer.status, int(time())), lines.encode(), b"\r\n\r\n")), body
 
 
 @lru_cache(maxsize=16)

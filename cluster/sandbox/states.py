@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from time import perf_counter
 from typing import Any, Final, Literal, TypeAlias
@@ -21,7 +21,7 @@ from lastgood.answers import StateDiff
 from lastgood.memento import exact, small
 from lastgood.memento.anything import READABLE, exact_state, is_value, pack_text, with_state
 from lastgood.memento.frame import Kind, Memento, MementoError, Unsavable, looks_like_memento
-from lastgood.memento.placing import Placed, is_modest, looks_placed, place, read_placed
+from lastgood.memento.placing import Placed, is_modest, looks_placed, place, read_pages, read_placed, whole_payload
 from lastgood.memento.plain import NO_SCHEMA
 from lastgood.states.fields import (
     ABSENT,
@@ -364,14 +364,15 @@ def _holds(task: Holds) -> bool:
 # The same within the node, for the usual states. These functions return None for all others and for all errors.
 
 
-def show_at_once(content: bytes, path: str) -> bytes | None:
-    """Does what `Show` does, for a small state of plain values and for a state that is JSON."""
+def show_at_once(content: bytes | Sequence[memoryview], path: str) -> bytes | None:
+    """Does what `Show` does, for a small state of plain values and for a state that is JSON. A large content is given
+    as its pages."""
     try:
         if (text := _text_in(content)) is not None and (part := _part(text, path)) is not None:
             return part
-        state = _small_state(content)
+        state = _small_state(content) if isinstance(content, bytes) else ABSENT
         return None if state is ABSENT else exact.encode(field(state, path) if path else state)
-    except (msgspec.MsgspecError, TypeError, ValueError, RecursionError, NoSuchField):
+    except (MementoError, msgspec.MsgspecError, TypeError, ValueError, RecursionError, NoSuchField):
         return None
 
 
@@ -397,10 +398,11 @@ def _has_json_types(content: bytes) -> bool:
         return False
 
 
-def _text_in(content: bytes) -> bytes | memoryview | None:
-    if small.is_text(content) and (text := small.payload_of(content)) is not None:
-        return text
-    return None if (placed := _placed_text(content)) is None else placed.memento.payload
+def _text_in(content: bytes | Sequence[memoryview]) -> bytes | None:
+    """Returns the text of a state that is JSON. Raises MementoError."""
+    if not isinstance(content, bytes):
+        return whole_payload(read_pages(content, crc32)) if small.is_text(content[0]) else None
+    return (small.payload_of(content) or _text_in([memoryview(content)])) if small.is_text(content) else None
 
 
 def _placed_text(content: bytes) -> Placed | None:

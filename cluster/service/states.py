@@ -124,7 +124,7 @@ class States:
         reply: Reply,
         version: SmallSpace | PinnedVersion,
         etag: str,
-        content: bytes | None,
+        content: bytes | list[memoryview] | None,
     ) -> bool:
         """Replies if that needs no sandboxed process, and returns whether it did. `content`: None if it is long."""
         about = About(version.lvc, version.epoch, self._host.machine.applied_index)
@@ -203,6 +203,7 @@ class States:
         content = old.content if isinstance(old, SmallSpace) else _content_at_once(old, PLACED_BYTES_MAX)
         if content is None:
             return False
+        content = content if isinstance(content, bytes) else b"".join(content)
         whole = self._writes_whole(args, attempt, old.uid)
         change = sandbox.replace_at_once(content, args.data, registry.spaces.page_size(old.uid), whole=whole)
         if change is not None:
@@ -388,12 +389,12 @@ def _check_size(pinned: PinnedVersion) -> None:
         raise ProblemError("unsupported_media_type", detail)
 
 
-def _content_at_once(pinned: PinnedVersion, text_bytes_max: int) -> bytes | None:
-    """Reads a content if the node itself may be able to handle it."""
+def _content_at_once(pinned: PinnedVersion, text_bytes_max: int) -> bytes | list[memoryview] | None:
+    """Reads a content if the node itself may be able to handle it: a small one as bytes, others as their pages."""
     if pinned.size <= small.BYTES_MAX:
         return pinned.read(0, pinned.size)
     # If its own checksum is wrong, it is read once more for a process, and then repaired.
-    return pinned.read_sealed() if pinned.size <= text_bytes_max else None
+    return pinned.sealed_pages() if pinned.size <= text_bytes_max else None
 
 
 def _etag(version: SmallSpace | PinnedVersion) -> str:

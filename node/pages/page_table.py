@@ -401,21 +401,20 @@ def read_leaves(heap: Heap, leaves: Leaves, start: int, stop: int) -> bytes:
     return b"".join(parts)
 
 
-def read_sealed(heap: Heap, leaves: Leaves, size: int) -> bytes:
+def sealed_pages(heap: Heap, leaves: Leaves, size: int) -> list[memoryview]:
     """Returns the first `size` bytes of a state whose first page has a checksum of all that matters in the others. The
-    caller checks that one, so of these only unverified pages are compared with their digests. Raises RottenSlot."""
-    page_size, view, flag_of = heap.page_size, heap.view, heap.flag_of
+    caller checks that one, so of these only unverified pages are compared with their digests. The views are valid until
+    the next change. Raises RottenSlot."""
+    page_size, view, flag_of, zeros = heap.page_size, heap.view, heap.flag_of, memoryview(heap.zeros)
     count, leaf = -(-size // page_size), leaves.get(0)
     invariant(count <= 256, "a sealed state lies in one leaf", size=size)
-    if leaf is None:
-        return bytes(size)
-    slots = leaf.slot_of[:count].tolist()
+    slots = [0] * count if leaf is None else leaf.slot_of[:count].tolist()
     for slot in [slots[0], *[slot for slot in slots if not flag_of[slot] & VERIFIED]]:
         if slot:
             heap.check(slot)
-    parts = [view[slot * page_size : (slot + 1) * page_size] if slot else heap.zeros for slot in slots]
+    parts = [view[slot * page_size : (slot + 1) * page_size] if slot else zeros for slot in slots]
     parts[-1] = parts[-1][: size - (count - 1) * page_size]
-    return b"".join(parts)
+    return parts
 
 
 def _slots_between(leaves: Leaves, first: int, stop: int) -> U32:

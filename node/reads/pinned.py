@@ -10,7 +10,7 @@ from typing import Final
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.heap import Heap, RottenSlot
-from lastgood_server.node.pages.page_table import Leaves, read_leaves, read_sealed
+from lastgood_server.node.pages.page_table import Leaves, read_leaves, sealed_pages
 from lastgood_server.node.rollback.catch_up import find, live
 from lastgood_server.node.snapshots.take import UPDATE, before_update, unknown_snapshot
 from lastgood_server.node.state.registry import Registry
@@ -45,11 +45,11 @@ class PinnedVersion:
         except RottenSlot as error:
             raise self._named(start, stop, error) from error
 
-    def read_sealed(self) -> bytes:
-        """Returns all bytes of a saved state of at most 1 MiB, whose own checksums the caller has to check. Raises
-        RottenPage."""
+    def sealed_pages(self) -> list[memoryview]:
+        """Returns the pages of a saved state of at most 1 MiB, whose own checksums the caller has to check. They are
+        valid within this tick. Raises RottenPage."""
         try:
-            return read_sealed(self.heap, self.leaves, self.size)
+            return sealed_pages(self.heap, self.leaves, self.size)
         except RottenSlot as error:
             raise self._named(0, self.size, error) from error
 

@@ -29,7 +29,7 @@ MEMENTO_BYTES_MAX: Final = 64 * 1024 * 1024 - 4096
 """Size that fits into one transaction of a space, with a label."""
 _HEAD_CRC_AT: Final = HEAD_BYTES - 4
 
-Crc32: TypeAlias = Callable[[memoryview], int]
+Crc32: TypeAlias = Callable[..., int]  # like that of zlib
 
 if HEAD.size != HEAD_BYTES:
     raise RuntimeError("docs/format.md: a memento's header has 48 bytes")
@@ -88,25 +88,28 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def from_bytes(cls, frame: bytes | bytearray | memoryview) -> Memento:
         """Decodes a memento. Bytes after its end are ignored. Raises DamagedMemento."""
-        return cls._checked(frame, crc32)
+        size = memento_size(frame)
+        whole = memoryview(bytes(frame))[:size]
+        start = HEAD_BYTES + HEAD.unpack_from(whole)[3]
+        return cls._checked(bytes(whole[:start]), whole[start:], crc32)
 
     @classmethod
-    def _checked(cls, frame: bytes | bytearray | memoryview, crc_of: Crc32) -> Memento:
-        size = memento_size(frame)
-        if len(frame) < size:
-            raise DamagedMemento(f"a memento of {size} bytes ends after {len(frame)}")
-        whole = memoryview(bytes(frame))[:size]
-        _, _, code, name_bytes, version, reads_from, _, fingerprint, checksum, _ = HEAD.unpack_from(whole)
-        if crc_of(whole[HEAD_BYTES:]) != checksum:
+    def _checked(cls, head: bytes, payload: memoryview, crc_of: Crc32) -> Memento:
+        """Decodes a memento from the bytes before its payload, and the payload, which is not copied."""
+        size = memento_size(head)
+        if len(head) + len(payload) != size:
+            raise DamagedMemento(f"a memento of {size} bytes ends after {len(head) + len(payload)}")
+        _, _, code, _, version, reads_from, _, fingerprint, checksum, _ = HEAD.unpack_from(head)
+        name = head[HEAD_BYTES:]
+        if crc_of(payload, crc_of(name)) != checksum:
             raise DamagedMemento(f"the checksum of a memento's {size} bytes does not fit")
-        start = HEAD_BYTES + name_bytes
         try:
             return cls(
                 kind=Kind(code),
-                schema=bytes(whole[HEAD_BYTES:start]).decode(),
+                schema=name.decode(),
                 version=version,
                 fingerprint=fingerprint,
-                payload=whole[start:],
+                payload=payload,
                 reads_from=reads_from,
             )
         except ValueError as error:

@@ -71,14 +71,14 @@ class Placed:
 def place(memento: Memento, page_size: int, before: Placed | None = None) -> tuple[Placed, list[tuple[int, bytes]]]:
     """Places a memento in a space that holds `before`. Returns it with the writes to make: pairs of offset and
     bytes."""
-    payload = _whole(memento)
+    payload = whole_payload(memento)
     small = _small(memento) if len(payload) < page_size else None
     was_small = before is None or not before.first_page
     # A state that keeps growing and shrinking around a page's size stays in its layout.
     if small is not None and small.size <= (page_size if was_small else page_size * 3 // 4):
         return small, _spans(small, before)
     if before is not None and before.first_page and before.page_size == page_size:
-        pieces, changed = _replaced(payload, _whole(before.memento), before)
+        pieces, changed = _replaced(payload, whole_payload(before.memento), before)
         placed = _placed(memento, page_size, before.first_page, pieces)
         # Half empty pages are the price for pages that stay. A state that has shrunk or was cut to pieces is laid out
         # anew.
@@ -101,6 +101,32 @@ def place(memento: Memento, page_size: int, before: Placed | None = None) -> tup
 
 def read_placed(content: bytes, crc_of: Crc32 = crc32) -> Placed:
     """Decodes the state that a space holds. `crc_of`: nodes have a faster one. Raises DamagedMemento."""
+    page_size, first, runs, header = _read_header(content)
+    view = memoryview(content)
+    parts = [view[page * page_size : page * page_size + length] for page, length in runs]
+    return Placed(_memento(header, parts, len(runs), crc_of), page_size, first, runs, header)
+
+
+def read_pages(pages: Sequence[memoryview], crc_of: Crc32) -> Memento:
+    """Decodes a state from the pages of its space, and copies its bytes only once. Raises DamagedMemento, also if the
+    header is longer than a page, or announces more bytes than there are."""
+    size = len(pages[0])
+    page_size, _, runs, header = _read_header(pages[0])
+    if sum([length for _, length in runs]) > size * len(pages):
+        raise DamagedMemento("a state is longer than its space")
+    parts: list[memoryview] = []
+    for page, length in runs:
+        first, start = divmod(page * page_size, size)
+        last, stop = divmod(page * page_size + length - 1, size)
+        if run := list(pages[first : last + 1]):
+            run[-1] = run[-1][: stop + 1]
+            run[0] = run[0][start:]
+            parts += run
+    return _memento(header, parts, len(runs), crc_of)
+
+
+def _read_header(content: bytes | memoryview) -> tuple[int, int, tuple[tuple[int, int], ...], bytes]:
+    """Returns `page_size`, `first_page`, `runs` and `header` of a `Placed`."""
     if len(content) < HEAD.size:
         raise DamagedMemento(f"{len(content)} bytes are no state: its header alone has {HEAD.size}")
     magic, version, page_bits, head_bytes, count, first, payload_bytes, crc = HEAD.unpack_from(content)
@@ -109,17 +135,17 @@ def read_placed(content: bytes, crc_of: Crc32 = crc32) -> Placed:
     if version != FORMAT:
         raise DamagedMemento(f"a state of format {version}; this version of the library reads format {FORMAT}")
     runs_at = HEAD.size + head_bytes
-    header = content[: runs_at + count * RUN_BYTES]
+    header = bytes(content[: runs_at + count * RUN_BYTES])
     if crc32(header[HEAD.size :], crc32(header[:_CRC_AT])) != crc:
         raise DamagedMemento("the checksum of a state's header does not fit")
-    runs = tuple((run >> 32, run & 0xFFFF_FFFF) for run in _swapped(header[runs_at:]))
-    if sum(length for _, length in runs) != payload_bytes or payload_bytes > MEMENTO_BYTES_MAX:
+    runs = tuple([(run >> 32, run & 0xFFFF_FFFF) for run in _swapped(header[runs_at:])])
+    if sum([length for _, length in runs]) != payload_bytes or payload_bytes > MEMENTO_BYTES_MAX:
         raise DamagedMemento(f"a state of {payload_bytes} bytes whose pages hold others")
-    page_size = 1 << page_bits
-    view = memoryview(content)
-    parts = [view[page * page_size : page * page_size + length] for page, length in runs]
-    memento = Memento._checked(b"".join((header[HEAD.size : runs_at], *parts)), crc_of)
-    return Placed(memento, page_size, first, runs, header)
+    return 1 << page_bits, first, runs, header
+
+
+def _memento(header: bytes, parts: list[memoryview], runs: int, crc_of: Crc32) -> Memento:
+    return Memento._checked(header[HEAD.size : len(header) - runs * RUN_BYTES], memoryview(b"".join(parts)), crc_of)
 
 
 def looks_placed(start: bytes) -> bool:
@@ -136,7 +162,7 @@ def is_modest(content: bytes, runs_max: int) -> bool:
     return bool(count <= runs_max and payload_bytes <= len(content))
 
 
-def _whole(memento: Memento) -> bytes:
+def whole_payload(memento: Memento) -> bytes:
     """Returns the payload as bytes. To copy it would take as long as all the rest."""
     payload = memoryview(memento.payload)
     whole = payload.obj

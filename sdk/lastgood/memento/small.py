@@ -67,7 +67,7 @@ def payload_of(content: bytes, crc32: Callable[..., int] = crc32) -> bytes | Non
     return payload if content.startswith(_header(payload, kind, crc32)) else None
 
 
-def is_text(content: bytes) -> bool:
+def is_text(content: bytes | memoryview) -> bool:
     """Tells whether the header of a state, which may also be a large one, says that it is JSON."""
     return len(content) > _KIND_AT and content[_KIND_AT] == _JSON
 

@@ -95,6 +95,24 @@ def test_the_loop_stores_what_a_process_would() -> None:
     assert small.value_of(content) == "short"
 
 
+def pages_of(content: bytes, size: int = PAGE) -> list[memoryview]:
+    return [memoryview(content)[at : at + size] for at in range(0, len(content), size)]
+
+
+@pytest.mark.parametrize("page_size", [PAGE, 4 * PAGE])
+@pytest.mark.parametrize("count", [500, 9_000])
+def test_text_is_read_from_pages_wherever_its_runs_lie(page_size: int, count: int) -> None:
+    lines, content = [f"line {number}" for number in range(count)], b""
+    for at in (0, 400, 7, count):
+        lines.insert(at, "new" * 50)
+        text = msgspec.json.encode(lines)
+        content = held(None, content, *replace_at_once(content, text, page_size, whole=False))
+        assert show_at_once(pages_of(content, page_size), "") == text
+        assert show_at_once(pages_of(content, page_size), f"/{at}") == b'"%b"' % (b"new" * 50)
+        assert show_at_once(pages_of(content[:-1], page_size), "") is None
+        assert show_at_once(pages_of(content[:-1] + b"?", page_size), "") is None
+
+
 def test_the_loop_leaves_the_rest_to_a_process() -> None:
     others = [{1: 2}, {"key": b"bytes"}, [float("nan")], ["x" * 5000], pack_plain({}, "state of v1")]
     for other in (*others, lastgood.JsonCodec(dict, name="scores", version=1).pack({})):
@@ -114,6 +132,14 @@ def test_the_loop_follows_no_header_that_was_made_to_take_long(runs: list[tuple[
     content = bytes(header).ljust(8192, b"\0") + b"17"
     assert read_placed(content).memento == memento
     assert replace_at_once(content, b"1" * 4200, 8192, whole=False) is None
+
+
+@pytest.mark.parametrize(("length", "is_shown"), [(2, True), (3, False)])
+def test_the_loop_copies_no_more_than_a_space_has(length: int, is_shown: bool) -> None:
+    text = b"1" * PAGE * length
+    content = placing._header(pack_text(text), PAGE, 1, [(1, PAGE)] * length).ljust(PAGE, b"\0") + text[:PAGE]
+    assert do(Show(content)) == text
+    assert show_at_once(pages_of(content), "") == (text if is_shown else None)
 
 
 @pytest.mark.parametrize(
