@@ -59,6 +59,7 @@ PROMISES: Final = {
     ),
     "no input crashes a node": ("test_api.py", "test_corpora.py"),
     "each change is kept, and an old moment is right or refused": (),  # simulated: tests/sim/test_cluster_slice.py
+    "a hot update never spoils the state": (),  # against a fake cluster: tests/unit/sdk/hotswap
     "a step reaches all clusters of a fleet, or none": (),  # simulated: tests/sim/test_cluster_fleet.py
     "the tests find bugs": (
         "test_judge.py",

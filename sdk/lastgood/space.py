@@ -774,7 +774,14 @@ class Saving:
         self._kinds: set[Kind] = set()  # of what was packed
         self._lock = asyncio.Lock()
 
-    async def save(self, value: Any, codec: Codec[Any] | None, known: tuple[int, int]) -> Written:
+    @property
+    def note(self) -> bytes:
+        """Note of the state that was last loaded or saved: see `placing.Placed`."""
+        return self._placed.note if isinstance(self._placed, Placed) else b""
+
+    async def save(
+        self, value: Any, codec: Codec[Any] | None, known: tuple[int, int], note: bytes | None = None
+    ) -> Written:
         """Saves `value`. `known` is `Memory.seen` from when the caller asked.
 
         Before this save gets the lock, the program may load a newer state, which `value` does not include: that is a
@@ -797,12 +804,12 @@ class Saving:
             try:
                 if self._placed is None and self.memory.lvc:  # at LVC 0 there is nothing to look at
                     await self._look(epoch)
-                return await self._write(packed, epoch)
+                return await self._write(packed, epoch, note)
             except Conflict:
                 if not self.memory.in_doubt:
                     raise
                 await self._look(epoch)
-                return await self._write(packed, epoch)
+                return await self._write(packed, epoch, note)
 
     def _pack(self, value: Any, codec: Codec[Any] | None, later: Later | None) -> Memento:
         # Large states are checked in steps, between which the program runs. That is safe only if no state had sets or
@@ -812,7 +819,7 @@ class Saving:
         self._kinds.add(memento.kind)
         return memento
 
-    async def _write(self, packed: Memento | bytes, epoch: int) -> Written:
+    async def _write(self, packed: Memento | bytes, epoch: int, note: bytes | None) -> Written:
         before = self._placed
         placed: Placed | bytes
         if isinstance(packed, bytes) and not isinstance(before, Placed):
@@ -820,7 +827,7 @@ class Saving:
         else:
             memento = read_placed(packed).memento if isinstance(packed, bytes) else packed
             before = read_placed(before) if isinstance(before, bytes) else before
-            laid_out, writes = place(memento, self._space.page_size, before)
+            laid_out, writes = place(memento, self._space.page_size, before, note)
             placed, size = small.content_if_small(laid_out) or laid_out, laid_out.size
         # Writes even if nothing differs: only a transaction can tell whether the space still has the version that we
         # know.

@@ -5,8 +5,9 @@
             frame = await host.tick(inputs)       # in one task
     outcome = await host.swap("rules_v2.py")      # in another
 
-`Host` is for asyncio, `ThreadHost` for threads; docs/hotswap.md is the guide. Reading order: `loading.py`, `core.py` (a
-swap, and what it decides), `base.py` (both hosts), `state_sync.py` (the room), `memory.py` (an arena).
+`Host` is for asyncio, `ThreadHost` for threads; docs/hotswap.md is the guide. Reading order: `loading.py` and
+`imports.py`, `core.py` (what a swap decides), `swap.py` and `lineage.py` (how a version gets its state), `base.py`
+(both hosts), `state_sync.py` (the room), `memory.py` (an arena).
 """
 
 from lastgood.hotswap.core import BrokenRule, HotswapError, Limits, Outcome, Phase, Reason, SwapInProgress

@@ -6,18 +6,22 @@ Code that has passed its probation is called directly, new code in a thread of i
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from time import monotonic, perf_counter
 from typing import Any, Final, Generic, Protocol, TypeVar
 from weakref import WeakSet
 
-from lastgood.errors import LastgoodError
+from lastgood.errors import LastgoodError, StaleEpoch, UpdateRolledBack
 from lastgood.hotswap.core import (
+    Answer,
     Answered,
     BrokenRule,
     Done,
@@ -29,25 +33,26 @@ from lastgood.hotswap.core import (
     Lane,
     LaneAnswer,
     Limits,
-    Machine,
     Outcome,
     Pace,
     Phase,
     PlainCodec,
     Reason,
     Step,
-    Swap,
     SwapInProgress,
     Ticked,
+    TimeIsUp,
     check_code,
     check_invariant,
+    first_charge,
     new_state,
     trace_of,
     words_of,
 )
 from lastgood.hotswap.loading import Code
-from lastgood.hotswap.state_sync import Health, StateSync, WayBack
-from lastgood.memento import Codec, Memento
+from lastgood.hotswap.state_sync import Health, StateSync, WayBack, is_passing
+from lastgood.hotswap.swap import Captured, Prepared, Swap
+from lastgood.memento import Codec
 
 G = TypeVar("G")
 T = TypeVar("T")
@@ -57,6 +62,14 @@ GUARD_MORE_S: Final = 15.0
 """Time that a room's guard has beyond the probation, to save and to confirm. If the process dies, the guard ends
 sooner."""
 GUARD_S_MAX: Final = 604_800.0
+HOLD_S: Final = 0.2
+"""Time that the event loop stands still for a call on probation, as it does for any other call."""
+CALLS_COUNT_S: Final = 5.0
+"""Time of a probation after which a game that has never ticked is taken to have no ticks."""
+PROBATIONS_MAX: Final = 10
+"""A probation lasts so many times `probation_s` if it has no tick, and going back would lose calls."""
+AGAIN_S: Final = 0.1
+"""Pause between two tries to confirm a swap."""
 
 
 class RolledBack(Exception):
@@ -113,7 +126,7 @@ class BaseHost(ABC, Generic[G]):
         self._codec: GivenCodec = codec or (None if room is None else PlainCodec)
         check_code(code, self._codec)
         self._first: Callable[[], Any] = (lambda: new_state(code)) if state is NOTHING else (lambda: state)
-        self._charge = InCharge(code, self._first() if room is None else None)
+        self._charge = first_charge(code, self._first() if room is None else None)
         self._room = room
         self._state_sync: StateSync | None = None
         if arena is not None:
@@ -122,6 +135,7 @@ class BaseHost(ABC, Generic[G]):
             self._state_sync = StateSync(self, getattr(room, "_twin", room), save_every_s)
         self._clock = clock
         self._pace = Pace()
+        self._has_ticked = False
         self._budget_s = self._limits.budget_s
         self._swapping: Swap | None = None
         self._closed = False
@@ -205,6 +219,7 @@ class BaseHost(ABC, Generic[G]):
 
     async def _call(self, function: str, args: tuple[Any, ...]) -> Any:
         async with self._ticking:
+            self._has_ticked |= function == "tick"
             if self.phase is Phase.PROBATION:
                 made = await self._watched(self._charge, function, args)
                 if made is not None:
@@ -242,17 +257,28 @@ class BaseHost(ABC, Generic[G]):
 
     async def _watched(self, charge: InCharge, function: str, args: tuple[Any, ...]) -> Answered:
         """Calls a function of a version on probation. Returns None if the old version must repeat the call."""
+        swap, limits, loop = self._swapping, self._limits, asyncio._get_running_loop()
+        if swap is None:
+            return None
 
         def turn() -> Any:
+            asyncio._set_running_loop(loop)  # its thread waits for this one
             begun = perf_counter()
-            result = charge.code.get(function)(charge.state, *args)
-            ended = perf_counter()
+            try:
+                result = True, charge.code.get(function)(charge.state, *args)
+            except Exception as error:
+                if function == "tick":
+                    raise
+                result = False, error
+            finally:
+                ended = perf_counter()
+                asyncio._set_running_loop(None)
             check_invariant(charge)
             return result, begun, ended
 
-        limits = self._limits
+        hold_s = 0.0 if loop is None else min(limits.tick_s / 2, max(HOLD_S, 2 * swap.pace.longest_s))
         try:
-            answer = await self._in_lane(turn, limits.tick_s)
+            answer = await self._held_in_lane(turn, limits.tick_s, hold_s, swap)
         except BaseException:
             self._abandon()
             self._feed(Failed("a tick was cancelled", reason=Reason.CANCELLED))
@@ -260,22 +286,24 @@ class BaseHost(ABC, Generic[G]):
         if self._charge is not charge:
             return None  # the old version is back, so the effects of this call are gone
         if answer is not None and answer[0]:
-            result, begun, ended = answer[1]
-            if self._keeps_pace(function, begun, ended):
-                self._feed(Ticked())
-                return True, result
-            await self._close_guard(limits.guard_s)
-            return None
-        broken = answer is not None and isinstance(answer[1], BrokenRule)
-        self._accept(answer, function, limits.tick_s, Reason.INVARIANT if broken else Reason.TICK)
+            answer, begun, ended = answer[1]
+            if not answer[0] and swap.is_refusal(function, args, answer[1]):
+                raise answer[1]
+        if answer is None or not answer[0]:
+            broken = answer is not None and isinstance(answer[1], BrokenRule)
+            self._accept(answer, function, limits.tick_s, Reason.INVARIANT if broken else Reason.TICK)
+        elif function != "tick":
+            swap.calls += 1
+            self._feed(Done())  # wakes the probation, which decides whether calls count
+            return answer
+        elif self._keeps_pace(swap, begun, ended):
+            self._feed(Ticked())
+            return answer
         await self._close_guard(limits.guard_s)
         return None
 
-    def _keeps_pace(self, function: str, begun: float, ended: float) -> bool:
+    def _keeps_pace(self, swap: Swap, begun: float, ended: float) -> bool:
         """Checks whether the new version can still keep its time budget. If not, it has failed."""
-        swap = self._swapping
-        if function != "tick" or swap is None:
-            return True
         self._pace.add(begun, ended)
         took = self._pace.too_slow(swap.budget_s, self._limits.probation_ticks)
         if took is None:
@@ -294,12 +322,44 @@ class BaseHost(ABC, Generic[G]):
 
     async def _in_lane(self, job: Callable[[], Any], limit_s: float) -> Answered:
         """Runs a job in the thread for new code, and returns its outcome. Gives up the thread if the job hangs."""
+        return await self._from_lane(self._to_lane(job), limit_s)
+
+    def _to_lane(self, job: Callable[[], Any], also: Answer | None = None) -> LaneAnswer:
         self._lane = lane = self._lane or Lane("lastgood-hotswap")
         answer = self._answer()
-        lane.start(job, answer)
+
+        def tell(ok: bool, result: Any) -> None:
+            answer(ok, result)
+            if also is not None:
+                also(ok, result)
+
+        lane.start(job, tell)
+        return answer
+
+    async def _from_lane(self, answer: LaneAnswer, limit_s: float) -> Answered:
         said = await answer.wait(limit_s)
         if said is None:
             self._abandon()
+        return said
+
+    async def _held_in_lane(self, job: Callable[[], Any], limit_s: float, hold_s: float, swap: Swap) -> Answered:
+        """Like `_in_lane`, but no other task runs for the first `hold_s`. So the job may use the loop, and its
+        arguments don't change before the caller has the answer."""
+        if not hold_s:
+            return await self._in_lane(job, limit_s)
+        loop, done = asyncio.get_running_loop(), SimpleQueue[Answered]()
+        if debug := loop.get_debug():
+            loop.set_debug(False)  # it would refuse calls of another thread
+        try:
+            answer = self._to_lane(job, lambda *said: done.put(said))
+            with suppress(Empty):
+                return done.get(timeout=hold_s)
+        finally:
+            if debug:
+                loop.set_debug(True)
+        said = await self._from_lane(answer, limit_s - hold_s)
+        words = f"a call took more than {hold_s:g} s, so other tasks ran beside it"
+        swap.warnings += [words] if said is not None and words not in swap.warnings else []
         return said
 
     def _abandon(self) -> None:
@@ -319,10 +379,10 @@ class BaseHost(ABC, Generic[G]):
             self._feed(Failed(words_of(result), trace_of(result), reason))
             return
         swap = self._swapping
-        if swap is not None and isinstance(result, InCharge):
-            swap.next = result
-            if result.code is not swap.source:
-                self._loaded.add(result.code)
+        if swap is not None and isinstance(result, Prepared):
+            swap.prepared = result
+            if result.charge.code is not swap.source:
+                self._loaded.add(result.charge.code)
         self._feed(Done())
 
     def _feed(self, event: Event) -> None:
@@ -371,7 +431,7 @@ class BaseHost(ABC, Generic[G]):
                 if step is not None:
                     await self._do(swap, step)
                 else:
-                    await self._probation(machine)
+                    await self._probation(swap)
         except BaseException:
             in_lane = machine.phase is not Phase.PROBATION  # in the probation a tick waits for the thread itself
             self._feed(Failed("the swap was cancelled", reason=Reason.CANCELLED))
@@ -390,14 +450,15 @@ class BaseHost(ABC, Generic[G]):
         elif step is Step.CONFIRM:
             # Code and cluster must agree on the version:
             # tests/unit/sdk/hotswap/test_guard.py::test_cancelled_while_it_is_confirmed
-            await self._whole(self._confirm())
+            while not await self._whole(self._confirm(swap)):
+                await self._answer().wait(AGAIN_S)
         elif step is Step.MIGRATE:
             async with self._ticking:
                 swap.before = self._charge
                 answer = await self._in_lane(swap.capture, limits.migrate_s)
             if answer is not None and answer[0]:
-                memento = answer[1]
-                answer = await self._in_lane(lambda: swap.migrate(memento), limits.migrate_s)
+                captured = answer[1]
+                answer = await self._in_lane(lambda: swap.migrate(captured), limits.migrate_s)
             self._accept(answer, step, limits.migrate_s)
         elif step is Step.LOAD:
             self._accept(await self._in_lane(swap.load, limits.load_s), step, limits.load_s)
@@ -414,34 +475,61 @@ class BaseHost(ABC, Generic[G]):
             try:
                 answer = await self._in_lane(swap.capture, limit_s)
                 if answer is not None and answer[0]:
-                    memento = answer[1]
-                    if not await self._save_at_switch(swap, memento) or not await self._open_guard(swap.label):
-                        return
-                    answer = await self._in_lane(lambda: swap.migrate(memento), limit_s)
+                    captured = answer[1]
+                    migrating = self._to_lane(lambda: swap.migrate(captured))  # while the cluster is waited for
+                    if await self._save_at_switch(swap, captured):
+                        await self._open_guard(swap.label)
+                    answer = await self._from_lane(migrating, limit_s)
                 self._accept(answer, Step.SWITCH, limit_s)
             finally:
                 swap.interruption_s = self._clock() - begun
 
-    async def _save_at_switch(self, swap: Swap, memento: Memento) -> bool:
+    async def _save_at_switch(self, swap: Swap, captured: Captured) -> bool:
         if self._state_sync is not None:
             try:
-                swap.lvc = await self._state_sync.mark(swap, memento, self._limits.guard_s)
+                swap.lvc = await self._state_sync.mark(swap, captured.memento, self._limits.guard_s)
             except LastgoodError as error:
                 self._accept((False, error), Step.SWITCH, 0)
                 return False
         return True
 
-    async def _probation(self, machine: Machine) -> None:
-        """Waits until the probation has ended. Its ticks must come in time."""
-        limit_s = self._limits.probation_s
-        until = monotonic() + limit_s
+    async def _probation(self, swap: Swap) -> None:
+        """Waits until the probation has ended, and ends it when its time is up."""
+        machine, limit_s, begun = swap.machine, self._limits.probation_s, monotonic()
+        calls_count_s = min(CALLS_COUNT_S, limit_s)
         while True:
             self._news = news = self._answer()  # before the phase is read, or an event in between would be missed
             if machine.phase is not Phase.PROBATION:
                 return
-            if await news.wait(max(0.0, until - monotonic())) is None:
+            spent_s = monotonic() - begun
+            calls_count = not self._has_ticked and spent_s >= calls_count_s
+            if (calls_count and swap.calls) or spent_s >= limit_s:
                 async with self._ticking:  # not in the middle of a tick
-                    self._feed(Failed(f"{machine.ticks} ticks were made in {limit_s:g} s", reason=Reason.UNUSED))
+                    self._judge(swap, spent_s)
+            due_s = next((one for one in (calls_count_s, limit_s) if one > spent_s), PROBATIONS_MAX * limit_s)
+            await news.wait(max(0.0, begun + due_s - monotonic()))
+
+    def _judge(self, swap: Swap, spent_s: float) -> None:
+        """Counts the calls of a game without ticks, and ends a probation whose time is up."""
+        machine, limit_s = swap.machine, self._limits.probation_s
+        while not self._has_ticked and swap.calls:
+            swap.calls -= 1
+            self._feed(Ticked())
+        if spent_s < limit_s or machine.phase is not Phase.PROBATION:
+            return
+        if machine.ticks:
+            self._feed(TimeIsUp())
+            return
+        if swap.calls:
+            # A guard of the program's own rolls back what these calls have written elsewhere.
+            can_keep = not swap.migrated and (self._guard is None or self._state_sync is not None)
+            if can_keep and (old := swap.for_the_old(swap.candidate)) is not None:
+                swap.before = old if self._state_sync is None else self._state_sync.adopted(old)
+            elif spent_s < (limit_s := PROBATIONS_MAX * limit_s):
+                return
+            else:
+                swap.warnings.append(f"the effects of {swap.calls} calls are lost")
+        self._feed(Failed(f"0 ticks were made in {limit_s:g} s", reason=Reason.UNUSED))
 
     async def _end(self, swap: Swap) -> Outcome:
         """Ends the swap: closes the guard, unloads the version that lost, and frees the host for the next swap."""
@@ -471,13 +559,14 @@ class BaseHost(ABC, Generic[G]):
             interruption_s=swap.interruption_s,
             guard_error=swap.guard_error,
             threads=threads,
+            warnings=swap.all_warnings(),
         )
 
     # ------------------------------------------------------------ the guard
 
-    async def _open_guard(self, label: str) -> bool:
+    async def _open_guard(self, label: str) -> None:
         if self._guard is None:
-            return True
+            return
         limit_s = self._limits.guard_s
         given = self._guard(label)
         guard = self._guarding(given)
@@ -491,32 +580,57 @@ class BaseHost(ABC, Generic[G]):
                     self._state_sync.update = self._given.id
             else:  # The guard may still open. Nothing was changed under it, so it is then confirmed, not rolled back.
                 guard.leave()
-        if self._open is guard:
-            return True
-        self._accept(said, "opening the guard", limit_s)
-        return False
+        if self._open is not guard:
+            self._accept(said, "opening the guard", limit_s)
 
-    async def _confirm(self) -> None:
-        """Confirms the guard, which decides which version stays, and with a room which state."""
-        swap, state_sync, memento = self._swapping, self._state_sync, None
+    async def _confirm(self, swap: Swap) -> bool:
+        """Confirms the guard, which decides which version stays, and with a room which state. Returns False if the
+        cluster is away: the new version goes on meanwhile."""
+        state_sync, memento = self._state_sync, None
         said: Answered = True, None
         async with self._saving:
             try:
-                if state_sync is not None:
-                    memento = await state_sync.save_new()
+                if state_sync is None:
+                    await self._confirm_guard()
+                else:
+                    memento = await self._confirm_room(swap, state_sync)
             except Exception as error:  # the new version's invariant or codec may raise anything
                 said = False, error
-            else:
-                guard, self._open = self._open, None
-                if guard is not None:
-                    said = await guard.leave().wait(None)
             async with self._ticking:
+                if state_sync is not None and memento is None:
+                    state_sync.not_confirmed()
+                    if said is not None and is_passing(said[1]) and not self._closed:
+                        state_sync.tell_save(said[1])
+                        return False
                 self._accept(said, Step.CONFIRM, 0)
-                if swap is not None and state_sync is not None and memento is not None and said is not None and said[0]:
+                if state_sync is not None and memento is not None:
                     state_sync.confirmed(swap, memento, self._given.update)
                     self._budget_s = swap.budget_s
-                elif state_sync is not None:
-                    state_sync.not_confirmed()
+        return True
+
+    async def _confirm_guard(self) -> None:
+        guard, self._open = self._open, None
+        if guard is not None and (said := await guard.leave().wait(None)) is not None and not said[0]:
+            raise said[1]
+
+    async def _confirm_room(self, swap: Swap, state_sync: StateSync) -> Any:
+        """Saves the new version's state and confirms it. Returns its memento."""
+        window = self._given.window
+        if not state_sync.has_lapsed(window.known):
+            try:
+                memento = await state_sync.save_new()
+                await (state_sync.ask(window.confirm) if self._open is None else self._confirm_guard())
+                return memento
+            except (StaleEpoch, UpdateRolledBack) as error:
+                if not state_sync.has_lapsed(await state_sync.ask(partial(window.abort, words_of(error)))):
+                    raise
+        # The cluster has gone back only because it did not hear of this process. One save then decides as well.
+        state_sync.went_back(window.known)
+        memento = await state_sync.save_new()
+        swap.lvc = window.known.rollback.lvc
+        swap.warnings.append(f"update {window.known.id} was rolled back while the cluster was away; nothing is lost")
+        await self._close_guard(None)
+        return memento
 
     async def _close_guard(self, limit_s: float | None) -> None:
         """Rolls back the guard after a failed swap. Ticks wait for that, but not longer than `guard_s`."""

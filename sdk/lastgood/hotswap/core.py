@@ -1,4 +1,4 @@
-"""A swap of code: its limits, its steps, its state machine, and its outcome."""
+"""A swap of code: its limits, its state machine, and its outcome."""
 
 from __future__ import annotations
 
@@ -12,17 +12,16 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import pairwise
-from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, Protocol
 
 from lastgood.errors import LastgoodError
-from lastgood.hotswap.loading import Code, load
+from lastgood.hotswap.lineage import Lineage
+from lastgood.hotswap.loading import Code
 from lastgood.memento import Codec
 from lastgood.memento.anything import unpack_anything
 from lastgood.memento.frame import NAME_BYTES_MAX, Memento
 from lastgood.memento.plain import pack_plain
-from lastgood.memento.structs import unchecked
 from lastgood.verdicts import is_false
 
 # ------------------------------------------------------------------
@@ -52,6 +51,10 @@ class Pace:
         """Usual duration of a tick, None if there were fewer than 10."""
         took = [ended - begun for begun, ended in self._kept]
         return _usual(took, len(took)) if len(took) >= MANY else None
+
+    @property
+    def longest_s(self) -> float:
+        return max((ended - begun for begun, ended in self._kept), default=0.0)
 
     def budget_s(self) -> float | None:
         """Returns how long ticks may take without slowing down the loop that makes them. None if there were too few
@@ -177,7 +180,7 @@ class Lane:
 
 
 # ------------------------------------------------------------------
-# The swap itself.
+# Errors, limits and outcome of a swap, and what it asks of a version.
 
 
 class HotswapError(LastgoodError):
@@ -218,8 +221,8 @@ class BrokenRule(Exception):
 class Limits:
     """Limits of a swap. All times are seconds; a step that takes longer counts as hanging.
 
-    `probation_ticks`: number of first ticks of new code that are watched. Each may take `tick_s`, and all of them must
-    come within `probation_s`. `load_s`, `migrate_s`, `check_s`: for import, migration and health check. `guard_s`: for
+    `probation_ticks`: number of first ticks of new code that are watched. Each may take `tick_s`. After `probation_s`
+    a single one is enough. `load_s`, `migrate_s`, `check_s`: for import, migration and health check. `guard_s`: for
     opening the guard.
 
     `budget_s`: how long ticks may take on average, without the slowest tenth. By default the time from one tick to the
@@ -257,6 +260,7 @@ class Outcome:
     `phase`: where the swap failed. `error`, `trace`: what was raised. `ticks`: number of ticks that the new version
     made. `interruption_s`: how long no tick was possible at the switch. `guard_error`: error at the end of the guard;
     check the state in the cluster then. `threads`: threads that the new version started, which Python can't stop.
+    `warnings`: what did not go as one would expect, such as a changed module that was not loaded anew.
 
     >>> outcome = await host.swap(plugins / "broken.py")
     >>> outcome.live, outcome.phase, outcome.reason, outcome.error
@@ -274,120 +278,22 @@ class Outcome:
     interruption_s: float
     guard_error: str | None
     threads: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
 
 
 class InCharge(NamedTuple):
-    """The running version, and its state."""
+    """The running version, its state, and the versions that have had that before."""
 
     code: Code
     state: Any
+    lineage: Lineage = Lineage()
 
 
-class Swap:
-    """One swap: old and new version, and the work of its steps.
+class Running(NamedTuple):
+    """The running version and its state, as a program gets them."""
 
-    The steps run in a thread that may be given up and finish late. So they change nothing here, and return the value
-    for `next`.
-    """
-
-    def __init__(
-        self,
-        source: Code | Path,
-        version: str | None,
-        before: InCharge,
-        codec: GivenCodec,
-        probation_ticks: int,
-        ended: LaneAnswer,
-    ) -> None:
-        """`ended` is called when the host is free again."""
-        self.source = source
-        self.before = before
-        """The old version, which continues if the swap fails. Its state is updated at the switch."""
-        self.next: InCharge | None = None
-        """The new version with its state, once it is loaded."""
-        self.machine = Machine(probation_ticks)
-        self.switching = False
-        """Whether the switch has begun. From then on nothing is saved to the room until the swap has ended."""
-        self.ended = ended
-        self.pace = Pace()
-        """Durations of the old version's ticks."""
-        self.budget_s: float | None = None
-        self.switched_at = 0.0
-        self.lvc = 0
-        """LVC of the state that was saved at the switch."""
-        self.interruption_s = 0.0
-        self.guard_error: str | None = None
-        self._version = version
-        self._codec = codec
-
-    @property
-    def label(self) -> str:
-        """Version of the candidate, used as the label of the guard."""
-        return self.next.code.version if self.next is not None else self._version or str(self.source)
-
-    def load(self) -> InCharge:
-        """Loads and checks the candidate. It has no state yet."""
-        source = self.source
-        if isinstance(source, Code):
-            source.register()  # it may have run before, and been unloaded after that
-            check_code(source, self._codec)
-            return InCharge(source, None)
-        loaded = load(source, name=self.before.code.given_name, version=self._version)
-        try:
-            check_code(loaded, self._codec)
-            if self.machine.phase is not Phase.LOADING:
-                raise HotswapError("loaded too late")
-        except BaseException:
-            loaded.unload()
-            raise
-        return InCharge(loaded, None)
-
-    def capture(self) -> Memento:
-        """Packs the present state with the running version's codec.
-
-        At the switch the codec skips its slow check, which this swap has done before: ticks wait meanwhile.
-        """
-        code, state = self.before
-        codec = codec_of(code, self._codec)
-        return pack_quickly(codec, state) if self.switching else codec.pack(state)
-
-    def migrate(self, memento: Memento) -> InCharge:
-        """Makes the candidate's state from a memento of the present one, and checks it."""
-        old, new = self.before.code, self.candidate.code
-        codec, migrate = codec_of(new, self._codec), new.get("migrate")
-        if migrate is None:
-            state = codec.unpack(memento)
-        else:
-            state = migrate(codec_of(old, self._codec).unpack(memento), old.version)
-            if state is None:
-                raise TypeError("migrate returned nothing")
-        if not self.switching:
-            codec.pack(state)  # finds a state of the wrong shape
-        charge = InCharge(new, state)
-        check_invariant(charge)
-        return charge
-
-    def check(self) -> None:
-        """Runs the candidate's health check on the migrated copy of the state."""
-        code, state = self.candidate
-        check = code.get("health_check")
-        if check is not None and is_false(check(state)):
-            raise BrokenRule("health_check returned False")
-
-    @property
-    def candidate(self) -> InCharge:
-        """The loaded version. RuntimeError before it is loaded."""
-        if self.next is None:
-            raise RuntimeError("nothing is loaded yet")
-        return self.next
-
-
-def pack_quickly(codec: Codec[Any], state: Any) -> Memento:
-    """Packs a state without the codec's slow check, but makes sure that it can be decoded. Raises Unsavable,
-    Incompatible."""
-    memento = unchecked(codec).pack(state)
-    codec.unpack(memento)
-    return memento
+    code: Code
+    state: Any
 
 
 GivenCodec = Codec[Any] | type[PlainCodec] | None
@@ -410,15 +316,9 @@ def new_state(code: Code) -> Any:
     return make()
 
 
-def saved_state(code: Code, given: GivenCodec, saved: Memento) -> Any:
-    """Decodes a saved state for a version, and migrates it if another version saved it."""
-    codec, migrate = codec_of(code, given), code.get("migrate")
-    state = codec.unpack(saved)
-    if migrate is not None and isinstance(codec, PlainCodec):
-        version = codec.saved_by(saved)
-        if version not in (None, code.version):  # a new version that the host was started with, not swapped to
-            return migrate(state, version)
-    return state
+def first_charge(code: Code, state: Any) -> InCharge:
+    """Returns a version with a state that was made for it."""
+    return InCharge(code, state, Lineage().after(code.version, code._migration, migrated=False))
 
 
 def check_code(code: Code, codec: GivenCodec) -> None:
@@ -527,6 +427,11 @@ class Ticked:
 
 
 @dataclass(frozen=True)
+class TimeIsUp:
+    """The probation has lasted long enough, and the new version was used in it."""
+
+
+@dataclass(frozen=True)
 class Failed:
     """The last step raised an exception. `reason` is given if something else went wrong."""
 
@@ -535,7 +440,7 @@ class Failed:
     reason: Reason | None = None
 
 
-Event = Done | Ticked | Failed
+Event = Done | Ticked | TimeIsUp | Failed
 
 AFTER: Final[dict[Phase, tuple[Phase, Step | None]]] = {
     Phase.LOADING: (Phase.MIGRATING, Step.MIGRATE),
@@ -580,9 +485,9 @@ class Machine:
         step = None
         if isinstance(event, Done) and self.phase in AFTER:
             self.phase, step = AFTER[self.phase]
-        elif isinstance(event, Ticked) and self.phase is Phase.PROBATION:
-            self.ticks += 1
-            if self.ticks == self._probation_ticks:
+        elif isinstance(event, Ticked | TimeIsUp) and self.phase is Phase.PROBATION:
+            self.ticks += isinstance(event, Ticked)
+            if self.ticks == self._probation_ticks or isinstance(event, TimeIsUp):
                 self.phase, step = Phase.CONFIRMING, Step.CONFIRM
         self.ended_in = self.phase
         return step

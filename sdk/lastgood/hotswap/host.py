@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from lastgood.hotswap.base import BaseHost, RolledBack
-from lastgood.hotswap.core import Answered, Failed, InCharge, Outcome, Reason
+from lastgood.hotswap.core import Answered, Failed, Outcome, Reason, Running
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
 
@@ -125,19 +125,20 @@ class Host(BaseHost[Guard]):
     async def call(self, function: str, *args: Any) -> Any:
         """Calls a function of the running version: `function(state, *args)`.
 
-        During a probation the call runs in a thread of its own, with a time limit. If it fails, the old version and its
-        state are restored, and the old version repeats the call with the same arguments, so a call must not change
-        them. After the probation, a `tick` that raises returns None if the host has a room. All other errors are raised
-        here.
+        During a probation the call runs in a thread of its own, with a time limit, while the loop waits for it. If it
+        fails, the old version and its state are restored, and the old version repeats the call with the same arguments,
+        so a call must not change them. An error that the old version raises too, on a copy, is no failure.
+
+        After the probation, a `tick` that raises returns None if the host has a room. All other errors are raised here.
         """
         await asyncio.sleep(0)  # lets other tasks run, such as a swap, if a loop calls ticks without a pause
         return await self._call(function, args)
 
     @asynccontextmanager
-    async def between_ticks(self) -> AsyncIterator[InCharge]:
+    async def between_ticks(self) -> AsyncIterator[Running]:
         """Gives access to the running version and its state. No tick and no switch happens meanwhile."""
         async with self._ticking:
-            yield self._charge
+            yield Running(self._charge.code, self._charge.state)
 
     async def swap(self, source: Code | str | os.PathLike[str], *, version: str | None = None) -> Outcome:
         """Swaps to the version at a path, or to code loaded before. Returns when it is live or rolled back.

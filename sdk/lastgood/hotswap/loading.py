@@ -2,7 +2,7 @@
 
 In `sys.modules` a version is called `_lastgood_<name>_<number>`, so none is ever found in place of another. Within a
 version, its public name means the version itself, also in later imports: `import game.rules` in the second `game` finds
-the second `game.rules`.
+the second `game.rules`. Other modules of the program are shared with it, until they change: see `imports.py`.
 """
 
 from __future__ import annotations
@@ -19,24 +19,37 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+from lastgood.hotswap.imports import PREFIX, Imports, Source, after_loading, before_loading
+from lastgood.hotswap.lineage import migration_of
 
 _NUMBERS: Final = itertools.count(1)
 
 
-class _Loader(importlib.machinery.SourceFileLoader):
-    """Runs a source file with the version's own `__import__`."""
+class _Version(NamedTuple):
+    place: Path
+    builtins: dict[str, Any]
+    imports: Imports
 
-    def __init__(self, fullname: str, path: str, own: dict[str, Any]) -> None:
+
+class _Loader(importlib.machinery.SourceFileLoader):
+    """Runs a source file with the version's own `__import__`. `copy`: the module of the program that this is a copy
+    of."""
+
+    def __init__(self, fullname: str, path: str, own: dict[str, Any], copy: Source | None = None) -> None:
         super().__init__(fullname, path)
         self._own = own
+        self._copy = copy
 
     def get_code(self, fullname: str) -> CodeType:
         # Never uses cached bytecode: that is recognized only by the source's length and its time in whole seconds.
-        return self.source_to_code(self.get_data(self.path), self.path)
+        return self.source_to_code(self.get_data(self.path) if self._copy is None else self._copy.text, self.path)
 
     def exec_module(self, module: ModuleType) -> None:
         module.__dict__["__builtins__"] = self._own
+        if self._copy is not None:
+            module.__package__ = self._copy.package
         super().exec_module(module)
 
 
@@ -44,20 +57,28 @@ class _Finder(importlib.abc.MetaPathFinder):
     """Finds the modules of loaded versions by their names in `sys.modules`."""
 
     def __init__(self) -> None:
-        self.versions: dict[str, tuple[Path, dict[str, Any]]] = {}
+        self.versions: dict[str, _Version] = {}
+
+    def copies(self) -> dict[str, Imports]:
+        """Returns the copies of the program's modules that loaded versions may import."""
+        return {alias: one.imports for one in list(self.versions.values()) for alias in one.imports.anew}
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
         root, *inner = fullname.split(".")
+        if fullname.startswith(PREFIX) and (imports := self.copies().get(fullname)) is not None:
+            copy = imports.anew[fullname]
+            loader = _Loader(fullname, str(copy.path), _own_builtins(imports), copy)
+            return importlib.util.spec_from_file_location(fullname, copy.path, loader=loader)
         if root not in self.versions:
             return None
-        place, own = self.versions[root]
+        place, own, _ = self.versions[root]
         for part in inner:
             place = place / part
         folder = place / "__init__.py"
         file = folder if folder.is_file() else place if place.suffix == ".py" else place.with_name(place.name + ".py")
-        if not file.is_file() or (inner and self.versions[root][0].suffix == ".py"):
+        if not file.is_file() or (inner and self.versions[root].place.suffix == ".py"):
             return None
         return importlib.util.spec_from_file_location(
             fullname,
@@ -98,6 +119,8 @@ class Code:
         self.version = f"v{given}" if given.isdigit() else given
         self._found_by = _finder.versions[alias]
         self._unloaded: dict[str, ModuleType] = {}
+        texts, declared = self._found_by.imports.texts, getattr(module, "VERSION", None)
+        self._migration = migration_of(texts, None if declared is None else str(declared), version, self.version)
 
     def __repr__(self) -> str:
         return f"<lastgood.hotswap.Code {self.name} {self.version}>"
@@ -125,7 +148,8 @@ class Code:
         A host does this with code that it gets.
         """
         _finder.versions[self.alias] = self._found_by
-        sys.modules.update(self._unloaded)
+        for name, module in self._unloaded.items():
+            sys.modules.setdefault(name, module)
         self._unloaded = {}
 
 
@@ -144,33 +168,71 @@ def load(path: str | os.PathLike[str], *, name: str | None = None, version: str 
     if not (place.suffix == ".py" and place.is_file()) and not (place / "__init__.py").is_file():
         raise FileNotFoundError(f"{place} is neither a .py file nor a folder with __init__.py")
     given_name, name = name, name or place.stem
-    alias = f"_lastgood_{name.replace('.', '_')}_{next(_NUMBERS)}"
+    alias = f"{PREFIX}{name.replace('.', '_')}_{next(_NUMBERS)}"
     if _finder not in sys.meta_path:
         sys.meta_path.insert(0, _finder)
-    _finder.versions[alias] = (place, _own_builtins(name, alias))
+    imports = before_loading(place, name)
+    _finder.versions[alias] = _Version(place, _own_builtins(imports, name, alias), imports)
     try:
         module = importlib.import_module(alias)
         return Code(name, alias, module, version, given_name=given_name)
     except BaseException:
         _forget(alias)
         raise
+    finally:
+        after_loading(place, name)
 
 
-def _own_builtins(name: str, alias: str) -> dict[str, Any]:
-    """Returns builtins with an `__import__` that takes the version's public name for the version itself."""
+def _own_builtins(imports: Imports, name: str | None = None, alias: str = "") -> dict[str, Any]:
+    """Returns builtins with an `__import__` that takes a version's public name for the version itself, and changed
+    modules of the program for their copies."""
+    copies = {source.name: copy for copy, source in imports.anew.items()}
+    above = {one.rsplit(".", cut)[0] for one in copies for cut in range(1, one.count(".") + 1)}
 
-    def own_import(wanted: str, *args: Any, **named: Any) -> ModuleType:
-        level = args[3] if len(args) > 3 else named.get("level", 0)
-        if level == 0 and (wanted == name or wanted.startswith(f"{name}.")):
+    def module_of(wanted: str) -> ModuleType:
+        found = importlib.import_module(copies.get(wanted, wanted))
+        if wanted not in above and not (wanted in copies and hasattr(found, "__path__")):
+            return found
+
+        def inside(part: str) -> Any:  # the package itself is shared, so it can't have the copies as attributes
+            inner, there = f"{wanted}.{part}", getattr(found, part, found)
+            if isinstance(there, ModuleType) and (inner in copies or inner in above):
+                return module_of(inner)
+            if there is found and inner in imports.names:
+                return module_of(inner)
+            return getattr(found, part)
+
+        view = ModuleType(wanted)
+        view.__dict__["__getattr__"] = inside
+        return view
+
+    def own_import(wanted: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
+        if level and name is None:
+            wanted, level = importlib.util.resolve_name("." * level + wanted, globals["__package__"]), 0
+        top = wanted.partition(".")[0]
+        if level == 0 and name is not None and f"{wanted}.".startswith(f"{name}."):
             wanted = alias + wanted[len(name) :]
-        found: ModuleType = builtins.__import__(wanted, *args, **named)
-        return found
+        elif level == 0 and (top in copies or top in above):
+            for cut in reversed(range(wanted.count(".") + 1)):
+                found = module_of(wanted.rsplit(".", cut)[0])
+            if "*" in (fromlist or ()):
+                return importlib.import_module(copies.get(wanted, wanted))
+            if not fromlist or wanted in copies or wanted in above:
+                return found if fromlist else module_of(top)
+        return builtins.__import__(wanted, globals, locals, fromlist, level)
 
     return {**vars(builtins), "__import__": own_import}
 
 
 def _forget(alias: str) -> dict[str, ModuleType]:
-    """Removes a version from `sys.modules`. Returns its modules."""
-    _finder.versions.pop(alias, None)
-    names = [one for one in list(sys.modules) if one == alias or one.startswith(f"{alias}.")]
-    return {name: sys.modules.pop(name) for name in names}
+    """Removes a version from `sys.modules`, with the copies that no other one has. Returns its modules."""
+    version = _finder.versions.pop(alias, None)
+    copies, shared = () if version is None else version.imports.anew, _finder.copies()
+    its = {
+        name: module
+        for name, module in list(sys.modules.items())
+        if name in copies or f"{name}.".startswith(f"{alias}.")
+    }
+    for name in its.keys() - shared:
+        del sys.modules[name]
+    return its

@@ -17,9 +17,11 @@ from lastgood.arena.index import Position
 from lastgood.arena.link import ArenaLink
 from lastgood.arena.linked import LinkedArena
 from lastgood.errors import Conflict, StaleEpoch
-from lastgood.hotswap.core import InCharge, Swap, check_invariant, words_of
+from lastgood.hotswap.core import InCharge, check_invariant
+from lastgood.hotswap.lineage import Lineage
 from lastgood.hotswap.loading import Code
-from lastgood.hotswap.state_sync import StateSync, last_rollback
+from lastgood.hotswap.state_sync import Saved, StateSync, last_rollback
+from lastgood.hotswap.swap import Swap
 from lastgood.memento import Unsavable
 
 if TYPE_CHECKING:
@@ -65,22 +67,22 @@ class MemorySync(StateSync):
 
     # ------------------------------------------------------------ saving
 
-    async def _put(self, memento: Any, limit_s: float | None = None) -> int:
-        self._own(memento)
+    async def _put(self, saved: Saved, limit_s: float | None = None) -> int:
+        self._own(saved.memento)
         self._arena.snapshot()
-        lvc: int = (await self._ask(lambda: self._link.commit(True), limit_s)).lvc
+        lvc: int = (await self.ask(lambda: self._link.commit(True), limit_s)).lvc
         return lvc
 
     async def _capture(self, charge: InCharge) -> None:
-        await self._ask(lambda: self._link.commit(False))
+        await self.ask(lambda: self._link.commit(False))
 
-    async def _send(self, code: Code, memento: Any) -> None:
-        await self._ask(self._link.flush)
-        now = await self._ask(self.room.info)
+    async def _send(self, saved: Saved) -> None:
+        await self.ask(self._link.flush)
+        now = await self.ask(self.room.info)
         if now.epoch != self._position.epoch:
             raise StaleEpoch("it was rolled back")
         if now.lvc != self._position.lvc:
-            await self._ask(self._link.check)  # it may be a commit by the program itself
+            await self.ask(self._link.check)  # it may be a commit by the program itself
 
     @property
     def _position(self) -> Position:
@@ -89,7 +91,7 @@ class MemorySync(StateSync):
             raise RuntimeError("the arena was neither committed nor loaded")
         return position
 
-    async def _get(self) -> Any:
+    async def _get(self) -> Saved | None:
         """Loads the state of the space into the arena, unless the arena has a newer state from a killed process."""
 
         async def get() -> int:
@@ -103,7 +105,7 @@ class MemorySync(StateSync):
             await self._link.load()
             return (await self.room.info()).size
 
-        return self._arena.memory if await self._ask(get) else None
+        return Saved(self._arena.memory, None) if await self.ask(get) else None
 
     async def mark(self, swap: Swap, memento: Any, limit_s: float) -> int:
         lvc = await super().mark(swap, memento, limit_s)
@@ -112,16 +114,21 @@ class MemorySync(StateSync):
 
     def confirmed(self, swap: Swap, memento: Any, update: Update) -> None:
         super().confirmed(swap, memento, update)
-        code, state = self._host._charge
-        self._own(state)  # it has made ticks since `save_new`
-        self._host._charge = InCharge(code, self._arena.memory)
-        self._good = code, self._arena.memory
+        self._host._charge = self._in_arena(self._host._charge)  # it has made ticks since `save_new`
+        self._good = Saved(self._arena.memory, None)
         self.holds(self._host._charge)
 
     def not_confirmed(self) -> None:
         if self._good is not None:
-            self._own(self._good[1])
-            self._held(self._host._charge)
+            self.adopted(self._host._charge._replace(state=self._good.memento))
+
+    def adopted(self, old: InCharge) -> InCharge:
+        self._held(old := self._in_arena(old))
+        return old
+
+    def _in_arena(self, charge: InCharge) -> InCharge:
+        self._own(charge.state)
+        return charge._replace(state=self._arena.memory)
 
     def went_back(self, update: Update) -> None:
         if update.rollback is not None and self._at_switch is not None:
@@ -134,7 +141,7 @@ class MemorySync(StateSync):
             try:
                 self._arena.snapshot()
             except ArenaError as error:
-                self._tell_save(words_of(error))
+                self.tell_save(error)
 
     def _restore(self, charge: InCharge) -> None:
         self._arena.rollback()
@@ -157,7 +164,7 @@ class MemorySync(StateSync):
             return await last_rollback(self.room, left.epoch)
 
         async with self._host._ticking:  # the memory changes in place
-            back = await self._ask(look)
+            back = await self.ask(look)
             if (
                 back is not None
                 and at_switch is not None
@@ -167,14 +174,14 @@ class MemorySync(StateSync):
                 return
             before = self._arena.snapshot()
             try:
-                self._take_over(await self._get(), back, why)
+                self._take_over(await self._get() or Saved(None, None), back, why)
             except BaseException:
                 self._link.forget()  # the game continues with its old state, which must not be saved
                 self._arena.note_committed(left)  # not after a restart either
                 self._arena.rollback(before)
                 raise
 
-    def _install(self, code: Code, memento: Any) -> None:
-        charge = InCharge(code, self._arena.memory)
+    def _install(self, code: Code, saved: Saved, then: Lineage | None = None) -> None:
+        charge = InCharge(code, self._arena.memory, then or saved.lineage or Lineage())
         check_invariant(charge)
-        self._host._charge, self._good = charge, (code, charge.state)
+        self._host._charge, self._good = charge, Saved(charge.state, None)

@@ -8,25 +8,26 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from lastgood.answers import Rollback, Update, Written
-from lastgood.errors import Conflict, StaleEpoch
+from lastgood.errors import Conflict, NoAnswer, Refused, StaleEpoch, StorageFull, Unavailable, UnknownOutcome
 from lastgood.hotswap.core import (
     BrokenRule,
     HotswapError,
     InCharge,
     LaneAnswer,
     Pace,
-    Swap,
+    Phase,
     SwapInProgress,
     check_invariant,
     codec_of,
-    pack_quickly,
-    saved_state,
+    first_charge,
     words_of,
 )
+from lastgood.hotswap.lineage import Lineage
 from lastgood.hotswap.loading import Code
+from lastgood.hotswap.swap import Swap, pack_quickly, started
 from lastgood.memento import Memento
 from lastgood.space import NOTHING, Saving
 
@@ -41,6 +42,8 @@ PAUSE_S: Final = 0.1
 """Time that a save waits for the end of a tick."""
 BEFORE_MAX: Final = 16
 """Number of former versions that are kept."""
+SAVE_ERRORS_QUIET_MAX: Final = 64
+"""Of failed saves in a row the 1st, 2nd, 4th, … are logged, and then each so many."""
 END_S: Final = 5.0
 """Time that a closed host waits for the end of a swap, before it saves for the last time."""
 
@@ -90,10 +93,18 @@ class _Before:
     """A version that ran until a switch, the number of its ticks, and the room's snapshot and LVC of its state."""
 
     code: Code
+    lineage: Lineage
     lvc: int
     snapshot: int
     at: float
     ticks: int
+
+
+class Saved(NamedTuple):
+    """A state as the room has it. `lineage`: None if that is unknown."""
+
+    memento: Any
+    lineage: Lineage | None
 
 
 class StateSync:
@@ -114,12 +125,13 @@ class StateSync:
         self.update: int | None = None
         """The last update that a swap opened, unless it was confirmed."""
         self._host = host
+        self._save_errors = 0
         self._every_s = every_s
         self._state = Saving(room, 0)
         """Separate from that of the room's handle: what the program loads by the handle is not the state in memory."""
         self._left = 0
         """Epoch of the state in memory when the host last began to follow the room, for another try if that fails."""
-        self._good: tuple[Code, Any] | None = None
+        self._good: Saved | None = None
         """The last state that is saved for sure, and for which the invariant held."""
         self._before = deque[_Before](maxlen=BEFORE_MAX)
         """Former versions, oldest first. A bad one may be noticed only after good ones have followed it."""
@@ -133,8 +145,10 @@ class StateSync:
         code = host._charge.code
         saved = await self._get()
         if saved is None:
-            saved = codec_of(code, host._codec).pack(state())
-            check_invariant(InCharge(code, saved_state(code, host._codec, saved)))
+            codec = codec_of(code, host._codec)
+            memento = codec.pack(state())
+            check_invariant(first := first_charge(code, codec.unpack(memento)))
+            saved = Saved(memento, first.lineage)
             await self._put(saved)
         self._install(code, saved)
         self._stop = host._answer()
@@ -159,6 +173,8 @@ class StateSync:
         if swap is not None:
             await swap.ended.wait(END_S)
         await self.save()
+        if swap is not None and swap is self._host._swapping and swap.machine.ended_in is Phase.CONFIRMING:
+            raise HotswapError(f"{self.room.name} is not saved since the switch to {swap.label}: {self.save_error}")
 
     async def _run(self) -> None:
         """Saves regularly until `end`. Records errors, and tries again the next time."""
@@ -169,12 +185,14 @@ class StateSync:
             try:
                 await self.save()
             except Exception as error:  # the module's codec may raise anything
-                self._tell_save(words_of(error))
+                self.tell_save(error)
 
-    def _tell_save(self, words: str) -> None:
-        if words != self.save_error:
-            _log.error("%s is not saved: %s", self.room.name, words)
-        self.save_error = words
+    def tell_save(self, error: BaseException) -> None:
+        """Notes that a save has failed."""
+        self._save_errors = count = 1 if self.save_error is None else self._save_errors + 1
+        self.save_error = words_of(error)
+        if count & (count - 1) == 0 or count % SAVE_ERRORS_QUIET_MAX == 0:
+            _log.error("%s is not saved (failure %d in a row): %s", self.room.name, count, self.save_error)
 
     # ------------------------------------------------------------ saving
 
@@ -190,7 +208,7 @@ class StateSync:
                     return
                 captured = await self._capture(charge)
             try:
-                await self._send(charge.code, captured)
+                await self._send(Saved(captured, charge.lineage))
             except (StaleEpoch, Conflict) as error:
                 await self._follow(str(error))
                 return
@@ -200,32 +218,38 @@ class StateSync:
         """Returns what `_send` needs to save the state as it is now, between two ticks."""
         return pack_quickly(codec_of(charge.code, self._host._codec), charge.state)
 
-    async def _send(self, code: Code, memento: Memento) -> None:
+    async def _send(self, saved: Saved) -> None:
         """Saves a state if it has changed. Raises StaleEpoch, Conflict if somebody else has changed the room."""
-        if self._good is not None and bytes(memento.payload) == bytes(self._good[1].payload):
-            now, memory = await self._ask(self.room.info), self._state.memory
+        good = self._good
+        if good and good.lineage == saved.lineage and bytes(saved.memento.payload) == bytes(good.memento.payload):
+            now, memory = await self.ask(self.room.info), self._state.memory
             if now.epoch != memory.epoch:
                 raise StaleEpoch("it was rolled back")
             if now.lvc == memory.lvc:
                 return
-        await self._put(memento)
-        self._good = code, memento
+        await self._put(saved)
+        self._good = saved
 
-    async def _put(self, memento: Memento, limit_s: float | None = None) -> int:
+    async def _put(self, saved: Saved, limit_s: float | None = None) -> int:
         """Saves a state. Returns its LVC."""
-        seen = self._state.memory.seen
-        written: Written = await self._ask(lambda: self._state.save(memento, None, seen), limit_s)
+        seen, note = self._state.memory.seen, b"" if saved.lineage is None else bytes(saved.lineage)
+        written: Written = await self.ask(lambda: self._state.save(saved.memento, None, seen, note), limit_s)
         return written.lvc
 
-    async def _get(self) -> Memento | None:
+    async def _get(self) -> Saved | None:
         """Loads the state from the room. The host continues from that version."""
-        saved: Memento | None = await self._ask(lambda: self._state.load(Memento, None, None))
-        return saved
+        memento = await self.ask(lambda: self._state.load(Memento, None, None))
+        return None if memento is None else self._with_lineage(memento)
 
-    async def mark(self, swap: Swap, memento: Memento, limit_s: float) -> int:
-        """Saves the state at the switch, before the guard is opened. Returns its LVC."""
-        lvc = await self._put(memento, limit_s)
-        self._good = swap.before.code, memento
+    def _with_lineage(self, loaded: Memento) -> Saved:
+        return Saved(loaded, Lineage.from_bytes(self._state.note) if self._state.note else None)
+
+    async def mark(self, swap: Swap, memento: Memento | None, limit_s: float) -> int:
+        """Saves the state at the switch, before the guard is opened; without a memento the last good one. Returns its
+        LVC."""
+        saved = self._good if memento is None and self._good else Saved(memento, swap.before.lineage)
+        lvc = await self._put(saved, limit_s)
+        self._good = saved
         return lvc
 
     async def save_new(self) -> Memento:
@@ -234,19 +258,28 @@ class StateSync:
             charge = self._host._charge
             check_invariant(charge)
             memento = pack_quickly(codec_of(charge.code, self._host._codec), charge.state)
-        await self._put(memento)
+        await self._put(Saved(memento, charge.lineage))
         return memento
 
     def confirmed(self, swap: Swap, memento: Memento, update: Update) -> None:
         """Notes that the saved state is confirmed, and remembers the version before, to go back to."""
-        code, before = swap.candidate.code, swap.before.code
+        code, _, lineage = swap.before
         snapshot = next(part.snapshot for part in update.spaces if part.space == self.room.name)
-        self._good = code, memento
-        self._before.append(_Before(before, swap.lvc, snapshot, swap.switched_at, swap.pace.ticks))
-        self.update, self.failures, self.error = None, 0, None
+        self._good = Saved(memento, swap.candidate.lineage)
+        self._before.append(_Before(code, lineage, swap.lvc, snapshot, swap.switched_at, swap.pace.ticks))
+        self.update, self.failures, self.error, self.save_error = None, 0, None, None
 
     def not_confirmed(self) -> None:
-        """Called when the old version has taken over again after `save_new`, before its next tick."""
+        """Called between two ticks when `save_new` or the confirmation has failed: the old version may be next."""
+
+    def adopted(self, old: InCharge) -> InCharge:
+        """Returns the old version as it goes on with a state that the new one has left."""
+        return old
+
+    def has_lapsed(self, update: Update) -> bool:
+        """Tells whether the cluster has rolled back an update for its deadline, or took this process for dead."""
+        unheard = f"its holder {self.room.store.holder} was not heard of"
+        return update.state == "expired" or (update.state == "aborted" and (update.reason or "").startswith(unheard))
 
     def went_back(self, update: Update) -> None:
         """Notes that a failed swap has rolled back the room and the state, so that saving continues from there."""
@@ -276,8 +309,7 @@ class StateSync:
 
     def _restore(self, charge: InCharge) -> None:
         if self._good is not None:
-            state = saved_state(charge.code, self._host._codec, self._good[1])
-            self._host._charge = InCharge(charge.code, state)
+            self._host._charge = started(charge.code, self._host._codec, *self._good)
 
     def tick_raised(self, charge: InCharge, error: Exception) -> None:
         """Counts the failure. The game continues with what the tick has left, if the invariant holds."""
@@ -316,11 +348,11 @@ class StateSync:
             if told is None:
                 raise HotswapError("there is no version to roll back to: none was swapped in since this host began")
             before = self._before[-1]
-            await self._ask(lambda: self.room.rollback(before.snapshot, reason=str(told)))
-            memento = await self._get()
-            if memento is None:
+            await self.ask(lambda: self.room.rollback(before.snapshot, reason=str(told)))
+            saved = await self._get()
+            if saved is None:
                 raise HotswapError(f"{self.room.name} holds no state at that moment")
-            self._go_back_to(before, memento)
+            self._go_back_to(before, saved)
         return told
 
     async def _follow(self, why: str) -> None:
@@ -333,11 +365,11 @@ class StateSync:
             return await self._state.load(Memento, None, NOTHING), await last_rollback(self.room, epoch)
 
         try:
-            memento, back = await self._ask(look)
+            memento, back = await self.ask(look)
             if self._is_ours(back):
                 return
             async with self._host._ticking:
-                self._take_over(memento, back, why)
+                self._take_over(self._with_lineage(memento), back, why)
         except BaseException:
             self._state.memory.forget()  # the game continues with its old state, which must not be saved
             raise
@@ -346,19 +378,19 @@ class StateSync:
         """Tells whether a rollback was the end of a swap that had an unknown outcome: play since then counts."""
         return back is not None and back.update is not None and back.update == self.update
 
-    def _take_over(self, memento: Memento, back: Rollback | None, why: str) -> None:
+    def _take_over(self, saved: Saved, back: Rollback | None, why: str) -> None:
         """Continues with the state of the room, and with the version that the game had then."""
         then = next((one for one in self._before if back is not None and back.to_lvc <= one.lvc), None)
         if then is not None:
-            self._go_back_to(then, memento)
+            self._go_back_to(then, saved)
         else:
-            self._install(self._host._charge.code, memento)
+            self._install(self._host._charge.code, saved)
         _log.warning("%s: the game follows what somebody else has made of the room: %s", self.room.name, why)
 
-    def _go_back_to(self, before: _Before, memento: Memento) -> None:
+    def _go_back_to(self, before: _Before, saved: Saved) -> None:
         left = self._host._charge.code
         before.code.register()
-        self._install(before.code, memento)
+        self._install(before.code, saved, before.lineage)
         while self._before.pop() is not before:
             pass
         self.failures, self.error = 0, None
@@ -366,13 +398,12 @@ class StateSync:
         self._host._pace.ticks = before.ticks
         self._host._unload(left)
 
-    def _install(self, code: Code, memento: Memento) -> None:
-        """Starts a version with a saved state, between two ticks. Raises if the version does not accept the state."""
-        charge = InCharge(code, saved_state(code, self._host._codec, memento))
-        check_invariant(charge)
-        self._host._charge, self._good = charge, (code, memento)
+    def _install(self, code: Code, saved: Saved, then: Lineage | None = None) -> None:
+        """Starts a version with a saved state, between two ticks. Raises if the version does not accept the state.
+        `then`: the lineage that the version had when it last ran, for an arena, which saves none."""
+        self._host._charge, self._good = started(code, self._host._codec, *saved), saved
 
-    async def _ask(self, call: Callable[[], Awaitable[Any]], limit_s: float | None = None) -> Any:
+    async def ask(self, call: Callable[[], Awaitable[Any]], limit_s: float | None = None) -> Any:
         """Calls the cluster. Raises its errors, and HotswapError if there is no answer in time."""
         said = await self._host._away(call).wait(limit_s)
         if said is None:
@@ -381,6 +412,12 @@ class StateSync:
         if not ok:
             raise result
         return result
+
+
+def is_passing(error: BaseException) -> bool:
+    """Tells whether an error only means that the cluster is away."""
+    is_busy = isinstance(error, Refused) and error.retryable and not isinstance(error, StorageFull)
+    return is_busy or isinstance(error, Unavailable | NoAnswer | UnknownOutcome)
 
 
 async def last_rollback(room: Space, epoch: int) -> Rollback | None:

@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from lastgood.hotswap.base import BaseHost, RolledBack
-from lastgood.hotswap.core import Answered, Failed, InCharge, Lane, Outcome, Reason
+from lastgood.hotswap.core import Answered, Failed, Lane, Outcome, Reason, Running
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
 
@@ -140,10 +140,10 @@ class ThreadHost(BaseHost[Guard]):
         return _run(self._call(function, args))
 
     @contextmanager
-    def between_ticks(self) -> Iterator[InCharge]:
+    def between_ticks(self) -> Iterator[Running]:
         """Gives access to the running version and its state. No tick and no switch happens meanwhile."""
         with self._ticking:
-            yield self._charge
+            yield Running(self._charge.code, self._charge.state)
 
     def swap(self, source: Code | str | os.PathLike[str], *, version: str | None = None) -> Outcome:
         """Swaps to another version, and returns when it is live or rolled back. Other threads tick meanwhile. See

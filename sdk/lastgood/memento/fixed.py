@@ -123,16 +123,7 @@ class _RowsCodec(Versioned, Generic[R]):
 
     def _opened(self, memento: Memento) -> tuple[_Layout, int, bytes | memoryview]:
         self._check_readable(memento)
-        payload = memento.payload
-        try:
-            table_bytes, count = _PREFIX.unpack_from(payload)
-            start = _PREFIX.size + table_bytes
-            layout = _Layout.of(msgspec.msgpack.decode(payload[_PREFIX.size : start], type=list[tuple[str, str]]))
-        except (struct.error, ValueError, msgspec.MsgspecError) as error:
-            raise DamagedMemento(f"{self.name}: the table of fields can't be read: {error}") from error
-        if len(payload) - start != count * layout.row.size:
-            raise DamagedMemento(f"{self.name}: {len(payload) - start} bytes for {count} rows of {layout.row.size}")
-        return layout, count, payload[start:]
+        return _opened(memento)
 
     def _sources(self, layout: _Layout, memento: Memento) -> list[tuple[int | None, Any]]:
         """Returns for each present field its position in the memento's rows, or the value that it gets."""
@@ -249,6 +240,26 @@ class ArrayCodec(_RowsCodec["numpy.ndarray[Any, Any]"]):
         for name, (at, value) in zip(self._layout.names, self._sources(layout, memento), strict=True):
             rows[name] = value if at is None else found[layout.names[at]]
         return rows
+
+
+def rows_as_saved(memento: Memento, like: object) -> Any:
+    """Returns the rows with the fields that they were saved with: as an array if `like` is an ArrayCodec."""
+    layout, kind = _opened(memento)[0], ArrayCodec if isinstance(like, ArrayCodec) else FixedCodec
+    fields = dict(zip(layout.names, layout.types, strict=True))
+    return kind(fields, name=memento.schema, version=memento.version).unpack(memento)
+
+
+def _opened(memento: Memento) -> tuple[_Layout, int, bytes | memoryview]:
+    name, payload = memento.schema, memento.payload
+    try:
+        table_bytes, count = _PREFIX.unpack_from(payload)
+        start = _PREFIX.size + table_bytes
+        layout = _Layout.of(msgspec.msgpack.decode(payload[_PREFIX.size : start], type=list[tuple[str, str]]))
+    except (struct.error, ValueError, msgspec.MsgspecError) as error:
+        raise DamagedMemento(f"{name}: the table of fields can't be read: {error}") from error
+    if len(payload) - start != count * layout.row.size:
+        raise DamagedMemento(f"{name}: {len(payload) - start} bytes for {count} rows of {layout.row.size}")
+    return layout, count, payload[start:]
 
 
 def _stripped(row: tuple[Any, ...], texts: list[int]) -> tuple[Any, ...]:

@@ -43,9 +43,13 @@ class Mirrors:
         made = self._of(kind)
         unknown = sorted(self._excluded - self._used)
         if unknown:
-            there = ", ".join(f"{one.__name__}.{field.name}" for one in self._made for field in _fields(one))
+            there = ", ".join(f"{one.__name__}.{field.name}" for one in self._made for field in fields_of(one))
             raise ValueError(f"exclude: there is no field {', '.join(unknown)}; there are {there or 'none'}")
         return made
+
+    def originals(self) -> dict[type, type]:
+        """Returns the class of each mirror."""
+        return {made.kind: kind for kind, made in self._made.items()}
 
     def _of(self, kind: Any) -> Mirror:
         if has_fields(kind):
@@ -82,7 +86,7 @@ class Mirrors:
             return self._made[kind]
         self._made[kind] = made = Mirror(kind)  # found by a class that contains itself; refused below if it is wrong
         hints = typing.get_type_hints(kind, include_extras=True)
-        kept, changes, fields = [], {}, _fields(kind)
+        kept, changes, fields = [], {}, fields_of(kind)
         for field in fields:
             if f"{kind.__name__}.{field.name}" in self._excluded:
                 self._used.add(f"{kind.__name__}.{field.name}")
@@ -117,7 +121,7 @@ def has_fields(kind: Any) -> bool:
     return isinstance(kind, type) and (dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct))
 
 
-def _fields(kind: Any) -> list[_Field]:
+def fields_of(kind: Any) -> list[_Field]:
     nothing: Any = msgspec.NODEFAULT
     if issubclass(kind, msgspec.Struct):
         return [
@@ -169,7 +173,6 @@ def _mirror_class(kind: Any, kept: list[tuple[_Field, Any]], changes: dict[str, 
         omit_defaults=config.omit_defaults if config else False,
     )
     names = [field.name for field, _ in kept]
-    settable = [field.name for field, _ in kept if field.init]
     late = [field.name for field, _ in kept if not field.init]
 
     def freeze(value: Any) -> Any:
@@ -183,12 +186,18 @@ def _mirror_class(kind: Any, kept: list[tuple[_Field, Any]], changes: dict[str, 
         found = {name: getattr(value, name) for name in names}
         for name, change in changes.items():
             found[name] = change.thaw(found[name])  # type: ignore[misc]
-        made = kind(**{name: found[name] for name in settable})
-        for name in late:
-            object.__setattr__(made, name, found[name])
-        return made
+        return made_of(kind, found, late)
 
     return Mirror(mirror, freeze, thaw)
+
+
+def made_of(kind: Any, values: dict[str, Any], late: list[str]) -> Any:
+    """Makes an object from the values of its fields. `late`: those that `__init__` does not take."""
+    set_later = [(name, values.pop(name)) for name in late]
+    made = kind(**values)
+    for name, value in set_later:
+        object.__setattr__(made, name, value)
+    return made
 
 
 def _by_class(changes: dict[Any, Change | None]) -> Change:

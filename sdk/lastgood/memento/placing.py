@@ -24,6 +24,7 @@ from zlib import crc32
 from lastgood.memento.frame import MEMENTO_BYTES_MAX, Crc32, DamagedMemento, Memento, head_of
 
 HEAD: Final = Struct(">4sBBHIIQI")  # magic format page_bits memento_head_bytes runs first_page payload_bytes crc
+NOTE: Final = Struct(">IH")  # crc note_bytes
 MAGIC: Final = b"LGST"
 FORMAT: Final = 1
 RUN_BYTES: Final = 8  # page << 32 | bytes
@@ -53,6 +54,9 @@ class Placed:
     runs: tuple[tuple[int, int], ...]
     """First page and length in bytes of each run. All pages of a run are full, except the last one."""
     header: bytes
+    """With the note."""
+    note: bytes = b""
+    """What a host knows about the state. Releases before 0.6.0 ignore it, and their next save makes it void."""
 
     @property
     def size(self) -> int:
@@ -68,18 +72,22 @@ class Placed:
                 start = stop
 
 
-def place(memento: Memento, page_size: int, before: Placed | None = None) -> tuple[Placed, list[tuple[int, bytes]]]:
+def place(
+    memento: Memento, page_size: int, before: Placed | None = None, note: bytes | None = None
+) -> tuple[Placed, list[tuple[int, bytes]]]:
     """Places a memento in a space that holds `before`. Returns it with the writes to make: pairs of offset and
-    bytes."""
+    bytes. `note`: by default that of `before`, if both mementos have the same schema and version."""
+    if note is None:
+        note = before.note if before and before.note and _identity(before.memento) == _identity(memento) else b""
     payload = whole_payload(memento)
-    small = _small(memento) if len(payload) < page_size else None
+    small = _small(memento, note) if len(payload) < page_size else None
     was_small = before is None or not before.first_page
     # A state that keeps growing and shrinking around a page's size stays in its layout.
     if small is not None and small.size <= (page_size if was_small else page_size * 3 // 4):
         return small, _spans(small, before)
     if before is not None and before.first_page and before.page_size == page_size:
         pieces, changed = _replaced(payload, whole_payload(before.memento), before)
-        placed = _placed(memento, page_size, before.first_page, pieces)
+        placed = _placed(memento, page_size, before.first_page, pieces, note)
         # Half empty pages are the price for pages that stay. A state that has shrunk or was cut to pieces is laid out
         # anew.
         room = 2 * (len(payload) // page_size + 8)
@@ -89,11 +97,11 @@ def place(memento: Memento, page_size: int, before: Placed | None = None) -> tup
                 writes.insert(0, (0, placed.header))
             if len(writes) <= WRITES_MAX:
                 return placed, writes
-    head_bytes = HEAD.size + len(memento) - len(payload) + RUN_BYTES
+    head_bytes = HEAD.size + len(memento) - len(payload) + RUN_BYTES + _room_for(note)
     first = -(-head_bytes // page_size) + len(payload) // page_size // RUNS_A_PAGE
     stops = [*range(page_size, len(payload), page_size), len(payload)] if payload else []
     pieces = [Piece(first + at, at * page_size, stop) for at, stop in enumerate(stops)]
-    placed = _placed(memento, page_size, first, pieces)
+    placed = _placed(memento, page_size, first, pieces, note)
     if placed is None:
         raise RuntimeError(f"no room for the header of {len(payload)} bytes in {first} pages")
     return placed, [(0, placed.header), *_writes(payload, pieces, page_size)]
@@ -104,7 +112,8 @@ def read_placed(content: bytes, crc_of: Crc32 = crc32) -> Placed:
     page_size, first, runs, header = _read_header(content)
     view = memoryview(content)
     parts = [view[page * page_size : page * page_size + length] for page, length in runs]
-    return Placed(_memento(header, parts, len(runs), crc_of), page_size, first, runs, header)
+    memento, note = _memento(header, parts, len(runs), crc_of), _note_behind(header, content)
+    return Placed(memento, page_size, first, runs, bytes(content[: len(header) + _room_for(note)]), note)
 
 
 def read_pages(pages: Sequence[memoryview], crc_of: Crc32) -> Memento:
@@ -148,6 +157,24 @@ def _memento(header: bytes, parts: list[memoryview], runs: int, crc_of: Crc32) -
     return Memento._checked(header[HEAD.size : len(header) - runs * RUN_BYTES], memoryview(b"".join(parts)), crc_of)
 
 
+def _note_behind(header: bytes, content: bytes) -> bytes:
+    """Returns the note behind a header. Other bytes there, such as the note of an earlier state, are none."""
+    at, header_crc = len(header), HEAD.unpack_from(header)[-1]
+    if len(content) < at + NOTE.size:
+        return b""
+    crc, length = NOTE.unpack_from(content, at)
+    note = content[at + NOTE.size : at + NOTE.size + length]
+    return bytes(note) if crc32(note, header_crc) == crc else b""
+
+
+def _room_for(note: bytes) -> int:
+    return NOTE.size + len(note) if note else 0
+
+
+def _identity(memento: Memento) -> tuple[str, int, bytes]:
+    return memento.schema, memento.version, memento.fingerprint
+
+
 def looks_placed(start: bytes) -> bool:
     """Tells whether a state begins with these bytes."""
     return start[:4] == MAGIC
@@ -171,15 +198,15 @@ def whole_payload(memento: Memento) -> bytes:
     return bytes(payload)
 
 
-def _small(memento: Memento) -> Placed:
+def _small(memento: Memento, note: bytes) -> Placed:
     """Lays out a small state: the payload follows its header."""
     length = len(memento.payload)
     runs = ((1, length),) if length else ()
-    header_bytes = HEAD.size + len(memento) - length + RUN_BYTES * len(runs)
+    header_bytes = HEAD.size + len(memento) - length + RUN_BYTES * len(runs) + _room_for(note)
     page_size = 1 << (header_bytes - 1).bit_length()
     # Releases that don't know this layout would continue with pages of the space's size, and lose what lies here. If
     # the first page is 0, they replace everything.
-    return Placed(memento, page_size, 0, runs, _header(memento, page_size, 0, runs))
+    return Placed(memento, page_size, 0, runs, _header(memento, page_size, 0, runs, note), note)
 
 
 def _spans(placed: Placed, before: Placed | None) -> list[tuple[int, bytes]]:
@@ -203,7 +230,7 @@ def _beginning(placed: Placed, payload: bytes) -> bytes:
     return placed.header.ljust(placed.page_size, b"\0") + payload if payload else placed.header
 
 
-def _placed(memento: Memento, page_size: int, first: int, pieces: list[Piece]) -> Placed | None:
+def _placed(memento: Memento, page_size: int, first: int, pieces: list[Piece], note: bytes) -> Placed | None:
     """Lays out the payload in these pieces. Returns None if the header does not fit below page `first`."""
     runs: list[tuple[int, int]] = []
     for page, start, stop in pieces:
@@ -211,18 +238,19 @@ def _placed(memento: Memento, page_size: int, first: int, pieces: list[Piece]) -
             runs[-1] = (runs[-1][0], runs[-1][1] + stop - start)
         else:
             runs.append((page, stop - start))
-    header = _header(memento, page_size, first, runs)
-    return Placed(memento, page_size, first, tuple(runs), header) if len(header) <= first * page_size else None
+    header = _header(memento, page_size, first, runs, note)
+    return Placed(memento, page_size, first, tuple(runs), header, note) if len(header) <= first * page_size else None
 
 
-def _header(memento: Memento, page_size: int, first: int, runs: Sequence[tuple[int, int]]) -> bytes:
+def _header(memento: Memento, page_size: int, first: int, runs: Sequence[tuple[int, int]], note: bytes) -> bytes:
     head = head_of(memento)
     rows = _swapped(array("Q", [page << 32 | length for page, length in runs]).tobytes()).tobytes()
     fixed: bytes = HEAD.pack(
         MAGIC, FORMAT, page_size.bit_length() - 1, len(head), len(runs), first, len(memento.payload), 0
     )[:_CRC_AT]
     crc = crc32(rows, crc32(head, crc32(fixed)))
-    return b"".join((fixed, crc.to_bytes(4, "big"), head, rows))
+    noted = NOTE.pack(crc32(note, crc), len(note)) + note if note else b""
+    return b"".join((fixed, crc.to_bytes(4, "big"), head, rows, noted))
 
 
 def _swapped(rows: bytes) -> array[int]:

@@ -164,8 +164,10 @@ class _TypedCodec(Versioned, Generic[S]):
         super().__init__(name, version, reads_from, readable_from)
         self.kind = kind
         self._checked = checked
-        self._mirror = Mirrors(several(exclude)).of(kind)
-        root = type_of(self._mirror.kind, self.name)
+        self._excluded = frozenset(several(exclude))
+        self._mirrors = Mirrors(self._excluded)
+        self._mirror = self._mirrors.of(kind)
+        self._root = root = type_of(self._mirror.kind, self.name)
         if self._kind is Kind.JSON:
             refuse_bytes(root, self.name)
         self._fingerprint = fingerprint(root)
@@ -411,7 +413,7 @@ class Renames:
 
     def __init__(self, root: inspect.Type, renamed: Mapping[str, str | tuple[str, ...]]) -> None:
         self._root = root
-        self._of: dict[str, dict[str, str]] = {}
+        self.of: dict[str, dict[str, str]] = {}
         classes: list[Any] = [node for _, node, _ in _walk(root, "", "", ()) if isinstance(node, OBJECTS)]
         known = {f"{one.cls.__name__}.{field.name}": field for one in classes for field in one.fields}
         for name, old in renamed.items():
@@ -423,10 +425,10 @@ class Renames:
                     raise ValueError(
                         f"renamed: {one!r} is a field of {owner} today, so it can't be an old name of {name}"
                     )
-                self._of.setdefault(owner, {})[one] = known[name].encode_name
+                self.of.setdefault(owner, {})[one] = known[name].encode_name
 
     def __bool__(self) -> bool:
-        return bool(self._of)
+        return bool(self.of)
 
     def __call__(self, plain: Any) -> Any:
         """Takes a decoded value, without types. Returns it with today's field names."""
@@ -453,7 +455,7 @@ class Renames:
         return value
 
     def _read_object(self, node: Any, value: dict[Any, Any]) -> dict[Any, Any]:
-        names = self._of.get(node.cls.__name__, {})
+        names = self.of.get(node.cls.__name__, {})
         types = {field.encode_name: field.type for field in node.fields}
         found = {key: inner for key, inner in value.items() if key not in names}
         for old, today in names.items():

@@ -149,3 +149,21 @@ def test_damage_is_refused(at: int) -> None:
     image.content[at] ^= 1
     with pytest.raises(lastgood.DamagedMemento):
         read_placed(bytes(image.content))
+
+
+@pytest.mark.parametrize("length", [0, 100, 3_950, 20_000])
+def test_a_note_stays_with_its_schema_and_version(length: int) -> None:
+    image = Image()
+    image.placed, writes = place(memento(bytes(length)), PAGE, note=b"noted")
+    image.content = bytearray(image.placed.size)
+    for offset, data in writes:
+        image.content[offset : offset + len(data)] = data
+    assert read_placed(bytes(image.content)) == image.placed
+    for payload in (b"x" * (length + 1), b"y" * 9_000, b"z"):
+        image.save(payload)
+        assert read_placed(bytes(image.content)).note == b"noted"
+    newer = msgspec.structs.replace(memento(b"z"), version=2)
+    header = place(newer, PAGE, image.placed)[0].header
+    assert b"noted" not in header
+    image.content[: len(header)] = header  # as a release writes it that knows no notes
+    assert b"noted" in image.content and read_placed(bytes(image.content)).note == b""

@@ -1,0 +1,150 @@
+"""The versions that have run a state, so that each migration happens once. This module owns the bytes that a host saves
+with a state: docs/format.md, "Lineage"."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterable
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+import msgspec
+
+from lastgood.hotswap.imports import parsed
+from lastgood.memento import DamagedMemento
+
+FORMAT: Final = 1
+VERSIONS_MAX: Final = 16
+NAME_CHARS_MAX: Final = 128
+
+
+class Migration(NamedTuple):
+    """What tells the `migrate` of one version from that of another.
+
+    `name`: the version, "" if it has only the number of its loading. `chosen`: whether the caller has given that name,
+    and not the module. `mark`: digest of `VERSION`, of `migrate`, and of the functions and constants that it uses.
+    `texts`: the strings in these.
+    """
+
+    name: str
+    chosen: bool
+    mark: bytes
+    texts: frozenset[str]
+
+
+class Lineage(msgspec.Struct, frozen=True, array_like=True):
+    """`by`: the version that has the state now. `met`: name and mark of those that have had it, in the order in which
+    they came first. `at`: the place of `by` among them."""
+
+    format: int = FORMAT
+    by: str = ""
+    at: int = -1
+    met: tuple[tuple[bytes, bytes], ...] = ()
+
+    @classmethod
+    def from_bytes(cls, note: bytes) -> Lineage:
+        """Raises DamagedMemento."""
+        try:
+            found = msgspec.msgpack.decode(note, type=cls)
+        except msgspec.DecodeError as error:
+            raise DamagedMemento(f"the versions of a state can't be read: {error}") from error
+        if found.format != FORMAT or not 0 <= found.at < len(found.met):
+            raise DamagedMemento(f"versions of a state in format {found.format}; this library reads format {FORMAT}")
+        return found
+
+    def __bytes__(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    def place_of(self, migration: Migration) -> int | None:
+        """Returns where a version is among those that have had the state, None if it is new."""
+        for at, (name, mark) in enumerate(self.met):
+            if mark == migration.mark and (name == _digest(migration.name) or not migration.chosen):
+                return at
+        return None
+
+    def is_with(self, migration: Migration) -> bool:
+        """Tells whether a version of that name has the state now."""
+        return bool(migration.name and self.met) and self.met[self.at][0] == _digest(migration.name)
+
+    def is_due(self, migration: Migration, *, lost_fields: bool) -> bool:
+        """Tells whether a `migrate` has to run. `lost_fields`: the state has the shape of an older codec."""
+        place = self.place_of(migration)
+        if place is None:
+            return True
+        if place < self.at:  # the way back, which only a `migrate` can know that names the newer version
+            return self.by in migration.texts
+        return place > self.at and lost_fields
+
+    def after(self, version: str, migration: Migration, *, migrated: bool) -> Lineage:
+        """Returns the lineage once a version has taken over."""
+        met, place, own = self.met, self.place_of(migration), (_digest(migration.name), migration.mark)
+        if migrated:  # back to an earlier shape: the migrations after it are due again
+            named = (at for at, (name, _) in enumerate(met) if migration.name and name == own[0])
+            met, place = met[: next(named, place)], None
+        if place is None:
+            met = (*met, own)[-VERSIONS_MAX:]
+        return Lineage(FORMAT, version[:NAME_CHARS_MAX], len(met) - 1 if place is None else place, met)
+
+
+def migration_of(texts: Iterable[bytes], declared: str | None, chosen: str | None, version: str) -> Migration:
+    """`declared`: the module's `VERSION`. `chosen`: the name that the caller has given."""
+    words, strings = _read_migrate(tuple(texts))
+    name = version if chosen or declared is not None else ""
+    return Migration(name, bool(chosen), _digest(repr(declared) + words), strings)
+
+
+@lru_cache(maxsize=16)  # many rooms load the same files
+def _read_migrate(texts: tuple[bytes, ...]) -> tuple[str, frozenset[str]]:
+    """Returns the syntax of `migrate` and its strings. Comments, layout and the version of Python don't matter."""
+    makers: dict[str, list[ast.stmt]] = {}
+    for statement in (one for text in texts for one in parsed(text).body):
+        for name in _made_by(statement):
+            makers.setdefault(name, []).append(statement)
+    todo, seen, words, strings = ["migrate"], set[str](), set[str](), set[str]()
+    while todo:
+        if (name := todo.pop()) in seen:
+            continue
+        seen.add(name)
+        for statement in makers.get(name, ()):
+            if isinstance(statement, ast.Import | ast.ImportFrom):
+                todo += [one.name for one in statement.names if one.asname == name]
+                continue
+            nodes = list(ast.walk(statement))
+            words.add(repr([(type(node).__name__, _values(node)) for node in nodes]))
+            strings |= {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+            todo += _names(statement)
+            todo += [node.attr for node in nodes if isinstance(node, ast.Attribute) and _is_module(node.value, makers)]
+    return repr(sorted(words)), frozenset(strings)
+
+
+def _made_by(statement: ast.stmt) -> list[str]:
+    """Returns the names whose values a statement may make or change. Classes are left to the codec."""
+    if isinstance(statement, ast.Import | ast.ImportFrom):
+        return [one.asname or one.name.partition(".")[0] for one in statement.names]
+    if isinstance(statement, ast.FunctionDef):
+        return [statement.name, *_names(*statement.decorator_list)]
+    if isinstance(statement, ast.Assign):
+        return _names(*statement.targets)
+    if isinstance(statement, ast.AnnAssign | ast.AugAssign):
+        return _names(statement.target)
+    if isinstance(statement, ast.Expr):
+        return _names(getattr(statement.value, "func", statement))
+    inside = [] if isinstance(statement, ast.ClassDef) else ast.iter_child_nodes(statement)
+    return [name for one in inside if isinstance(one, ast.stmt) for name in _made_by(one)]
+
+
+def _is_module(node: ast.expr, makers: dict[str, list[ast.stmt]]) -> bool:
+    return any(isinstance(one, ast.Import | ast.ImportFrom) for name in _names(node) for one in makers.get(name, ()))
+
+
+def _names(*nodes: ast.AST) -> list[str]:
+    return [one.id for node in nodes for one in ast.walk(node) if isinstance(one, ast.Name)]
+
+
+def _values(node: ast.AST) -> list[object]:
+    return [one for _, one in ast.iter_fields(node) if one is not None and not isinstance(one, ast.AST | list)]
+
+
+def _digest(text: str) -> bytes:
+    return blake2b(text.encode(errors="replace"), digest_size=8).digest()

@@ -1,0 +1,323 @@
+"""How a version gets its state: from the version before at a swap, or from the room at a start."""
+
+from __future__ import annotations
+
+import dis
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from lastgood.hotswap.core import (
+    BrokenRule,
+    GivenCodec,
+    HotswapError,
+    InCharge,
+    LaneAnswer,
+    Machine,
+    Pace,
+    Phase,
+    PlainCodec,
+    check_code,
+    check_invariant,
+    codec_of,
+    words_of,
+)
+from lastgood.hotswap.lineage import Lineage
+from lastgood.hotswap.loading import Code, load
+from lastgood.memento import Codec, Incompatible, Memento
+from lastgood.memento.copies import Copier, cloned, is_shared
+from lastgood.memento.older import as_saved, without_fields
+from lastgood.memento.structs import unchecked
+from lastgood.verdicts import is_false
+
+
+class Captured(NamedTuple):
+    """The old version's state between two ticks. `memento`: None if it can't be saved, for which `error` is the reason.
+    `state`: for what a memento lacks; it does not change while the new version's state is made. `decoded`: a copy that
+    is still unused, by whether it is for `migrate`."""
+
+    memento: Any
+    state: Any
+    decoded: dict[bool, Any]
+    error: Exception | None = None
+
+
+class Prepared(NamedTuple):
+    """The new version with its state. `migrated`: whether the old version can't be trusted to understand that."""
+
+    charge: InCharge
+    migrated: bool = False
+    warnings: tuple[str, ...] = ()
+
+
+class Swap:
+    """One swap: old and new version, and the work of its steps.
+
+    The steps run in a thread that may be given up and finish late. So they change nothing here, and return the value
+    for `prepared`.
+    """
+
+    def __init__(
+        self,
+        source: Code | Path,
+        version: str | None,
+        before: InCharge,
+        codec: GivenCodec,
+        probation_ticks: int,
+        ended: LaneAnswer,
+    ) -> None:
+        """`ended` is called when the host is free again."""
+        self.source = source
+        self.before = before
+        """The old version, which continues if the swap fails. Its state is updated at the switch."""
+        self.prepared: Prepared | None = None
+        """The new version, once it is loaded."""
+        self.machine = Machine(probation_ticks)
+        self.switching = False
+        """Whether the switch has begun. From then on nothing is saved to the room until the swap has ended."""
+        self.ended = ended
+        self.pace = Pace()
+        """Durations of the old version's ticks."""
+        self.budget_s: float | None = None
+        self.switched_at = 0.0
+        self.lvc = 0
+        """LVC of the state that was saved at the switch."""
+        self.calls = 0
+        """Calls other than ticks that the new version has answered, and that are not counted yet."""
+        self.interruption_s = 0.0
+        self.guard_error: str | None = None
+        self.warnings: list[str] = []
+        self._version = version
+        self._codec = codec
+
+    @property
+    def next(self) -> InCharge | None:
+        return None if self.prepared is None else self.prepared.charge
+
+    @property
+    def candidate(self) -> InCharge:
+        """The loaded version. RuntimeError before it is loaded."""
+        if self.next is None:
+            raise RuntimeError("nothing is loaded yet")
+        return self.next
+
+    @property
+    def label(self) -> str:
+        """Version of the candidate, used as the label of the guard."""
+        return self.next.code.version if self.next is not None else self._version or str(self.source)
+
+    def all_warnings(self) -> tuple[str, ...]:
+        if self.prepared is None:
+            return ()
+        stale = self.prepared.charge.code._found_by.imports.stale
+        files = [f"{path} has changed, but the program has imported it too: that needs a restart" for path in stale]
+        return *files, *self.prepared.warnings, *self.warnings
+
+    def load(self) -> Prepared:
+        """Loads and checks the candidate. It has no state yet."""
+        source = self.source
+        if isinstance(source, Code):
+            source.register()  # it may have run before, and been unloaded after that
+            check_code(source, self._codec)
+            return Prepared(InCharge(source, None))
+        loaded = load(source, name=self.before.code.given_name, version=self._version)
+        try:
+            check_code(loaded, self._codec)
+            if self.machine.phase is not Phase.LOADING:
+                raise HotswapError("loaded too late")
+        except BaseException:
+            loaded.unload()
+            raise
+        return Prepared(InCharge(loaded, None))
+
+    def capture(self) -> Captured:
+        """Packs the present state with the running version's codec.
+
+        At the switch ticks wait. So the codec skips its slow check, which this swap has done before, and the copy that
+        proves that the memento can be read is the one that the new version gets.
+        """
+        code, state, _ = self.before
+        source, codec = codec_of(code, self._codec), codec_of(self.candidate.code, self._codec)
+        is_alike = type(source) is type(codec) and (_shape(codec) or isinstance(codec, PlainCodec))
+        is_for_old = self.migrated or not is_alike or _shape(source) != _shape(codec)
+        try:
+            if self.switching:
+                memento = unchecked(source).pack(state)
+                return Captured(memento, state, {is_for_old: (source if is_for_old else codec).unpack(memento)})
+            memento = source.pack(state) if getattr(source, "_checked", True) else pack_quickly(source, state)
+        except Exception as error:  # the new version may be the one that mends this
+            return Captured(None, cloned(state, source), {}, error)
+        twin = Copier(source, source).link(state, source.unpack(memento)) if is_shared(state) else None
+        return Captured(memento, twin, {})
+
+    def migrate(self, captured: Captured) -> Prepared:
+        """Makes the candidate's state from the present one, and checks it."""
+        (old, _, lineage), new = self.before, self.candidate.code
+        source, codec = codec_of(old, self._codec), codec_of(new, self._codec)
+        warnings = []
+
+        def copy_for(reader: Codec[Any], *, is_old: bool) -> tuple[Any, Copier]:
+            copier = Copier(source, reader)
+            if captured.error is not None:
+                state = captured.state if is_old else _unsavable_for(reader, source, captured)
+            else:
+                state = captured.decoded.pop(is_old) if is_old in captured.decoded else reader.unpack(captured.memento)
+            if captured.state is not None and state is not captured.state:
+                state = copier.complete(captured.state, state, old.alias if self.switching else None)
+            return state, copier
+
+        def migrated() -> Any:
+            state, copier = copy_for(source, is_old=True)
+            state = _migrate(new, state, old.version)
+            if missing := copier.missing_in(state):
+                warnings.append(f"migrate has not passed on the excluded fields {', '.join(missing)}")
+            return state
+
+        is_due = lineage.is_due(new._migration, lost_fields=_is_older(source, codec))
+        charge, was_migrated = _taken_over(new, lineage, is_due, lambda: copy_for(codec, is_old=False)[0], migrated)
+        if not self.switching and (was_migrated or captured.error is None):
+            codec.pack(charge.state)  # finds a state of the wrong shape
+        if captured.error is not None:
+            warnings.append(f"the state of {old.version} could not be saved: {words_of(captured.error)}")
+        return Prepared(charge, was_migrated or _shape(source) != _shape(codec), tuple(warnings))
+
+    def check(self) -> None:
+        """Runs the candidate's health check on the migrated copy of the state."""
+        code, state, _ = self.candidate
+        check = code.get("health_check")
+        if check is not None and is_false(check(state)):
+            raise BrokenRule("health_check returned False")
+
+    # ------------------------------------------------------------ during the probation
+
+    @property
+    def migrated(self) -> bool:
+        return self.prepared is not None and self.prepared.migrated
+
+    def for_the_old(self, charge: InCharge) -> InCharge | None:
+        """Returns the old version with a copy of that state, None if it does not accept it."""
+        source, codec = codec_of(charge.code, self._codec), codec_of(self.before.code, self._codec)
+        with suppress(Exception):
+            state = codec.unpack(unchecked(source).pack(charge.state))
+            state = Copier(source, codec).complete(charge.state, state, charge.code.alias)
+            check_invariant(old := self.before._replace(state=state))
+            return old
+        return None
+
+    def is_refusal(self, function: str, args: tuple[Any, ...], error: BaseException) -> bool:
+        """Tells whether an error of the new version is none of its own: the old one raises the same, on a copy."""
+        call, on_purpose = self.before.code.get(function), _is_on_purpose(error)
+        if call is None:
+            return on_purpose or self.candidate.code.get(function) is None
+        # On a migrated state the old version may stumble as the new one did, over a field that is gone.
+        for charge in [self.candidate] * (on_purpose or not self.migrated) + [self.before] * self.migrated:
+            try:
+                if (old := self.for_the_old(charge)) is not None:
+                    call(old.state, *args)
+            except Exception as its:
+                if _gist(its) == _gist(error):
+                    return True
+        return False
+
+
+def _gist(error: BaseException) -> tuple[str, str]:
+    """Returns what two refusals have in common. Each version has its own classes, and may count in its own units."""
+    return type(error).__name__, re.sub(r"\d+", "", str(error))
+
+
+def _is_on_purpose(error: BaseException) -> bool:
+    """Tells whether an exception comes from a `raise`, and not from an operation that went wrong."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    return trace is not None and trace.tb_frame.f_code.co_code[trace.tb_lasti] == dis.opmap["RAISE_VARARGS"]
+
+
+def pack_quickly(codec: Codec[Any], state: Any) -> Memento:
+    """Packs a state without the codec's slow check, but makes sure that it can be decoded. Raises Unsavable,
+    Incompatible."""
+    memento = unchecked(codec).pack(state)
+    codec.unpack(memento)
+    return memento
+
+
+def _unsavable_for(reader: Codec[Any], source: Codec[Any], captured: Captured) -> Any:
+    """Copies a state that can't be saved, such as one with a float in a field of `int`, with its values as they are."""
+    if isinstance(source, PlainCodec) and isinstance(reader, PlainCodec):
+        return captured.state
+    memento = unchecked(source).pack(captured.state)
+    try:
+        source.unpack(memento)
+    except Incompatible:
+        if _shape(source) == _shape(reader):
+            return as_saved(memento, reader)
+        return reader.unpack(memento)
+    raise captured.error or RuntimeError  # the copy would have other values
+
+
+def started(code: Code, given: GivenCodec, saved: Memento, lineage: Lineage | None) -> InCharge:
+    """Gives a version a saved state, migrated if that is due. `lineage`: None if no host of this release has saved it.
+    Raises if the version does not accept the state."""
+    codec, saved_by = codec_of(code, given), PlainCodec.saved_by(saved)
+    version = getattr(codec, "version", saved.version)
+    is_same = saved.fingerprint == _shape(codec)
+    if lineage is None:
+        may_migrate = is_due = saved.version < version if saved_by is None else saved_by != code.version
+        lineage = Lineage(by=saved_by or f"v{saved.version}")
+    else:
+        is_due = lineage.is_due(code._migration, lost_fields=saved.version < version and not is_same)
+        may_migrate = saved.version < version or (saved.version == version and not lineage.is_with(code._migration))
+
+    def migrated() -> Any:
+        try:
+            old = codec.unpack(saved) if is_same else as_saved(saved, codec)
+        except Incompatible:  # under another name, or too old for the codec alone
+            old = as_saved(saved, codec)
+        state = _migrate(code, old, lineage.by)
+        if not is_same and not isinstance(codec, PlainCodec):
+            return codec.unpack(unchecked(codec).pack(state))  # gives what was passed on its declared type
+        state = state if is_same or saved_by is not None else without_fields(state)
+        codec.pack(state)  # finds a state of the wrong shape
+        return state
+
+    return _taken_over(code, lineage, is_due, lambda: codec.unpack(saved), migrated if may_migrate else None)[0]
+
+
+def _taken_over(
+    code: Code, lineage: Lineage, is_due: bool, as_it_is: Callable[[], Any], migrated: Callable[[], Any] | None
+) -> tuple[InCharge, bool]:
+    """Returns a version with a state that it accepts, and whether that was migrated. A migration that has run before
+    runs again only if the state is useless without it."""
+
+    def charge_of(make: Callable[[], Any]) -> tuple[InCharge, bool]:
+        charge = InCharge(code, make(), lineage.after(code.version, code._migration, migrated=make is migrated))
+        check_invariant(charge)
+        return charge, make is migrated
+
+    if migrated is None or code.get("migrate") is None:
+        return charge_of(as_it_is)
+    if not is_due:
+        try:
+            return charge_of(as_it_is)
+        except (Incompatible, BrokenRule) as error:
+            if isinstance(error, BrokenRule) and lineage.place_of(code._migration) == lineage.at:
+                raise
+    return charge_of(migrated)
+
+
+def _migrate(code: Code, old: Any, from_version: str) -> Any:
+    state = code.get("migrate")(old, from_version)
+    if state is None:
+        raise TypeError("migrate returned nothing")
+    return state
+
+
+def _shape(codec: Codec[Any]) -> bytes | None:
+    return getattr(codec, "_fingerprint", None)
+
+
+def _is_older(codec: Codec[Any], other: Codec[Any]) -> bool:
+    """Tells whether a codec has an older version than another, with other fields."""
+    return _shape(codec) != _shape(other) and getattr(codec, "version", 0) < getattr(other, "version", 0)

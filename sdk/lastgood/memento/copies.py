@@ -1,0 +1,149 @@
+"""Copies of a state within a process, which keep what a memento loses: shared objects, and excluded fields."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Collection
+from gc import get_referents
+from itertools import compress
+from types import NoneType
+from typing import Any, Final
+
+import msgspec
+
+from lastgood.memento.mirrors import fields_of, has_fields
+from lastgood.memento.structs import Codec
+
+ATOMS: Final = frozenset({NoneType, bool, int, float, str, bytes})
+ROWS: Final = frozenset({list, tuple, set})
+CONTAINERS: Final = ROWS | {dict, bytearray}
+INDEX_DEPTH_MAX: Final = 4  # of an excluded field that refers to saved objects
+
+
+def excluded_by(codec: Codec[Any]) -> Collection[str]:
+    return getattr(codec, "_excluded", ())
+
+
+def is_shared(state: Any) -> bool:
+    """Tells whether an object is in two places of a state. Takes a fraction of the time of `Copier.link`."""
+    return _containers(state)[1]
+
+
+def _containers(state: Any) -> tuple[list[Any], bool]:
+    """Returns the containers and objects of a state, and whether one that can change is in two places."""
+    found, ids, shared, level = [], set[int](), False, [state]
+    while level:
+        every = set(map(type, level))
+        if not (kinds := {kind for kind in every if kind in CONTAINERS or has_fields(kind)}):
+            break
+        level = level if kinds == every else list(compress(level, map(kinds.__contains__, map(type, level))))
+        tuples = [one for one in level if type(one) is tuple] if tuple in kinds else []
+        level = [one for one in level if type(one) is not tuple] if tuples else level
+        if not ids.isdisjoint(new := set(map(id, level))) or len(new) < len(level):
+            shared, level = True, list({id(one): one for one in level if id(one) not in ids}.values())
+        ids |= new
+        found += level + tuples
+        level = get_referents(*level, *tuples)
+    return found, shared
+
+
+class Copier:
+    """Completes one copy that `codec` has decoded, by the state from which `source` made the memento."""
+
+    def __init__(self, source: Codec[Any], codec: Codec[Any]) -> None:
+        self._excluded = set(excluded_by(source)).intersection(excluded_by(codec))
+        self._renamed: dict[str, dict[str, str]] = getattr(getattr(codec, "_renames", None), "of", {})
+        self._made: dict[int, Any] = {}
+        self._fields: dict[type, dict[str, Any]] = {}
+        self._left_out: list[tuple[str, Any, Any]] = []
+        self._carried: list[tuple[str, Any]] = []
+
+    def _of(self, kind: type) -> dict[str, Any]:
+        """Returns the fields of a class by name."""
+        if kind not in self._fields:
+            self._fields[kind] = {field.name: field for field in fields_of(kind)} if has_fields(kind) else {}
+        return self._fields[kind]
+
+    def complete(self, old: Any, new: Any, replaced: str | None) -> Any:
+        """Returns the copy `new` of `old`, linked. `replaced`: see `_carry`; None leaves out the excluded fields."""
+        carries = replaced is not None and bool(self._excluded)
+        new = self.link(old, new) if carries or is_shared(old) else new
+        if replaced is not None:
+            self._carry(replaced)
+        return new
+
+    def link(self, old: Any, new: Any) -> Any:
+        """Returns the copy `new` of `old`, in which one object is one object again."""
+        if id(old) in self._made:
+            return self._made[id(old)] if type(self._made[id(old)]) is type(new) else new
+        self._made[id(old)], kind = new, type(old)
+        if kind is dict and type(new) is dict:
+            for key, inner in () if ATOMS.issuperset(map(type, old.values())) else old.items():
+                if type(inner) not in ATOMS and key in new:
+                    new[key] = self.link(inner, new[key])
+        elif kind in (list, tuple) and type(new) in (list, tuple) and len(old) == len(new):
+            if not ATOMS.issuperset(map(type, old)):
+                self._made[id(old)] = new = type(new)(map(self.link, old, new))
+        elif self._of(kind) and self._of(type(new)):
+            renamed = self._renamed.get(type(new).__name__, {})
+            for name in self._of(kind):
+                inner = getattr(old, name, None)
+                if self._excluded and (label := f"{kind.__name__}.{name}") in self._excluded:
+                    self._left_out.append((label, inner, new))
+                elif type(inner) not in ATOMS and hasattr(new, name := renamed.get(name, name)):
+                    _set(new, name, self.link(inner, getattr(new, name)))
+        return new
+
+    def _carry(self, replaced: str) -> None:
+        """Gives the linked copy the very values of the excluded fields. It keeps data that its class has just computed,
+        and its own objects for those of the module `replaced`."""
+        for label, value, owner in self._left_out:
+            name = label.partition(".")[2]
+            fresh = getattr(owner, name, None)
+            if fresh is not None:
+                is_computed = (type(fresh) in ATOMS or type(fresh) in CONTAINERS) and fresh
+                if f"{getattr(value, '__module__', '')}.".startswith(f"{replaced}.") or (
+                    is_computed and fresh is not self._of(type(owner))[name].default
+                ):
+                    continue
+            _set(owner, name, value := self._moved(value, INDEX_DEPTH_MAX))
+            if type(value) not in ATOMS:
+                self._carried.append((label, value))
+
+    def _moved(self, value: Any, depth: int) -> Any:
+        """Returns the value itself, or, if it refers to objects of the state, one that refers to their copies."""
+        kind = type(value)
+        if id(value) in self._made or not depth or (kind is not dict and kind not in ROWS):
+            return self._made.get(id(value), value)
+        old = list(value.values() if kind is dict else value)
+        new = [self._moved(one, depth - 1) for one in old]
+        if all(one is other for one, other in zip(old, new, strict=True)):
+            return value
+        self._made[id(value)] = dict(zip(value, new, strict=True)) if kind is dict else kind(new)
+        return self._made[id(value)]
+
+    def missing_in(self, state: Any) -> list[str]:
+        """Returns the carried fields whose values a state lacks."""
+        there = set(map(id, get_referents(*_containers(state)[0]))) if self._carried else set()
+        return sorted({label for label, value in self._carried if id(value) not in there})
+
+
+def cloned(state: Any, codec: Codec[Any]) -> Any:
+    """Copies a state that can't be packed. Excluded fields, and values that can't be copied, are shared."""
+    excluded, made = excluded_by(codec), dict[int, Any]()
+    for one in _containers(state)[0]:
+        for owner, _, name in (label.partition(".") for label in excluded):
+            if owner == type(one).__name__ and not has_fields(type(value := getattr(one, name, None))):
+                made[id(value)] = value
+        for inner in get_referents(one):
+            if type(inner) not in ATOMS and type(inner) not in CONTAINERS and not has_fields(type(inner)):
+                try:
+                    copy.deepcopy(inner, made)
+                except (TypeError, copy.Error):
+                    made[id(inner)] = inner
+    return copy.deepcopy(state, made)
+
+
+def _set(owner: Any, name: str, value: Any) -> None:
+    """Sets a field, also of a frozen class."""
+    (msgspec.structs.force_setattr if isinstance(owner, msgspec.Struct) else object.__setattr__)(owner, name, value)

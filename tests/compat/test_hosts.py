@@ -1,0 +1,64 @@
+"""Rooms that today's host has saved, with the clients and hosts of releases, and the other way round."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+import lastgood
+from lastgood import hotswap, testing
+from tests.compat.releases import WHEELS
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+
+HOSTING: Final = sorted(WHEELS.keys() - {"0.1.0"})  # that one has neither `load` nor hosts
+RULES: Final = """
+import dataclasses, lastgood
+VERSION = "v{version}"
+Game = dataclasses.make_dataclass("Game", [("gold", int), ("chat", str)])
+CODEC = lastgood.StructCodec(Game, version={version}) if {typed} else None
+fields = vars if CODEC else lambda state: state
+def new_state(): return (Game if CODEC else dict)(gold=17, chat="x" * {length})
+def tick(state): fields(state)["gold"] += 1
+"""
+MIGRATE: Final = "def migrate(old, version):\n    fields(old)['gold'] *= 100\n    return old\n"
+PROGRAM: Final = """
+import sys, lastgood.sync
+from lastgood import hotswap
+assert ".whl" in lastgood.__file__
+with lastgood.sync.connect(sys.argv[1]) as store:
+    room = store.space(sys.argv[2])
+    print(room.load()["gold"])
+    with hotswap.ThreadHost(hotswap.load(sys.argv[3]), room=room) as host:
+        host.tick()
+"""
+
+
+@pytest.mark.parametrize("length", [10, 3_900, 50_000])
+@pytest.mark.parametrize("typed", [False, True])
+def test_releases_and_today_take_turns(
+    lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space, tmp_path: Path, typed: bool, length: int
+) -> None:
+    one, two, gold = tmp_path / "one.py", tmp_path / "two.py", 17
+    one.write_text(RULES.format(version=1, typed=typed, length=length))
+    two.write_text(RULES.format(version=2, typed=typed, length=length) + MIGRATE)
+
+    def play(rules: Path) -> None:
+        with hotswap.ThreadHost(hotswap.load(rules), room=lastgood_space) as host:
+            host.tick()
+
+    for rules in (one, two):
+        for release in HOSTING:
+            play(rules)
+            gold = gold * (100 if (rules, release) == (two, HOSTING[0]) else 1) + 1
+            command = [sys.executable, "-P", "-c", PROGRAM, ",".join(lastgood_cluster.endpoints), lastgood_space.name]
+            environ = {**os.environ, "PYTHONPATH": str(WHEELS[release])}
+            done = subprocess.run([*command, rules], env=environ, capture_output=True, text=True, timeout=60)
+            assert (done.returncode, done.stdout) == (0, f"{gold}\n"), (release, done.stderr)
+            gold += 1
+            assert lastgood_space.load() == {"gold": gold, "chat": "x" * length}

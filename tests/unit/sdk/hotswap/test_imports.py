@@ -1,0 +1,123 @@
+"""Modules that the rules import: a changed one comes and goes with them, unless the program has it too."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lastgood import hotswap
+from lastgood.hotswap import Host
+from tests.unit.sdk.hotswap import plugins
+from tests.unit.sdk.hotswap.hosts import PATIENT, swap
+
+pytestmark = pytest.mark.full
+
+NAMES = ("fighting", "weaponry", "counting", "little_game", "its_server", "_lastgood_")
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    monkeypatch.syspath_prepend(tmp_path)
+    before = set(sys.modules)
+    yield tmp_path
+    for name in set(sys.modules) - before:
+        if name.startswith(NAMES):
+            del sys.modules[name]
+
+
+def write(folder: Path, **sources: str) -> None:
+    for name, source in sources.items():
+        path = folder / f"{name.replace('__', '/').replace('INIT', '__init__')}.py"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(source)
+    importlib.invalidate_caches()
+
+
+def made(path: Path) -> Host:
+    return Host(hotswap.load(path), {}, codec=plugins.COUNTER, limits=PATIENT)
+
+
+@pytest.mark.parametrize(
+    ("rules", "changes"),
+    [
+        ("from fighting import HIT\ndef tick(state): return HIT", "fighting"),
+        ("def tick(state):\n    import fighting\n    return fighting.HIT", "fighting"),
+        ("import weaponry\ndef tick(state): return weaponry.HIT", "fighting"),
+        ("import little_game.hits\ndef tick(state): return little_game.hits.HIT", "little_game__hits"),
+        ("import little_game.hits as hits\ndef tick(state): return hits.HIT", "little_game__hits"),
+        ("from little_game.hits import *\ndef tick(state): return HIT", "little_game__hits"),
+        ("from little_game import arms\ndef tick(state): return arms.hits.HIT", "little_game__hits"),
+        ("from little_game import HIT, arms\ndef tick(state): return HIT", "little_game__INIT"),
+    ],
+)
+async def test_a_changed_module_comes_and_goes_with_the_rules(folder: Path, rules: str, changes: str) -> None:
+    write(folder, weaponry="from fighting import HIT", little_game__INIT="", little_game__arms="from . import hits")
+    write(folder, little_game__hits="", rules=rules)
+    write(folder, **{changes: "HIT = 1"})
+    if changes != "little_game__INIT":
+        importlib.import_module(NAMES[3])  # the program may lie in that package
+    async with made(folder / "rules.py") as host:
+        assert await host.tick() == 1
+        for source, bad, hit in [
+            ("HIT = 2", "", 2),
+            ("HIT = 3", "\ninvariant = bool", 2),
+            ("(", "", 2),
+            ("HIT = 1", "", 1),
+        ]:
+            write(folder, rules=rules + bad, **{changes: source})
+            outcome, _ = await swap(host, folder / "rules.py")
+            assert (outcome.live, outcome.warnings, await host.tick()) == (source == f"HIT = {hit}", (), hit)
+    assert [name for name in sys.modules if name.startswith(("_lastgood_fighting", "_lastgood_little"))] == []
+
+
+async def test_other_rooms_and_unchanged_modules_stay(folder: Path) -> None:
+    rules = "import counting, fighting\ndef tick(state): return fighting, counting"
+    write(folder, fighting="HIT = 1", counting="", rules=rules)
+    async with made(folder / "rules.py") as one, made(folder / "rules.py") as two:
+        before = await one.tick()
+        write(folder, fighting="HIT = 2")
+        await swap(one, folder / "rules.py")
+        after = await one.tick()
+        assert after[0].HIT == 2 and after[1] is before[1] and await two.tick() == before
+        for host in (one, two):
+            await swap(host, folder / "rules.py")
+            assert await host.tick() == after
+
+
+@pytest.mark.parametrize("when", ["before", "after", "by the rules with importlib"])
+async def test_a_module_of_the_program_stays_and_is_named(folder: Path, when: str) -> None:
+    asks = "import importlib\nimportlib.import_module('fighting')\n" * ("importlib" in when)
+    write(folder, fighting="HIT = 1", its_server="from fighting import HIT", weaponry=asks)
+    write(folder, rules="import fighting, weaponry\ndef tick(state): return fighting.HIT")
+    if when == "before":
+        importlib.import_module("its_server")
+    async with made(folder / "rules.py") as host:
+        if when == "after":
+            importlib.import_module("its_server")
+        assert (await swap(host, folder / "rules.py"))[0].warnings == ()
+        write(folder, fighting="HIT = 2")
+        outcome, _ = await swap(host, folder / "rules.py")
+        assert outcome.live and await host.tick() == 1
+        (warning,) = outcome.warnings
+        assert warning.startswith(f"{folder / 'fighting.py'} has changed")
+
+
+async def test_rules_in_another_folder_get_the_module_beside_them(folder: Path) -> None:
+    rules = "from fighting import HIT\ndef tick(state): return HIT"
+    write(folder, fighting="HIT = 1", rules=rules, next__fighting="HIT = 2", next__rules=rules)
+    async with made(folder / "rules.py") as host:
+        await swap(host, folder / "next" / "rules.py")
+        assert await host.tick() == 2
+
+
+async def test_a_package_of_rules(folder: Path) -> None:
+    write(folder, fighting="HIT = 1", rules__INIT="from .ticks import tick")
+    write(folder, rules__ticks="import fighting\ndef tick(state): return fighting.HIT")
+    async with made(folder / "rules") as host:
+        write(folder, fighting="HIT = 2")
+        await swap(host, folder / "rules")
+        assert await host.tick() == 2

@@ -1,0 +1,287 @@
+"""Each migration happens once, at a swap or at a start, and what a memento lacks survives a swap."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import lastgood
+from lastgood import hotswap
+from lastgood.hotswap import Host, Outcome, Reason
+from lastgood.hotswap.lineage import VERSIONS_MAX, Lineage, migration_of
+from lastgood.memento.placing import place, read_placed
+from tests.unit.sdk.hotswap import hosts
+from tests.unit.sdk.hotswap.hosts import NEVER_S, PATIENT
+
+pytestmark = pytest.mark.full
+
+GOLDEN = Path(__file__).parents[3] / "golden" / "sdk" / "state-lineage.bin"
+HEAD = "import dataclasses, decimal, enum, lastgood\nfrom dataclasses import dataclass, field\ndef tick(state): pass\n"
+PLAIN = "def new_state(): return {'gold': 17}\n"
+CENTS = "def migrate(old, version): return {'gold': old['gold'] * 100}\n"
+TYPED = "CODEC = lastgood.JsonCodec(dict[str, int], name='game', version=1)\n"
+
+
+class Game:
+    """Starts and swaps one file, with changing sources."""
+
+    def __init__(self, folder: Path, room: lastgood.Space) -> None:
+        self.path, self.room = folder / "rules.py", room
+
+    def host(self, source: str) -> Host:
+        self.path.write_text(HEAD + source)
+        return Host(hotswap.load(self.path), room=self.room, limits=PATIENT, save_every_s=NEVER_S)
+
+    async def start(self, source: str) -> Any:
+        async with self.host(source) as host:
+            return host.state
+
+    async def swap(self, host: Host, source: str, *, live: bool = True) -> Outcome:
+        self.path.write_text(HEAD + source)
+        outcome, _ = await hosts.swap(host, self.path)
+        assert outcome.live == live, outcome.trace
+        return outcome
+
+
+@pytest.fixture
+def game(tmp_path: Path, room: lastgood.Space) -> Game:
+    return Game(tmp_path, room)
+
+
+def typed(fields: str, version: int, more: str = "", options: str = "") -> str:
+    body = "".join(f"    {one.strip()}\n" for one in fields.split(";"))
+    codec = f"CODEC = lastgood.StructCodec(Game, version={version}, {options})\n"
+    return f"@dataclass\nclass Game:\n{body}{codec}new_state = Game\n{more}\n"
+
+
+@pytest.mark.parametrize("at_swap", [False, True])
+@pytest.mark.parametrize("codec", ["", TYPED])
+@pytest.mark.parametrize("named", [False, True])
+async def test_once(game: Game, at_swap: bool, codec: str, named: bool) -> None:
+    one, two = PLAIN + codec + "VERSION = 1\n" * named, PLAIN + CENTS + codec + "VERSION = 2\n" * named
+    async with game.host(one) as host:
+        for source in (two, two, one, two) * at_swap:
+            await game.swap(host, source)
+            assert host.state == {"gold": 1700}
+    for source in (two, two + "def tick(state): 'mended'", one, two):
+        assert await game.start(source) == {"gold": 1700}
+
+
+async def test_a_new_room_is_not_migrated(game: Game) -> None:
+    for _ in range(2):
+        assert await game.start(PLAIN + CENTS) == {"gold": 17}
+
+
+async def test_what_migrate_uses_belongs_to_it(game: Game) -> None:
+    source = PLAIN + "def add(old): return NEW | old\ndef migrate(old, version): return add(old)\nNEW = "
+    await game.start(source + "{}")
+    assert await game.start(source + "{'mana': 5}") == {"gold": 17, "mana": 5}
+
+
+@pytest.mark.parametrize(
+    "back",
+    [
+        "def migrate(old, version): return {'gold': old['gold'] // 100} if version == 'v2' else old\n",
+        "def migrate(old, version): return {'gold': 17}\ndef invariant(state): return state['gold'] < 100\n",
+    ],
+)
+async def test_a_migration_back_makes_the_next_one_due_again(game: Game, back: str) -> None:
+    one, two = PLAIN + back + "VERSION = 1", CENTS + "VERSION = 2"
+    async with game.host(one) as host:
+        for source, gold in [(two, 1700), (one, 17)] * 2:
+            await game.swap(host, source)
+            assert host.state == {"gold": gold}
+
+
+async def test_again_after_an_older_codec_has_dropped_its_fields(game: Game) -> None:
+    one = typed("gold: int = 17", 1)
+    two = typed("gold: int = 0; rank: int = 0", 2, "def migrate(old, version): return Game(old.gold, old.gold // 2)")
+    for source in (one, two, one):
+        await game.start(source)
+    assert (await game.start(two)).rank == 8
+
+
+@pytest.mark.parametrize(("version", "gold"), [(1, 1700), (2, 17), (3, 17)])
+async def test_a_state_without_a_lineage_goes_by_its_codec(game: Game, version: int, gold: int) -> None:
+    await game.room.save(lastgood.JsonCodec(dict[str, int], name="game", version=version).pack({"gold": 17}))
+    assert await game.start(CENTS + TYPED.replace("=1", "=2")) == {"gold": gold}
+
+
+async def test_a_save_by_hand_keeps_the_lineage(game: Game) -> None:
+    await game.start(PLAIN + TYPED)
+    await game.room.load()
+    await game.room.save(lastgood.JsonCodec(dict[str, int], name="game", version=1).pack({"gold": 5}))
+    assert await game.start(CENTS + TYPED) == {"gold": 500}
+
+
+async def test_an_older_file_is_still_kept_out(game: Game) -> None:
+    await game.start(typed("gold: int = 17", 2, options="readable_from=2"))
+    with pytest.raises(lastgood.Incompatible, match="to be read by version 2"):
+        await game.start(typed("gold: int = 0", 1, "def migrate(old, version): return Game()"))
+
+
+PLAYER = """
+class Color(enum.Enum):
+    RED = 1
+@dataclass
+class Player:
+    color: Color = Color.RED
+    friends: set[int] = field(default_factory=lambda: {4})
+    debt: decimal.Decimal = decimal.Decimal("0.1")
+    lock: object = None
+"""
+
+
+@pytest.mark.parametrize("codec", ["StructCodec", "JsonCodec"])
+async def test_a_start_gives_migrate_the_fields_of_then(game: Game, codec: str) -> None:
+    players = "players: dict[int, Player] = field(default_factory=lambda: {7: Player()})"
+    more = """
+def migrate(old, version):
+    ann = old.players[7]
+    assert (version, ann.color, ann.friends, ann.debt * 10) == ("v1", Color.RED, {4}, 1)
+    assert {one.name for one in dataclasses.fields(old)} == {"players", "bag", "gold"}
+    return Game(old.players, old.gold * 100 + old.bag.items)
+"""
+    bag = "@dataclass\nclass Bag:\n    items: int = 3\nVERSION = 1\n"
+    options = "exclude=['Player.lock']"
+    one = PLAYER + bag + typed(f"{players}; bag: Bag = field(default_factory=Bag); gold: int = 17", 1, "", options)
+    await game.start(one.replace("StructCodec", codec))
+    state = await game.start(
+        PLAYER + typed(f"{players}; cents: int = 0", 2, more, options).replace("StructCodec", codec)
+    )
+    assert state.cents == 1703 and state.players[7].friends == {4}
+
+
+async def test_a_start_migrates_between_kinds_of_codecs(game: Game) -> None:
+    rows = "CODEC = lastgood.FixedCodec({{'{}': 'u4'}}, name='rows', version={})\n"
+    await game.start(PLAIN)
+    assert (await game.start(typed("gems: int", 1, "def migrate(old, version): return Game(old['gold'])"))).gems == 17
+    assert await game.start("def migrate(old, version): return {'all': old, 'n': old.gems}") == {
+        "all": {"gems": 17},
+        "n": 17,
+    }
+    assert await game.start(rows.format("gold", 1) + "def migrate(old, version): return [(old['n'],)]") == [(17,)]
+    more = "def migrate(old, version): return [(gold * 100,) for gold, in old]"
+    assert await game.start(rows.format("cents", 2) + more) == [(1700,)]
+
+
+async def test_a_failed_migration_leaves_the_room(game: Game) -> None:
+    await game.start(typed("gold: int = 17", 1))
+    with pytest.raises(AttributeError, match="silver"):
+        await game.start(typed("cents: int = 0", 2, "def migrate(old, version): return Game(old.silver)"))
+    assert await game.room.load() == {"gold": 17}
+
+
+def test_the_bytes_of_a_lineage() -> None:
+    """docs/format.md, "Lineage". The marks must not depend on the version of Python."""
+    lineage = Lineage()
+    for number, source in enumerate((PLAIN, CENTS), 1):
+        migration = migration_of([source.encode()], f"v{number}", None, f"v{number}")
+        lineage = lineage.after(f"v{number}", migration, migrated=number == 2)
+    memento = lastgood.JsonCodec(dict[str, int], name="game", version=1).pack({"gold": 1700})
+    ((_, content),) = place(memento, 4096, note=bytes(lineage))[1]
+    assert content == GOLDEN.read_bytes()
+    assert Lineage.from_bytes(read_placed(content).note) == lineage
+    for number in range(40):
+        lineage = lineage.after("x" * 500, migration_of([], str(number), None, str(number)), migrated=False)
+    assert len(lineage.met) == VERSIONS_MAX and len(bytes(lineage)) < 512
+
+
+# ---------------------------------------------------------------- what a memento lacks
+
+SEATS = """
+@dataclass
+class Player:
+    gold: int = 0
+    sock: object = None
+""" + typed(
+    "players: list[Player] = field(default_factory=list); leader: Player | None = None;"
+    "by_seat: dict = field(default_factory=dict); sockets: list = field(default_factory=list)",
+    1,
+    "def health_check(game): assert game.leader is game.players[0] and game.leader.sock is None",
+    "exclude=['Player.sock', 'Game.by_seat', 'Game.sockets']",
+)
+PASSES_ON = """
+def migrate(old, version):
+    players = [Player(one.gold, {}) for one in old.players]
+    return Game(players, players[0], {{1: players[0]}}, old.sockets)
+"""
+
+
+@pytest.mark.parametrize("more", ["", PASSES_ON.format("one.sock"), "def tick(game): 1 / 0"])
+async def test_shared_objects_and_sockets_survive(game: Game, more: str) -> None:
+    with socket.socket() as sock:
+        async with game.host(SEATS) as host:
+            ann, sockets = host._charge.code.module.Player(17, sock), [sock]
+            vars(host.state).update(players=[ann], leader=ann, by_seat={1: ann}, sockets=sockets)
+            await game.swap(host, SEATS + more, live="1 / 0" not in more)
+            state = host.state
+            assert state.leader is state.players[0] is state.by_seat[1] and state.leader.gold == 17
+            assert state.leader.sock is sock and state.sockets is sockets
+            assert type(state.leader) is host._charge.code.module.Player
+
+
+async def test_a_migration_that_drops_sockets_is_told(game: Game) -> None:
+    async with game.host(SEATS) as host:
+        ann = host._charge.code.module.Player(17, object())
+        vars(host.state).update(players=[ann], leader=ann)
+        (warning,) = (await game.swap(host, SEATS + PASSES_ON.format(None))).warnings
+        assert "migrate has not passed on" in warning and "Player.sock" in warning
+
+
+async def test_what_a_class_computes_is_not_carried(game: Game) -> None:
+    source = typed("speed: int = 0; def __post_init__(self): self.speed = SPEED", 1, "SPEED = ", "exclude='Game.speed'")
+    async with game.host(source.strip() + "1") as host:
+        await game.swap(host, source.strip() + "2")
+        assert host.state.speed == 2
+
+
+@pytest.mark.parametrize("more", ["", "def migrate(old, version): return old"])
+async def test_shared_plain_values_survive(game: Game, more: str) -> None:
+    async with game.host(PLAIN) as host:
+        ann = {"items": {1}}
+        host.state.update(players=[(1, ann)], leader=ann, items=ann["items"], twin={"items": {1}})
+        await game.swap(host, more)
+        state = host.state
+        assert state["leader"] is state["players"][0][1] and state["items"] is state["leader"]["items"]
+        assert state["twin"] == state["leader"] and state["twin"] is not state["leader"]
+
+
+# ---------------------------------------------------------------- a state that can't be saved
+
+
+@pytest.mark.parametrize(
+    ("mending", "gold"),
+    [
+        (typed("gold: float = 0", 2), 8.5),
+        (typed("gold: int = 0", 1, "def migrate(old, version): return Game(int(old.gold))"), 8),
+        (typed("gold: int = 0", 1, "def tick(game): game.gold = int(game.gold)"), 8),
+    ],
+)
+async def test_a_swap_mends_a_float(game: Game, mending: str, gold: float) -> None:
+    async with game.host(typed("gold: int = 17", 1)) as host:
+        host.state.gold /= 2
+        assert (await game.swap(host, typed("gold: int = 0", 1), live=False)).reason is Reason.CONFIRM
+        assert host.state.gold == 8.5 and await game.room.load() == {"gold": 17}
+        (warning,) = (await game.swap(host, mending)).warnings
+        assert "could not be saved" in warning and "game.gold" in warning
+        assert await game.room.load() == {"gold": gold}
+
+
+async def test_a_swap_mends_a_plain_state(game: Game) -> None:
+    async with game.host(PLAIN) as host:
+        host.state["lazy"] = (one for one in "ab")
+        await game.swap(host, "def migrate(old, version):\n    del old['lazy']\n    return old")
+    assert await game.room.load() == {"gold": 17}
+
+
+async def test_failed_saves_are_logged_again(game: Game, caplog: pytest.LogCaptureFixture) -> None:
+    async with game.host(PLAIN) as host:
+        for _ in range(200):
+            host._kept.tell_save(ValueError("a float"))
+    counts = [record.args[1] for record in caplog.records if record.levelno == logging.ERROR]
+    assert counts == [1, 2, 4, 8, 16, 32, 64, 128, 192]

@@ -1,0 +1,311 @@
+"""A small game through a `Host`, with random swaps, kills, restarts, outages and rollbacks, against a model.
+
+The laws: no saved state breaks the invariant; each migration happens once; a good version loses no answered call; the
+code that runs is the one that the outcome names. `SEEDS=500` runs more seeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import count
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+import lastgood
+from lastgood import hotswap, updates
+from lastgood.hotswap import Phase
+from lastgood.memento.anything import unpack_anything
+from lastgood.memento.placing import read_placed
+from tests.unit.sdk.fake_cluster import FakeCluster, Refuse
+from tests.unit.sdk.fake_node import FakeNode
+from tests.unit.sdk.hotswap.hosts import SHORT_S, limits
+from tests.unit.sdk.turns import turned
+
+pytestmark = pytest.mark.full
+
+STEPS: Final = 12
+TIMING: Final = lastgood.Timing(unreachable_s=0.25, tick_s=0.01, reconnect_min_s=0.005, reconnect_max_s=0.02)
+RULES: Final = """
+import asyncio, dataclasses, lastgood, numpy
+from {helper} import EDITION
+
+@dataclasses.dataclass
+class Game:
+    gold: int
+    answered: list[int]
+    migrated: list[int]
+    chest: list[int]
+    same_chest: list[int]
+
+def fields(state):
+    return state if isinstance(state, dict) else vars(state)
+
+def new_state():
+    return {kind}(gold=0, answered=[], migrated=[], chest=[], same_chest=[])
+
+def invariant(state):
+    return {boolean}(fields(state)["gold"] >= 0)
+
+def chat(state, call):
+    fields(state)["answered"].append(call)
+    return {number}, EDITION
+
+def buy(state, call):
+    raise ValueError("too little gold")
+
+def tick(state, call):
+    {tick}
+    {fault}
+    return chat(state, call)
+"""
+MIGRATE: Final = """
+def migrate(old, from_version):
+    old = fields(old)
+    return {kind}(**{{**old, "migrated": [*old["migrated"], {number}]}})
+"""
+FAULTS: Final = {"raises": "1 / 0", "hangs": "while True: pass", "breaks": "fields(state)['gold'] = -1"}
+
+
+def fields(state: Any) -> dict[str, Any]:
+    return state if isinstance(state, dict) else vars(state)
+
+
+class Cluster(FakeCluster):
+    """Can be away, tells of its rollbacks, and checks the first law."""
+
+    away = False
+    broken: Any = None
+
+    def run(self, op: str, args: dict[str, Any]) -> tuple[int, Any]:
+        return (503, Refuse("no_leader").problem) if self.away else super().run(op, args)
+
+    def saved(self) -> dict[str, Any]:
+        return unpack_anything(read_placed(self.spaces["room"].content).memento)
+
+    def op_postTx(self, *args: Any, **named: Any) -> Any:
+        written = super().op_postTx(*args, **named)
+        if self.saved()["gold"] < 0:
+            self.broken = self.saved()
+        return written
+
+    def op_postRollback(self, *args: Any, **named: Any) -> Any:
+        done = super().op_postRollback(*args, **named)
+        event = turned(len(self.events) + 1, done["epoch"], self.spaces["room"].uid)
+        self.events.append(event | {"to_lvc": done["to_lvc"], "update": None})
+        return done
+
+    def lose_holder(self, holder: str) -> None:
+        for update in self.updates:
+            if update["state"] == "open":
+                self.op_abortUpdate(update["id"], f"its holder {holder} was not heard of for 1 s")
+
+
+@dataclass(frozen=True)
+class Version:
+    number: int
+    migrates: bool = False
+    codec_version: int = 1
+    fault: str | None = None
+
+
+class Play:
+    """One room, the processes that run it one after the other, and what they must have."""
+
+    def __init__(self, seed: int, folder: Path) -> None:
+        self.chance = chance = random.Random(seed)
+        self.folder, self.helper = folder, f"helper_{seed}"
+        self.has_codec, self.has_names, self.has_numpy, self.has_timers, self.has_helper, self.shares = (
+            chance.random() < 0.5 for _ in range(6)
+        )
+        self.cluster = Cluster()
+        self.numbers, self.calls = count(2), count()
+        self.good = {1: Version(1)}
+        self.running = 1
+        self.answered: list[int] = []
+        self.snapshots: list[int] = []
+        self.tasks = asyncio.all_tasks()
+
+    def write(self, version: Version) -> Path:
+        """Puts the files of a version in place."""
+        words = {"kind": "Game" if self.has_codec else "dict", "number": version.number}
+        source = RULES.format(
+            **words,
+            helper=self.helper,
+            boolean="numpy.bool_" if self.has_numpy else "bool",
+            tick="asyncio.get_running_loop().call_later(0, int)" if self.has_timers else "",
+            fault=FAULTS.get(version.fault or "", ""),
+        )
+        source += MIGRATE.format(**words) * version.migrates + f"VERSION = 'v{version.number}'\n" * self.has_names
+        source += f"CODEC = lastgood.StructCodec(Game, version={version.codec_version})\n" * self.has_codec
+        (self.folder / f"{self.helper}.py").write_text(f"EDITION = {version.number * self.has_helper}\n")
+        (self.folder / "rules.py").write_text(source)
+        return self.folder / "rules.py"
+
+    async def start(self, number: int) -> None:
+        self.node = FakeNode(self.cluster, 0)
+        await self.node.start()
+        self.cluster.urls = [self.node.url]
+        self.store = await lastgood.connect(self.node.url, timing=TIMING).__aenter__()
+        room = await self.store.space("room", create=True)
+        before = self.cluster.saved() if self.cluster.spaces["room"].content else {"answered": [], "migrated": []}
+        sys.modules.pop(self.helper, None)
+        self.code = hotswap.load(self.write(self.good[number]))
+        self.host = await hotswap.Host(self.code, room=room, limits=limits(), save_every_s=0.005).__aenter__()
+        self.answered = before["answered"]
+        self.took_over(number, before["migrated"])
+
+    def took_over(self, number: int, migrated: list[int]) -> None:
+        """Checks the migrations of a state that a version has got. An older file may find that it is too late."""
+        self.running = number
+        due = [number] * (self.good[number].migrates and number not in migrated)
+        allowed = [migrated + due] + [migrated] * (number < max(self.good))
+        assert fields(self.host.state)["migrated"] in allowed, "each migration happens once"
+
+    async def kill(self) -> None:
+        self.cluster.away = True
+        await self.node.stop()
+        with suppress(lastgood.LastgoodError):
+            await self.store.close()
+        while left := asyncio.all_tasks() - self.tasks:
+            for task in left:
+                task.cancel()
+            await asyncio.gather(*left, return_exceptions=True)
+        self.code.unload()
+        updates._WINDOWS.clear()  # the next process knows no guards of this one
+        self.cluster.away = False
+        self.cluster.lose_holder(self.store.holder)
+
+    async def call(self, function: str | None = None) -> int | None:
+        """Returns the number of the version that has answered."""
+        function, call = function or self.chance.choice(["tick", "tick", "chat", "buy"]), next(self.calls)
+        if function == "buy":
+            with pytest.raises(ValueError, match="too little gold"):
+                await self.host.call(function, call)
+            return None
+        number, edition = await self.host.call(function, call)
+        assert edition == number * self.has_helper, "the rules run with the module that lay beside them"
+        self.answered.append(call)
+        return number
+
+    async def until(self, happened: Callable[[], Any], function: str | None = None) -> None:
+        async with asyncio.timeout(60):
+            while not happened():
+                if function is not None:
+                    await self.call(function)
+                await asyncio.sleep(0.001)
+
+    async def check(self) -> None:
+        assert await self.call("tick") == self.running, "the code that runs is the one that was named"
+        state = fields(self.host.state)
+        assert state["answered"] == self.answered, "no answered call is lost"
+        assert len(set(state["migrated"])) == len(state["migrated"]), "each migration happens once"
+        assert self.cluster.broken is None, "no saved state breaks the invariant"
+
+    # ------------------------------------------------------------ steps
+
+    async def play(self) -> None:
+        for _ in range(self.chance.randrange(8)):
+            await self.call()
+        self.snapshots.append(self.cluster.op_createSnapshot("room")[1]["id"])
+
+    def next_version(self) -> Version:
+        chance, last = self.chance, self.good[max(self.good)]
+        if chance.random() < 0.2:
+            return chance.choice(list(self.good.values()))
+        migrates = chance.random() < 0.5
+        return Version(next(self.numbers), migrates, last.codec_version + (migrates and chance.random() < 0.5))
+
+    async def swap(self) -> None:
+        host, version = self.host, self.next_version()
+        if version.number not in self.good and self.chance.random() < 0.4:
+            version = replace(version, fault=self.chance.choice(list(FAULTS)))
+        host._limits = limits(tick_s=SHORT_S) if version.fault == "hangs" else limits()
+        state, name = fields(host.state), host.version
+        migrated = list(state["migrated"])
+        if self.shares:
+            state["same_chest"] = state["chest"]
+        swapping = asyncio.ensure_future(host.swap(self.write(version)))
+        await self.until(lambda: host.phase is Phase.PROBATION or swapping.done())
+        at_switch, event = list(self.answered), self.chance.choice(["chat", "kill", "away", *[None] * 5])
+        if event == "kill":
+            await self.call()
+            await self.kill()
+            assert self.cluster.saved()["answered"] == at_switch or swapping.done()
+            await self.start(self.running)
+            return
+        if event == "chat" and version.fault != "hangs":
+            for _ in range(10):
+                await self.call("chat")
+        if event == "away" and version.fault is None:
+            await self.away()
+        while not swapping.done():
+            if await self.call() == version.number and version.fault is not None:
+                self.answered.pop()  # that is lost with the bad version
+            await asyncio.sleep(0.001)
+        outcome = await swapping
+        assert outcome.live == (version.fault is None), outcome.trace or outcome.error
+        assert host.version == (outcome.version if outcome.live else name)
+        if outcome.live:
+            self.good[version.number] = version
+            self.took_over(version.number, migrated)
+        elif event == "chat" and version.fault != "hangs":
+            del self.answered[len(at_switch) : len(at_switch) + 10]
+        state = fields(host.state)
+        assert state["same_chest"] is state["chest"] or not self.shares, "one object stays one"
+
+    async def away(self) -> None:
+        """The game goes on without the cluster, until requests have given up."""
+        self.cluster.away = True
+        loop = asyncio.get_running_loop()
+        back_at = loop.time() + 2 * TIMING.unreachable_s
+        await self.until(lambda: loop.time() > back_at, "tick")
+        if self.chance.random() < 0.5:
+            self.cluster.lose_holder(self.store.holder)
+        self.cluster.away = False
+
+    async def restart(self) -> None:
+        if self.chance.random() < 0.5:
+            await self.host.close()
+            assert self.cluster.saved()["answered"] == self.answered
+        await self.kill()
+        saved = self.cluster.saved()["answered"]
+        assert saved == self.answered[: len(saved)]
+        version = self.next_version()
+        self.good[version.number] = version
+        await self.start(version.number)
+
+    async def roll_back(self) -> None:
+        """An operator rolls the room back. The host may return to the version of then."""
+        if not self.snapshots:
+            return
+        self.cluster.op_postRollback("room", self.chance.choice(self.snapshots))
+        self.snapshots.clear()
+        then = self.cluster.saved()
+        await self.until(lambda: fields(self.host.state)["answered"] == then["answered"])
+        self.answered = then["answered"]
+        self.took_over(await self.call("tick") or 0, then["migrated"])
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", 8))))
+async def test_a_game_against_the_model(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    play = Play(seed, tmp_path)
+    steps = [play.play, play.swap, play.restart, play.roll_back, play.away]
+    try:
+        await play.start(1)
+        for step in random.Random(seed).choices(steps, [6, 10, 5, 3, 0.5], k=STEPS):
+            await play.check()
+            await step()
+        await play.check()
+    finally:
+        await play.kill()
+        sys.modules.pop(play.helper, None)
