@@ -41,12 +41,10 @@ class Source(NamedTuple):
 
 class Imports(NamedTuple):
     """What a version imports. `anew`: modules of which it needs a copy, by the names of the copies in `sys.modules`.
-    `stale`: files that have changed, but stay as they were loaded. `names`: all of the program's. `texts`: their
-    sources, and its own."""
+    `stale`: files that have changed, but stay as they were loaded. `texts`: all sources, its own too."""
 
     anew: dict[str, Source]
     stale: list[Path]
-    names: frozenset[str]
     texts: tuple[bytes, ...]
 
 
@@ -82,7 +80,7 @@ def before_loading(place: Path, name: str) -> Imports:
                 digest = blake2b(repr([sources[each] for each in below]).encode(), digest_size=6).hexdigest()
                 anew[f"{PREFIX}{one.replace('.', '_')}_{digest}"], _known[one].copied = sources[one], True
         stale = sorted(sources[one].path for one in changed - free)
-        return Imports(anew, stale, frozenset(sources), (*texts, *(sources[one].text for one in sorted(sources))))
+        return Imports(anew, stale, (*texts, *(sources[one].text for one in sorted(sources))))
 
 
 def after_loading(place: Path, name: str) -> None:

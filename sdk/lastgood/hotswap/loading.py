@@ -198,7 +198,7 @@ def _own_builtins(imports: Imports, name: str | None = None, alias: str = "") ->
             inner, there = f"{wanted}.{part}", getattr(found, part, found)
             if isinstance(there, ModuleType) and (inner in copies or inner in above):
                 return module_of(inner)
-            if there is found and inner in imports.names:
+            if there is found and not part.startswith("__") and importlib.util.find_spec(inner) is not None:
                 return module_of(inner)
             return getattr(found, part)
 

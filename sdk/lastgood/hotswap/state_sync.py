@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -308,8 +308,12 @@ class StateSync:
         """Called with each state for which the invariant held."""
 
     def _restore(self, charge: InCharge) -> None:
-        if self._good is not None:
-            self._host._charge = started(charge.code, self._host._codec, *self._good)
+        good, host = self._good, self._host
+        if good is not None and good.lineage == charge.lineage:
+            host._charge = charge._replace(state=codec_of(charge.code, host._codec).unpack(good.memento))
+        elif good is not None:  # it was not saved since the start, which may have migrated it
+            with suppress(BrokenRule):
+                host._charge = started(charge.code, host._codec, *good)
 
     def tick_raised(self, charge: InCharge, error: Exception) -> None:
         """Counts the failure. The game continues with what the tick has left, if the invariant holds."""

@@ -261,8 +261,9 @@ def started(code: Code, given: GivenCodec, saved: Memento, lineage: Lineage | No
     """Gives a version a saved state, migrated if that is due. `lineage`: None if no host of this release has saved it.
     Raises if the version does not accept the state."""
     codec, saved_by = codec_of(code, given), PlainCodec.saved_by(saved)
-    version = getattr(codec, "version", saved.version)
-    is_same = saved.fingerprint == _shape(codec)
+    version = _version(codec) or saved.version
+    is_own = _shape(codec) is None and not isinstance(codec, PlainCodec)
+    is_same = is_own or saved.fingerprint == _shape(codec)
     if lineage is None:
         may_migrate = is_due = saved.version < version if saved_by is None else saved_by != code.version
         lineage = Lineage(by=saved_by or f"v{saved.version}")
@@ -318,6 +319,11 @@ def _shape(codec: Codec[Any]) -> bytes | None:
     return getattr(codec, "_fingerprint", None)
 
 
+def _version(codec: Codec[Any]) -> int:
+    version = getattr(codec, "version", None)
+    return version if isinstance(version, int) else 0
+
+
 def _is_older(codec: Codec[Any], other: Codec[Any]) -> bool:
     """Tells whether a codec has an older version than another, with other fields."""
-    return _shape(codec) != _shape(other) and getattr(codec, "version", 0) < getattr(other, "version", 0)
+    return _shape(codec) != _shape(other) and _version(codec) < _version(other)

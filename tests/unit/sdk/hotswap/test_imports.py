@@ -51,6 +51,7 @@ def made(path: Path) -> Host:
         ("import little_game.hits as hits\ndef tick(state): return hits.HIT", "little_game__hits"),
         ("from little_game.hits import *\ndef tick(state): return HIT", "little_game__hits"),
         ("from little_game import arms\ndef tick(state): return arms.hits.HIT", "little_game__hits"),
+        ("from little_game import hits\ndef tick(state): return hits.HIT", "little_game__hits"),
         ("from little_game import HIT, arms\ndef tick(state): return HIT", "little_game__INIT"),
     ],
 )

@@ -169,6 +169,32 @@ async def test_a_start_migrates_between_kinds_of_codecs(game: Game) -> None:
     assert await game.start(rows.format("cents", 2) + more) == [(1700,)]
 
 
+async def test_a_codec_of_the_program_reads_for_migrate(game: Game) -> None:
+    own = """
+class Own:
+    version, inner = "any", lastgood.JsonCodec(int, name="gold", version=1)
+    def pack(self, state): return self.inner.pack(state["gold"])
+    def unpack(self, memento): return {"gold": self.inner.unpack(memento)}
+CODEC = Own()
+"""
+    await game.start(PLAIN + own)
+    assert [await game.start(CENTS + own) for _ in range(2)] == [{"gold": 1700}] * 2
+
+
+@pytest.mark.parametrize("is_saved", [False, True])
+async def test_the_last_good_state_is_migrated_once(game: Game, is_saved: bool) -> None:
+    await game.start(PLAIN)
+    async with game.host(CENTS + "OK = [1]\ndef invariant(state): return state['gold'] > 0 < len(OK)") as host:
+        if is_saved:
+            await host._kept.save()
+        host.state["gold"] = -1
+        await host._kept.save()
+        assert host.state == {"gold": 1700}
+        host._charge.code.module.OK.clear()
+        host._kept.watch_at = 0.0
+        assert await host.tick() is None, "an invariant that refuses everything does not reach the caller"
+
+
 async def test_a_failed_migration_leaves_the_room(game: Game) -> None:
     await game.start(typed("gold: int = 17", 1))
     with pytest.raises(AttributeError, match="silver"):
