@@ -26,8 +26,8 @@ from lastgood.hotswap.core import (
 )
 from lastgood.hotswap.lineage import Lineage
 from lastgood.hotswap.loading import Code, load
-from lastgood.memento import Codec, Incompatible, Memento
-from lastgood.memento.copies import Copier, cloned, is_shared
+from lastgood.memento import Codec, Incompatible, Kind, Memento
+from lastgood.memento.copies import Copier, cloned, shared_in
 from lastgood.memento.older import as_saved, without_fields
 from lastgood.memento.structs import unchecked
 from lastgood.verdicts import is_false
@@ -149,7 +149,9 @@ class Swap:
             memento = source.pack(state) if getattr(source, "_checked", True) else pack_quickly(source, state)
         except Exception as error:  # the new version may be the one that mends this
             return Captured(None, cloned(state, source), {}, error)
-        twin = Copier(source, source).link(state, source.unpack(memento)) if is_shared(state) else None
+        twin, is_simple = None, _is_simple(source, memento)
+        if shared_in(state, is_simple=is_simple):
+            twin = Copier(source, source).complete(state, source.unpack(memento), None, is_simple=is_simple)
         return Captured(memento, twin, {})
 
     def migrate(self, captured: Captured) -> Prepared:
@@ -165,7 +167,8 @@ class Swap:
             else:
                 state = captured.decoded.pop(is_old) if is_old in captured.decoded else reader.unpack(captured.memento)
             if captured.state is not None and state is not captured.state:
-                state = copier.complete(captured.state, state, old.alias if self.switching else None)
+                replaced = old.alias if self.switching else None  # a trial gets no sockets
+                state = copier.complete(captured.state, state, replaced, is_simple=_is_simple(source, captured.memento))
             return state, copier
 
         def migrated() -> Any:
@@ -313,6 +316,11 @@ def _migrate(code: Code, old: Any, from_version: str) -> Any:
     if state is None:
         raise TypeError("migrate returned nothing")
     return state
+
+
+def _is_simple(codec: Codec[Any], memento: Any) -> bool:
+    """Tells whether a state has only dicts, lists and atoms."""
+    return isinstance(codec, PlainCodec) and memento is not None and memento.kind is Kind.STRUCT
 
 
 def _shape(codec: Codec[Any]) -> bytes | None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Collection
-from gc import get_referents
-from itertools import compress
+from gc import get_referents, is_tracked
+from itertools import compress, count
 from types import NoneType
 from typing import Any, Final
 
@@ -24,14 +25,15 @@ def excluded_by(codec: Codec[Any]) -> Collection[str]:
     return getattr(codec, "_excluded", ())
 
 
-def is_shared(state: Any) -> bool:
-    """Tells whether an object is in two places of a state. Takes a fraction of the time of `Copier.link`."""
-    return _containers(state)[1]
+def shared_in(state: Any, *, is_simple: bool = False) -> set[int]:
+    """Returns the ids of the objects that are in two places of a state, and can change. `is_simple`: it has only dicts,
+    lists and atoms, so the garbage collector knows which dicts need no look."""
+    return _containers(state, is_simple)[1]
 
 
-def _containers(state: Any) -> tuple[list[Any], bool]:
-    """Returns the containers and objects of a state, and whether one that can change is in two places."""
-    found, ids, shared, level = [], set[int](), False, [state]
+def _containers(state: Any, is_simple: bool = False) -> tuple[list[Any], set[int]]:
+    """Returns the containers and objects of a state, and `shared_in`. Looks at a whole level at a time, for speed."""
+    found, ids, shared, level = [], set[int](), set[int](), [state]
     while level:
         every = set(map(type, level))
         if not (kinds := {kind for kind in every if kind in CONTAINERS or has_fields(kind)}):
@@ -40,10 +42,11 @@ def _containers(state: Any) -> tuple[list[Any], bool]:
         tuples = [one for one in level if type(one) is tuple] if tuple in kinds else []
         level = [one for one in level if type(one) is not tuple] if tuples else level
         if not ids.isdisjoint(new := set(map(id, level))) or len(new) < len(level):
-            shared, level = True, list({id(one): one for one in level if id(one) not in ids}.values())
+            shared |= (ids & new) | {one for one, times in Counter(map(id, level)).items() if times > 1}
+            level = list({id(one): one for one in level if id(one) not in ids}.values())
         ids |= new
         found += level + tuples
-        level = get_referents(*level, *tuples)
+        level = get_referents(*(filter(is_tracked, level) if is_simple else level), *tuples)
     return found, shared
 
 
@@ -54,6 +57,7 @@ class Copier:
         self._excluded = set(excluded_by(source)).intersection(excluded_by(codec))
         self._renamed: dict[str, dict[str, str]] = getattr(getattr(codec, "_renames", None), "of", {})
         self._made: dict[int, Any] = {}
+        self._shared: set[int] | None = None
         self._fields: dict[type, dict[str, Any]] = {}
         self._left_out: list[tuple[str, Any, Any]] = []
         self._carried: list[tuple[str, Any]] = []
@@ -64,10 +68,12 @@ class Copier:
             self._fields[kind] = {field.name: field for field in fields_of(kind)} if has_fields(kind) else {}
         return self._fields[kind]
 
-    def complete(self, old: Any, new: Any, replaced: str | None) -> Any:
+    def complete(self, old: Any, new: Any, replaced: str | None, *, is_simple: bool = False) -> Any:
         """Returns the copy `new` of `old`, linked. `replaced`: see `_carry`; None leaves out the excluded fields."""
         carries = replaced is not None and bool(self._excluded)
-        new = self.link(old, new) if carries or is_shared(old) else new
+        shared = set() if carries else shared_in(old, is_simple=is_simple)
+        self._shared = shared if is_simple else None
+        new = self.link(old, new) if carries or shared else new
         if replaced is not None:
             self._carry(replaced)
         return new
@@ -78,12 +84,14 @@ class Copier:
             return self._made[id(old)] if type(self._made[id(old)]) is type(new) else new
         self._made[id(old)], kind = new, type(old)
         if kind is dict and type(new) is dict:
-            for key, inner in () if ATOMS.issuperset(map(type, old.values())) else old.items():
-                if type(inner) not in ATOMS and key in new:
-                    new[key] = self.link(inner, new[key])
+            for key in compress(old, self._matter(old.values())):
+                if key in new:
+                    new[key] = self.link(old[key], new[key])
         elif kind in (list, tuple) and type(new) in (list, tuple) and len(old) == len(new):
-            if not ATOMS.issuperset(map(type, old)):
-                self._made[id(old)] = new = type(new)(map(self.link, old, new))
+            items = list(new)
+            for at in compress(count(), self._matter(old)):
+                items[at] = self.link(old[at], new[at])
+            self._made[id(old)] = new = type(new)(items)
         elif self._of(kind) and self._of(type(new)):
             renamed = self._renamed.get(type(new).__name__, {})
             for name in self._of(kind):
@@ -93,6 +101,12 @@ class Copier:
                 elif type(inner) not in ATOMS and hasattr(new, name := renamed.get(name, name)):
                     _set(new, name, self.link(inner, getattr(new, name)))
         return new
+
+    def _matter(self, values: Collection[Any]) -> list[bool]:
+        """Tells of each value whether it may be, or hold, an object that is in two places."""
+        if (shared := self._shared) is None:
+            return [type(one) not in ATOMS for one in values]
+        return [is_tracked(one) or id(one) in shared for one in values]
 
     def _carry(self, replaced: str) -> None:
         """Gives the linked copy the very values of the excluded fields. It keeps data that its class has just computed,

@@ -277,6 +277,14 @@ async def test_shared_plain_values_survive(game: Game, more: str) -> None:
         assert state["twin"] == state["leader"] and state["twin"] is not state["leader"]
 
 
+@pytest.mark.parametrize("value", [{"gold": 1}, [], bytearray(b"board")])
+async def test_a_shared_leaf_survives(game: Game, value: Any) -> None:
+    async with game.host(PLAIN) as host:
+        host.state.update(one={"its": value}, others=[{"gold": 1}, {"its": value}])
+        await game.swap(host, "")
+        assert host.state["one"]["its"] is host.state["others"][1]["its"] is not host.state["others"][0]
+
+
 # ---------------------------------------------------------------- a state that can't be saved
 
 
