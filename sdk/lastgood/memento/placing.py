@@ -242,7 +242,7 @@ def _placed(memento: Memento, page_size: int, first: int, pieces: list[Piece], n
     return Placed(memento, page_size, first, tuple(runs), header, note) if len(header) <= first * page_size else None
 
 
-def _header(memento: Memento, page_size: int, first: int, runs: Sequence[tuple[int, int]], note: bytes) -> bytes:
+def _header(memento: Memento, page_size: int, first: int, runs: Sequence[tuple[int, int]], note: bytes = b"") -> bytes:
     head = head_of(memento)
     rows = _swapped(array("Q", [page << 32 | length for page, length in runs]).tobytes()).tobytes()
     fixed: bytes = HEAD.pack(
