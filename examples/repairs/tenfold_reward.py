@@ -7,9 +7,11 @@ import gc
 import json
 import sys
 
+from msgspec.json import decode  # comes with lastgood; most of a script's time goes into parsing
+
 gc.disable()  # JSON has no cycles, and the search for them would take a fifth of the time
-for line in sys.stdin:
-    case = json.loads(line)
+for line in sys.stdin.buffer:
+    case = decode(line)
     old = case["before"] or {"players": {}}
     for step in case["steps"]:
         if "game 1.1" in (step["program"] or ""):
