@@ -69,7 +69,12 @@ def test_random_json_comes_back(api: Client, user: User, kept: str, part: str, l
     assert (told["/kept"]["after"], told["/part"]["before"]) == (value_of(kept), value_of(part))
     user.run("rollback", name, "lvc:1", "--only", "part")
     assert read(api, name) == value_of(good)
-    log = [one["value"] for one in read(api, name, "/log?path=/part")["values"] if "value" in one]
+    page = read(api, name, "/log?path=/part")
+    values = page["values"]
+    while page["next"]:  # a page has what the node had time for
+        page = read(api, name, f"/log?path=/part&from=lvc:{min(page['next'])}")
+        values += page["values"]
+    log = [one["value"] for one in values if "value" in one]
     assert log == [value_of(part), "not so good", value_of(part)]
     user.run("backup", "run", "backups", name)
     user.run("backup", "restore", "backups", name, "--space", f"{name}-copy")

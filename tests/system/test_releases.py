@@ -108,6 +108,7 @@ async def check_releases(cluster: LocalCluster, victims: list[str], seed: int) -
         assert [task for task in serving if task.done()] == []
         for task in serving:
             task.cancel()
+        await asyncio.wait(serving)
         old, new = (version.written for version in versions)
         print(f"{len(victims)} releases, {len(moved)} moves, {len(old)} and {len(new)} rooms and epochs written to")
         assert moved and new, "nothing was tried"

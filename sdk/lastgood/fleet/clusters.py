@@ -173,7 +173,8 @@ class Fleet:
         self._following: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        await asyncio.gather(*(member.open() for member in self.members.values()))
+        for member in self.members.values():  # does not yield, so a cancelled caller leaves none open
+            await member.open()
         self._following = asyncio.ensure_future(self.steps.follow())
 
     async def close(self) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from lastgood_server.cluster.transfer.manifest import META
 from lastgood_server.cluster.transfer.wire import TransferSettings
+from lastgood_server.tools.probe import wait_until
 from tests.effort import first
 from tests.unit.cluster.transfer.fetching import fetch
 
@@ -38,6 +39,7 @@ def test_a_cut_costs_at_most_a_mebibyte(world, percent):
     node = world.node().open()
     image = fetch(node, node.client([proxy.address], world.base_of(held)))
     assert image == world.image_of(source)
+    wait_until(lambda: only_row(server.registry).done_bytes == 32 * MIB, timeout_s=30)  # it counts what it has sent
     sent, received = only_row(server.registry), only_row(node.registry)
     assert sent.resent_bytes <= MIB and received.resent_bytes <= MIB
     assert (sent.done_bytes, received.done_bytes, received.resumes) == (32 * MIB, 32 * MIB, 1)
