@@ -34,7 +34,6 @@ LATE = {
     "stage-lost": 3,
     "stale-epoch": 2,
     "stands-by-name": 5,
-    "unknown-refused": 21,
     "untold": 36,
     "unverified-counted": 15,
 }

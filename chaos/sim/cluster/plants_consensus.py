@@ -57,7 +57,7 @@ def no_clamp(patches: Patches) -> None:
     patches.set(ConsensusCore, "deliver_append", believing)
 
 
-@planted("service", LEADERS, sizes=PATIENT)
+@planted("service", {"deaf": 1.0, "mend": 0.3}, sizes={**PATIENT, "think_s": 0.02})
 def unknown_refused(patches: Patches) -> None:
     """A write whose leader was lost is said to have been refused."""
     refusal = lastgood_server.cluster.service.pipeline._refusal
