@@ -202,7 +202,7 @@ class NodeRuntime:
             wall_ms=self.system.wall_ms,
             on_fatal=self._fatal,
             purge=lambda: self.host.pipeline.submit(PurgeOp(), 0, lambda outcome: None),
-            tokens=lambda: "" if self.security.tokens is None else self.security.tokens.digest,
+            tokens=self.security.token_report,
         )
 
     def _make_archivist(self, loop: asyncio.AbstractEventLoop) -> Archivist | None:
@@ -373,6 +373,7 @@ class NodeRuntime:
             repairs=self.repairs,
             succession=self.succession,
             rng=self.system.rng,
+            session_rng=self.system.session_rng,
             search_sandbox=self.system.search_sandbox,
             archivist=self.archivist,
             skips=Skips(

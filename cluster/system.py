@@ -39,6 +39,7 @@ class System:
     work_ms: Callable[[], float]
     wall_ms: Callable[[], int]
     rng: random.Random
+    session_rng: random.Random  # draws only the ids of sessions
     threads: Threads
     sockets: Sockets
     lock_folder: Callable[[str], DataLock]
@@ -65,6 +66,7 @@ def real_system() -> System:
         work_ms=lambda: time.monotonic() * 1000,
         wall_ms=wall_ms,
         rng=random.SystemRandom(),
+        session_rng=random.SystemRandom(),
         threads=REAL_THREADS,
         sockets=REAL_SOCKETS,
         lock_folder=DataLock.take,

@@ -21,6 +21,7 @@ from lastgood_server.node.log.commands import (
     ConfirmUpdateOp,
     InitCluster,
     LogOperation,
+    OpenDrawnSessionOp,
     OpenSessionOp,
     PurgeOp,
     RaiseLevel,
@@ -64,7 +65,9 @@ RELEASED_LEAVES_MAX = 1_024  # dead leaves that wait before each entry frees the
 SPARE_BYTES = 256 << 20
 AT_ONCE_MS = 1.0  # an entry that takes no longer needs no second tick of the loop
 FAILED_ROLLBACK = "rollback of update {}"  # note of an error; cluster/storage/skips.py finds it in `halted`
-UNASKED = frozenset({Tick, Audit, AbsenceOp, PurgeOp, InitCluster, Configure, RaiseLevel, RefoundOp, OpenSessionOp})
+UNASKED = frozenset(
+    {Tick, Audit, AbsenceOp, PurgeOp, InitCluster, Configure, RaiseLevel, RefoundOp, OpenSessionOp, OpenDrawnSessionOp}
+)
 
 
 Slices = Generator[Repairable | None, None, None]  # damage that has to be repaired before it goes on

@@ -1,7 +1,7 @@
 """Authentication and authorization: tokens, roles, and nodes that pass requests on. One `Access` for each listener.
 
-Long connections (the stream, server-sent events) have a `Caller`. When the token table changes, its role changes too;
-when its token was removed, the connection is closed.
+Long connections (the stream, server-sent events) have a `Caller`. When the token table changes, its role and its
+limits change too; when its token was removed, the connection is closed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,16 @@ from lastgood.names import in_ascii
 from lastgood.requests import Request
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, problem
 from lastgood_server.cluster.api.consul import token_of
-from lastgood_server.cluster.security.tokens import FORWARDED, SCHEME, TOKEN_CHARS_MAX, Token, TokenTable, prove
+from lastgood_server.cluster.security.rights import why_closed, why_refused
+from lastgood_server.cluster.security.tokens import (
+    FORWARDED,
+    SCHEME,
+    TOKEN_CHARS_MAX,
+    Prefixes,
+    Token,
+    TokenTable,
+    prove,
+)
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 
@@ -58,7 +67,7 @@ def program_of(request: web.BaseRequest) -> str:
 class Caller:
     """Client of a request, and its role. `forwarded`: another node, which has checked the role of its own client."""
 
-    __slots__ = ("__weakref__", "_on_revoked", "author", "forwarded", "role", "token", "why")
+    __slots__ = ("__weakref__", "_on_revoked", "author", "forwarded", "on_limited", "prefixes", "role", "token", "why")
 
     def __init__(
         self,
@@ -73,6 +82,8 @@ class Caller:
         self.role = role
         self.author = author
         self.token = token
+        self.prefixes = None if token is None else token.prefixes
+        self.on_limited: Callable[[], None] | None = None  # called when the token has got other prefixes
         self.forwarded = forwarded
         self.why = why
         self._on_revoked: Callable[[], None] | None = None
@@ -94,6 +105,9 @@ class Caller:
         self.role = found.role if found is not None else Role.NOBODY
         if found is not None:
             self.author = msgspec.structs.replace(self.author, token=found.name)
+            before, self.prefixes = self.prefixes, found.prefixes
+            if self.prefixes not in (None, before) and self.on_limited is not None:
+                self.on_limited()
         elif self._on_revoked is not None:
             self._on_revoked()
 
@@ -148,16 +162,36 @@ class Access:
         return Caller(token.role, msgspec.structs.replace(author, token=token.name), token=token)
 
     def admit(self, caller: Caller, operation: Operation) -> None:
+        """Checks what can be checked without the request's members. Raises ProblemError."""
         refusal = self.refuse(caller, operation.id, operation.role)
+        if refusal is None and caller.prefixes is not None:
+            refusal = self._forbid(caller, operation, why_closed(caller.prefixes, operation))
         if refusal is not None:
             raise ProblemError.of(refusal)
 
-    def admit_still(self, caller: Caller, operation: Operation) -> None:
+    def admit_names(self, caller: Caller, asked: Request) -> None:
+        """Raises ProblemError if the caller's token is limited, and the request reaches further."""
+        if caller.prefixes is not None and (refusal := self.refuse_names(caller, caller.prefixes, asked)) is not None:
+            raise ProblemError.of(refusal)
+
+    def refuse_names(self, caller: Caller, prefixes: Prefixes, asked: Request) -> Answer | None:
+        """Returns the refusal of a request that reaches beyond the caller's prefixes, and counts it."""
+        return self._forbid(caller, asked.operation, why_refused(prefixes, asked))
+
+    def _forbid(self, caller: Caller, operation: Operation, why: str | None) -> Answer | None:
+        if why is None:
+            return None
+        self._tell_refusal(caller, operation.id)
+        self._metrics.add("forbidden_by_role")
+        return problem("forbidden", why)
+
+    def admit_still(self, caller: Caller, operation: Operation, asked: Request) -> None:
         """Checks the caller again, by the present token table, after a step that may take hours, such as a slow request
         body."""
         if caller.token is not None and self._tokens is not None:
             caller.follow(self._tokens)
             self.admit(caller, operation)
+            self.admit_names(caller, asked)
 
     def refuse(self, caller: Caller, operation: str, least: Role) -> Answer | None:
         """Returns the refusal of an operation, and counts it. None if the caller may execute it."""

@@ -11,7 +11,7 @@ from lastgood_server.cluster.api.openapi import ALWAYS
 ADVICE: Final[dict[str, str]] = {
     "bad_request": "Correct the request; `detail` names the member and what was expected.",
     "unauthorized": "Send a valid token as `Authorization: Bearer`.",
-    "forbidden": "Use an allowed `Host` and `Origin` (see `allowed_hosts`), or a token with the role that is needed.",
+    "forbidden": "Use an allowed `Host` and `Origin` (see `allowed_hosts`), or a token with that role and prefix.",
     "not_found": "Check the name; a snapshot may have expired or left its ring. A rollback of many deletes newer "
     "spaces: `lastgood space list --deleted` shows them.",
     "method_not_allowed": "Use one of the methods in `Allow`.",

@@ -75,6 +75,7 @@ from lastgood_server.cluster.api.requests import (
 )
 from lastgood_server.cluster.api.shortcut import Sender, Shortcut, Taking
 from lastgood_server.cluster.api.stream import HEARTBEAT_S, StreamSession
+from lastgood_server.cluster.security.rights import why_refused
 from lastgood_server.cluster.security.tls import Listener, listen_on
 from lastgood_server.cluster.service.holders import HolderConnection
 from lastgood_server.cluster.service.pace import ByteBudget, LoopBudget, Outbox, Places
@@ -287,6 +288,8 @@ class Api:
             return False
         if sender.caller.role < asked.operation.role or not self._service.fleet.is_home(asked.space):
             return False
+        if sender.caller.prefixes is not None and why_refused(sender.caller.prefixes, asked) is not None:
+            return False
         if isinstance(asked, PutState):
             return check_put_state(asked) is None
         return asked.at is None or self._service.fleet.is_alone()  # it may name an update by the fleet's id
@@ -299,12 +302,15 @@ class Api:
             else:
                 self._loop.call_soon(self._dispatch_in_turn, taken)
             return
-        asked = taken.asked
+        asked, caller = taken.asked, taken.sender.caller
         if type(asked) is PutState:
-            author = asked.author = taken.sender.caller.author
+            author = asked.author = caller.author
             if author.program != COMMAND:
                 self._service.wrote(asked.space, taken.sender.client)
-        self._service.dispatch(asked.operation.id, asked, partial(self._answered, taken))
+        if caller.prefixes is None:
+            self._service.dispatch(asked.operation.id, asked, partial(self._answered, taken))
+        else:
+            self._service.dispatch_limited(caller.prefixes, asked, partial(self._answered, taken))
 
     def _answered(self, taken: _Taken, answer: Answer) -> None:
         if answer.status != 503:
@@ -354,7 +360,7 @@ class Api:
     ) -> web.StreamResponse:
         asked, held = await self._bind(request, route, raw_query)
         try:
-            self._access.admit_still(caller, route.operation)
+            self._access.admit_still(caller, route.operation, asked)
             return await self._answer(request, caller, route.operation, asked, path, raw_query)
         finally:
             self._budget.give_back(held)  # only now, because the arguments keep the body until they are answered
@@ -375,7 +381,7 @@ class Api:
             return web.Response(body=openapi_json(), headers=ON_ALL | {"Content-Type": JSON_TYPE})
         if operation.id == "getToken":
             name = None if caller.token is None else caller.token.name
-            return respond(Answer(200, TokenInfo(name, caller.role.name.lower())))
+            return respond(Answer(200, TokenInfo(name, caller.role.name.lower(), *map(list, caller.prefixes or ()))))
         if operation.id == "stream":
             return await self._stream(request, caller)
         consul = asked if isinstance(asked, ConsulRequest) else None
@@ -383,6 +389,7 @@ class Api:
             asked = translate(consul)
             if isinstance(asked, PostKeys) and writes(asked):  # a transaction may also only read
                 self._access.admit(caller, asked.operation)
+            self._access.admit_names(caller, asked)
             check = CHECKS[asked.operation.id]
             if (refusal := check(asked)) is not None:
                 raise ProblemError.of(refusal)
@@ -404,7 +411,7 @@ class Api:
             self._service.wrote(asked.space, client_of(request, stream=False))
         answer = await self._ask(asked, caller, request.headers.get("traceparent"))
         if ONLY_WAITS in request:
-            self._access.admit_still(caller, operation)
+            self._access.admit_still(caller, operation, asked)
         if passage is not None:
             answer = passage.shown(answer)
         if consul is not None:
@@ -493,7 +500,10 @@ class Api:
         told = with_author(caller, asked, reply) if operation.authored else reply
         if self._metrics.tracer is not None:
             told = self._metrics.tracer.follow(operation.id, parent, told)
-        waiting = self._service.dispatch(operation.id, asked, told, forwarded=caller.forwarded)
+        if caller.prefixes is None:
+            waiting = self._service.dispatch(operation.id, asked, told, forwarded=caller.forwarded)
+        else:
+            waiting = self._service.dispatch_limited(caller.prefixes, asked, told)
         try:
             return await answered
         finally:
@@ -539,6 +549,7 @@ class Api:
         self._stopping.add_done_callback(end)
         ending.add_done_callback(lambda _: self._stopping.remove_done_callback(end))
         caller.when_revoked(end)
+        caller.on_limited = end  # its client resumes, and is judged anew
         self._access.follow(caller)
         return ending
 

@@ -199,6 +199,7 @@ class StreamSession:
 
     async def run(self) -> None:
         self._caller.when_revoked(self._revoke)
+        self._caller.on_limited = self._end_waits
         self._access.follow(self._caller)
         self._connection.frames.take, self._connection.resumed = self._take_at_once, self._taken
         try:
@@ -265,6 +266,7 @@ class StreamSession:
             return False
         dispatch, began_s = self._service.dispatch, perf_counter()
         forwarded, caller, tracer = self._forwarded, self._caller, self._metrics.tracer
+        prefixes = caller.prefixes
         parents: dict[int, str] = {}
         for request, op, args in requests:
             entrance = ENTRANCES.get(op)
@@ -295,6 +297,9 @@ class StreamSession:
             if entrance.check is not None and (refusal := entrance.check(asked)) is not None:
                 self._refuse(request, op, refusal)
                 continue
+            if prefixes is not None and (refusal := self._access.refuse_names(caller, prefixes, asked)) is not None:
+                self._refuse(request, op, refusal)
+                continue
             charge = 0
             if entrance.charge is not None:
                 charge = entrance.charge(asked)
@@ -314,7 +319,10 @@ class StreamSession:
             if tracer is not None:
                 reply = tracer.follow(op, parents.get(request), reply)
             try:
-                waiting = dispatch(op, asked, reply, forwarded=forwarded)
+                if prefixes is None:
+                    waiting = dispatch(op, asked, reply, forwarded=forwarded)
+                else:
+                    waiting = self._service.dispatch_limited(prefixes, asked, reply)
                 if waiting is not None:
                     self._waiting.add(waiting)
                     waiting.add_done_callback(self._waiting.discard)
@@ -340,6 +348,11 @@ class StreamSession:
     def _revoke(self) -> None:
         """Ends the session with the reason, because its token was removed."""
         self._say_goodbye(WSCloseCode.POLICY_VIOLATION, b"the token is no longer valid")
+
+    def _end_waits(self) -> None:
+        """Ends the session if requests wait that were admitted by former limits. Its client asks again."""
+        if self._waiting:
+            self._end()
 
     def _say_goodbye(self, code: WSCloseCode, message: bytes) -> None:
         async def close() -> None:

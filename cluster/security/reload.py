@@ -14,7 +14,7 @@ from typing import Final
 
 from lastgood_server.cluster.config import ConfigError, NodeConfig
 from lastgood_server.cluster.security.tls import NodeTls, TlsError, TlsFiles
-from lastgood_server.cluster.security.tokens import TokenFileError, TokenTable, load_tokens
+from lastgood_server.cluster.security.tokens import REFUSED, TokenFileError, TokenTable, load_tokens
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 
@@ -109,6 +109,10 @@ class NodeSecurity:
         """Loads all files again at once, after SIGHUP."""
         for what, watched in self._watched.items():
             self._tell(what, watched, watched.load(), metrics)
+
+    def token_report(self) -> str:
+        """Digest of the tokens in use, for the leader; with REFUSED if the file has others that can't be used."""
+        return "" if self.tokens is None else self.tokens.digest + (REFUSED if self._watched["tokens"].refusal else "")
 
     def sample(self, metrics: Metrics) -> None:
         metrics.set("tls_certificate_expires_seconds", self.tls.expires_s if self.tls is not None else 0)

@@ -1,7 +1,8 @@
-"""Token file of the nodes: tokens, their roles and names.
+"""Token file of the nodes: tokens, their roles, names and limits.
 
-A line is `role sha256-of-token name`. Blank lines and those that begin with # are skipped. The file has no tokens, only
-digests of long random ones. Error messages never repeat a line, because it may contain a token by mistake.
+A line is `role sha256-of-token name`, and for a limited token also `spaces=PREFIX,…`, `keys=PREFIX,…` or both. Releases
+before 0.6.0 refuse a file with such a line. Blank lines and those that begin with # are skipped. The file has no
+tokens, only digests of long random ones. Error messages never repeat a line, because it may contain a token by mistake.
 """
 
 from __future__ import annotations
@@ -10,12 +11,13 @@ import hashlib
 import hmac
 import re
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
-from lastgood.api.operation import Role
+from lastgood.api.operation import FLEET_KEYS, Role
+from lastgood.names import is_space_name
 from lastgood_server.cluster.units import decode_text
 
 SCHEME: Final = "Node"  # in the Authorization header
@@ -26,6 +28,7 @@ TOKENS_MAX: Final = 1024
 TOKEN_CHARS_MAX: Final = 512
 TOKEN_BYTES: Final = 32  # random bytes in a token made here
 TOKEN_PREFIX: Final = "lg_"
+REFUSED: Final = "!"  # behind the digest that a node reports, while it can't use its token file
 _HEX: Final = re.compile(r"[0-9a-fA-F]{64}")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 
@@ -37,13 +40,45 @@ class TokenFileError(Exception):
     """Raised if the token file can't be used. The text names file and line, but none of the content."""
 
 
+class Prefixes(NamedTuple):
+    """Limits of a token: what the names of its spaces and its keys begin with."""
+
+    spaces: tuple[str, ...] = ()
+    keys: tuple[str, ...] = ()
+
+    @property
+    def words(self) -> list[str]:
+        """As the token file has them."""
+        return [f"{kind}={','.join(listed)}" for kind, listed in self._asdict().items() if listed]
+
+
+def parse_prefixes(role: Role, words: Sequence[str]) -> Prefixes | None:
+    """Parses the words behind a token's name; None if there are none. Raises ValueError that repeats none of them."""
+    found = {kind: tuple(listed.split(",")) for kind, _, listed in (word.partition("=") for word in words)}
+    if len(found) != len(words) or not found.keys() <= {*Prefixes._fields}:
+        raise ValueError(f"{3 + len(words)} words, expected `role sha256-of-token name [spaces=…] [keys=…]`")
+    if found and role is Role.ADMIN:
+        raise ValueError("a token of the role admin can't be limited to prefixes")
+    prefixes = Prefixes(**found)
+    for number, prefix in enumerate(prefixes.spaces, 1):
+        if not is_space_name(prefix):
+            raise ValueError(f"prefix {number} of spaces is not a letter or digit, then letters, digits, '.', '_', '-'")
+    for number, prefix in enumerate(prefixes.keys, 1):
+        if prefix[:1] in ("", ".", "/") or " " in prefix or not prefix.isprintable():
+            raise ValueError(f"prefix {number} of keys is empty, begins with '.' or '/', or has a blank")
+        if prefix.startswith(FLEET_KEYS) or FLEET_KEYS.startswith(prefix):
+            raise ValueError(f"prefix {number} of keys overlaps {FLEET_KEYS}, which needs a token without limits")
+    return prefixes if found else None
+
+
 @dataclass(frozen=True)
 class Token:
-    """Entry of the token file. `digest` is the SHA-256 of the token."""
+    """Entry of the token file. `digest` is the SHA-256 of the token. `prefixes` None: it has no limits."""
 
     role: Role
     digest: bytes
     name: str
+    prefixes: Prefixes | None = None
 
     def __repr__(self) -> str:
         return f"Token({self.role.name.lower()} {self.name})"
@@ -72,7 +107,10 @@ class TokenTable:
     @cached_property
     def digest(self) -> str:
         """Digest of the table: equal for files with the same entries."""
-        lines = sorted(f"{token.role.name} {token.digest.hex()} {token.name}" for token in self._tokens)
+        lines = sorted(
+            " ".join([token.role.name, token.digest.hex(), token.name, *(token.prefixes or Prefixes()).words])
+            for token in self._tokens
+        )
         return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
 
     def still(self, token: Token) -> Token | None:
@@ -89,7 +127,7 @@ def parse_tokens(text: str, path: str) -> TokenTable:
         if not fields or fields[0].startswith("#"):
             continue
         where = f"{path}, line {number}"
-        if len(fields) != 3:
+        if len(fields) < 3:
             raise TokenFileError(f"{where}: {len(fields)} words, expected `role sha256-of-token name`")
         role = ROLES.get(fields[0].lower())
         if role is None:
@@ -98,11 +136,15 @@ def parse_tokens(text: str, path: str) -> TokenTable:
             raise TokenFileError(f"{where}: the second word is not the SHA-256 of a token, 64 hex digits")
         if not _NAME.fullmatch(fields[2]):
             raise TokenFileError(f"{where}: the name is not [A-Za-z0-9][A-Za-z0-9._@-]{{0,63}}")
+        try:
+            prefixes = parse_prefixes(role, fields[3:])
+        except ValueError as error:
+            raise TokenFileError(f"{where}: {error}") from None
         digest = bytes.fromhex(fields[1])
         if digest in seen:
             raise TokenFileError(f"{where}: the same token as in line {seen[digest]}")
         seen[digest] = number
-        tokens.append(Token(role, digest, fields[2]))
+        tokens.append(Token(role, digest, fields[2], prefixes))
         if len(tokens) > TOKENS_MAX:
             raise TokenFileError(f"{where}: more than {TOKENS_MAX} tokens")
     if not tokens:
@@ -135,7 +177,7 @@ def is_token_table(path: str) -> bool:
 
 
 def is_client_token(path: str) -> bool:
-    """True for a client's file, which has one word. A node's file has three in each line."""
+    """True for a client's file, which has one word. A node's file has three or more in each line."""
     try:
         return len(words_in(path)) == 1
     except (OSError, ValueError):
@@ -153,13 +195,14 @@ def new_token() -> str:
     return TOKEN_PREFIX + secrets.token_urlsafe(TOKEN_BYTES)
 
 
-def token_line(token: str, role: str, name: str) -> str:
-    """Makes the line of the token file for `token`. Raises ValueError for an invalid role or name."""
+def token_line(token: str, role: str, name: str, limits: Sequence[str] = ()) -> str:
+    """Makes the line of the token file for `token`. `limits`: its words behind the name. Raises ValueError."""
     if role not in ROLES:
         raise ValueError(f"the role is none of {', '.join(ROLES)}")
     if not _NAME.fullmatch(name):
         raise ValueError(f"the name {name!r} is not [A-Za-z0-9][A-Za-z0-9._@-]{{0,63}}")
-    return f"{role} {hashlib.sha256(token.encode()).hexdigest()} {name}"
+    parse_prefixes(ROLES[role], limits)
+    return " ".join([role, hashlib.sha256(token.encode()).hexdigest(), name, *limits])
 
 
 def prove(secret: str, *, sender: str, receiver: str) -> str:

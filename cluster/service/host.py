@@ -55,6 +55,7 @@ class NodeParts:
     succession: Succession
     skips: Skips
     rng: random.Random
+    session_rng: random.Random
     search_sandbox: Callable[[], SearchSandbox]
     archivist: Archivist | None = None  # None: this node has no archive
     caught_up: bool = False  # this node has applied everything that was committed when it started

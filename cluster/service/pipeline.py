@@ -98,6 +98,7 @@ RESULTS: Final[dict[type, type]] = {
     ops.RollbackKvOp: KvRolledBack,
     ops.UndoKvOp: KvRolledBack,
     ops.OpenSessionOp: SessionDone,
+    ops.OpenDrawnSessionOp: SessionDone,
 }
 
 

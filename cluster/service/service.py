@@ -18,6 +18,7 @@ from lastgood.answers import ClusterTime
 from lastgood.api import OPERATIONS
 from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood_server.cluster.answer import Answer, CommitStaged, PassedPart, ProblemError, Reply, problem
+from lastgood_server.cluster.security.tokens import Prefixes
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import refusal
@@ -27,6 +28,7 @@ from lastgood_server.cluster.service.holders import Holding
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import KeyReads
 from lastgood_server.cluster.service.leadership import LeaderWaits
+from lastgood_server.cluster.service.limited import Limited
 from lastgood_server.cluster.service.measured import MEASURED, measured
 from lastgood_server.cluster.service.members import MemberChanges
 from lastgood_server.cluster.service.reads import Reads
@@ -106,6 +108,7 @@ class NodeService:
         self._local = _handlers(
             self._reads, self._keys, self._watches, self._states, self.views, self._samples, changes, self.leader_waits
         )
+        self._limited = Limited(host, barrier, self.dispatch)
         self._dry_runs: dict[str, Handler] = {
             "postRollback": one_space.dry_run,
             "postRollbacks": many.post_rollbacks,
@@ -121,6 +124,11 @@ class NodeService:
         if op in MEASURED and not getattr(args, "dry_run", False):
             reply = measured(self._host, op, reply)
         return self._dispatch(op, args, reply, forwarded)
+
+    def dispatch_limited(self, prefixes: Prefixes, args: Any, reply: Reply) -> asyncio.Future[Any] | None:
+        """Like `dispatch`, for a token that is limited to prefixes. The names in the request are already checked."""
+        waiting = self._limited.dispatch(prefixes, args, reply)
+        return self._start(args.operation.id, waiting, reply) if isinstance(waiting, Coroutine) else waiting
 
     def _dispatch(self, op: str, args: Any, reply: Reply, forwarded: bool) -> asyncio.Future[Any] | None:
         try:

@@ -24,6 +24,7 @@ from lastgood_server.cluster.answer import (
 )
 from lastgood_server.cluster.config import Peer
 from lastgood_server.cluster.consensus.replica import PeerStatus
+from lastgood_server.cluster.security.tokens import REFUSED
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import refusal
 from lastgood_server.cluster.service.feed import AnyEvent, EventLines, event_body
@@ -122,13 +123,15 @@ class Views:
         nodes.sort(key=lambda row: row["id"])
         for row in nodes:
             row["unanswered"] = host.reachability.unanswered(row["id"])
-        tokens_differ: list[str] = []
+        tokens: dict[str, str] = {}
         if replica.role == "leader":
             reporting = {peer.id: peer for peer in seen.values() if peer.news is not None}
             ahead_ms = {host.config.id: 0, **{peer.id: peer.ahead_ms for peer in reporting.values()}}
             median_ms = median_low(ahead_ms.values())
-            tokens = {peer.id: peer.news.tokens for peer in reporting.values() if peer.news is not None}
-            tokens_differ = differing({host.config.id: host.disks.tokens(), **tokens})
+            news = {peer.id: peer.news.tokens for peer in reporting.values() if peer.news is not None}
+            tokens = {
+                node: one for node, one in {host.config.id: host.disks.tokens(), **news}.items() if one is not None
+            }
             for row in nodes:
                 if row["id"] in ahead_ms:
                     row["clock_ahead_s"] = round((ahead_ms[row["id"]] - median_ms) / 1000, 1)
@@ -150,13 +153,14 @@ class Views:
                     "refused_busy": int(refused_busy),
                     "archive_s": seconds[0],
                     "archive_space": seconds[1],
-                    "tokens_differ": tokens_differ,
+                    "tokens_differ": differing({node: one.removesuffix(REFUSED) for node, one in tokens.items()}),
                     "identity": self.identity,
                     "others": host.succession.relatives(),
                     "archive_changes_s": changes[0],
                     "archive_changes_space": changes[1],
                     "archive_minutes_s": minutes[0],
                     "archive_minutes_space": minutes[1],
+                    "tokens_refused": sorted(node for node, one in tokens.items() if one.endswith(REFUSED)),
                 },
             )
         )

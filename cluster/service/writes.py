@@ -13,6 +13,8 @@ from msgspec import UNSET
 from lastgood import answers, requests
 from lastgood.routes.rules import PARTS
 from lastgood_server.cluster.answer import About, Answer, Reply, ReportWriters, problem
+from lastgood_server.cluster.security.rights import has_update
+from lastgood_server.cluster.security.tokens import Prefixes
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, operation_of
 from lastgood_server.cluster.service.host import NodeParts
@@ -24,11 +26,23 @@ from lastgood_server.cluster.service.keys import (
 )
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log import results
-from lastgood_server.node.log.levels import CLOSING, CONDITIONS, FLEETS, HOLDERS, KEYS_UNDONE, KV, OWNED, RELEASES, WIDE
+from lastgood_server.node.log.levels import (
+    CLOSING,
+    CONDITIONS,
+    DRAWN,
+    FLEETS,
+    HOLDERS,
+    KEYS_UNDONE,
+    KV,
+    OWNED,
+    RELEASES,
+    WIDE,
+)
 from lastgood_server.node.log.results import Outcome, Refusal, Replayed
 from lastgood_server.node.reads.at_time import change
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.snapshots.take import before_update
+from lastgood_server.node.state.idempotency import DRAWN_SESSIONS
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 
@@ -119,12 +133,15 @@ class Writes:
             if guard is None:
                 reply(owned)
             else:
-                abort = ops.AbortUpdateOp(guard, reason=f"space {args.space!r} was taken over")
+                # Events of all its spaces tell the reason, and their readers may have no right to this name.
+                is_alone = guard.prefix is UNSET and len(guard.parts) == 1
+                which = f"space {args.space!r}" if is_alone else "one of its spaces"
+                abort = ops.AbortUpdateOp(guard.id, reason=f"{which} was taken over")
                 self._host.pipeline.submit(abort, 0, partial(self._guard_ended, args.space, owned, reply))
 
         self._submit(operation_of(ops.TakeOverOp, args), answer, taken)
 
-    def _guard_of_other(self, args: requests.TakeOver) -> int | None:
+    def _guard_of_other(self, args: requests.TakeOver) -> results.UpdateInfo | None:
         """Returns the update that another process held over the space when it got its present owner, unless
         it is over a prefix and of another program than the former owner: such a one guards the change of owners."""
         registry = self._host.machine.registry
@@ -132,6 +149,8 @@ class Writes:
         update = None if space is None else registry.updates.open.get(space.update)
         update = update or registry.updates.covering(args.space)
         if space is None or update is None or update.holder is UNSET or update.keys:
+            return None
+        if args.within is not UNSET and not has_update(Prefixes(args.within), update):
             return None
         for take in map(registry.bulk.operations.__getitem__, registry.bulk.of_update(update.id)):
             holder = registry.authors.get(take.by) if isinstance(take.by, int) else None
@@ -142,7 +161,7 @@ class Writes:
         may_be_own = update.holder.id == args.holder or (args.holder is UNSET and args.session is not None)
         before = before_update(registry, resolved(registry, space), str(update.id))
         is_later = not isinstance(before, Refusal) and before.facts.epoch >= space.owner
-        return None if may_be_own or is_later else update.id
+        return None if may_be_own or is_later else update
 
     def _guard_ended(self, space: str, owned: Answer, reply: Reply, outcome: Outcome) -> None:
         now, body = self._host.machine.space(space), owned.body
@@ -363,7 +382,11 @@ class Writes:
         def told(done: results.SessionDone) -> Answer:
             return Answer(201, answers.SessionOpened(done.session, done.window, done.idle_ms // 1000))
 
-        self._submit(operation_of(ops.OpenSessionOp, args), told, reply)
+        if self._host.machine.registry.level < DRAWN:
+            self._submit(operation_of(ops.OpenSessionOp, args), told, reply)
+        else:
+            number = self._host.session_rng.randrange(DRAWN_SESSIONS.start, DRAWN_SESSIONS.stop)
+            self._submit(operation_of(ops.OpenDrawnSessionOp, args, number=number), told, reply)
 
     # ------------------------------------------------------------ shared
 

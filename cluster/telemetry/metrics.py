@@ -217,7 +217,7 @@ COUNTERS: Final[dict[str, str]] = {
     "scrub_passes": "Whole passes of the scrub",
     "refused_full": "Requests refused because too few nodes had room on their disks",
     "unauthorized": "Requests without a valid token",
-    "forbidden_by_role": "Requests whose token has too low a role",
+    "forbidden_by_role": "Requests whose token has too low a role, or other prefixes",
     "tls_handshakes_failed": "Connections that ended in the TLS handshake",
     "security_reloads": "Certificates or tokens loaded anew while running",
     "security_reloads_refused": "Certificates or tokens that could not be used, so the old ones stayed",

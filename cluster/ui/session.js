@@ -124,6 +124,7 @@ export async function open(token) {
   if (token !== undefined) sessionStorage.setItem(KEY, token);
   try {
     const who = await get("v1/token");
+    if (who.spaces) return session.set({ state: "asking", why: "The console needs a token without limits.", live: false });
     await lookForFleet();
     session.set({ ...who, state: "open" });
   } catch (problem) {

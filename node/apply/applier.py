@@ -33,6 +33,7 @@ from lastgood_server.node.log.commands import (
     InitCluster,
     KvOp,
     LogOperation,
+    OpenDrawnSessionOp,
     OpenHeldUpdateOp,
     OpenSessionOp,
     OpenUpdateOp,
@@ -164,6 +165,7 @@ class Applier:
             RollbackKvOp: self.keys.roll_back,
             UndoKvOp: self.keys.roll_back,
             OpenSessionOp: self._open_session,
+            OpenDrawnSessionOp: self._open_session,
             Tick: lambda tick, position: NoResult(),
             Audit: lambda asked, position: self.audit(self.moment.index),
             AbsenceOp: self._absence,
@@ -422,7 +424,8 @@ class Applier:
 
     def _open_session(self, open_: OpenSessionOp, position: int) -> Result:
         registry, limits = self.registry, self.registry.limits
-        number = registry.idempotency.open_session(registry.now_ms)
+        drawn = open_.number if isinstance(open_, OpenDrawnSessionOp) else 0
+        number = registry.idempotency.open_session(registry.now_ms, drawn)
         return SessionDone(number, limits.session_window, limits.session_idle_ms)
 
     def _absence(self, told: AbsenceOp, position: int) -> Result:

@@ -518,9 +518,15 @@ class UndoKvOp(RollbackKvOp, array_like=True, tag="ku"):
 
 
 class OpenSessionOp(Struct, array_like=True, tag="os"):
-    """Opens an SDK session; its id is drawn from a replicated counter."""
+    """Opens an SDK session; its id comes from a replicated counter."""
 
     ident: RequestId | None = None
+
+
+class OpenDrawnSessionOp(OpenSessionOp, array_like=True, tag="od"):
+    """Opens a session whose id the leader has drawn at random. Known from level DRAWN on."""
+
+    number: int = 0
 
 
 class Tick(Struct, array_like=True, tag="ti"):
@@ -611,6 +617,7 @@ LogOperation: TypeAlias = (
     | RollbackKvOp
     | UndoKvOp
     | OpenSessionOp
+    | OpenDrawnSessionOp
     | Tick
     | AbsenceOp
     | Audit

@@ -17,6 +17,7 @@ NOT_STORED = frozenset({"bad_request", "too_large", "rate_limited", "no_leader",
 
 
 PINS_A_ROW = 8
+DRAWN_SESSIONS = range(2**62, 2**63)  # ids that the counter never reaches
 
 
 def rows_of(result: Result) -> int:
@@ -64,7 +65,7 @@ class IdempotencyBook:
         self.rows = 0  # of all their results, see `rows_of`
         self._order: deque[str] = deque()  # the same by `due_ms`: finding a dict's first after many deletions is slow
         self.sessions: OrderedDict[int, Session] = OrderedDict()  # the one unused for longest first
-        self.session_seq = 0  # id of the newest session ever opened
+        self.session_seq = 0  # counts the sessions ever opened
         self.key_table = Rows[str, KeyImage](self._key_image, lambda: self.keys)
         self.session_table = Rows[int, SessionImage](self._session_image, lambda: self.sessions)
 
@@ -153,14 +154,16 @@ class IdempotencyBook:
             number: int = ident.session  # type: ignore[union-attr]
             self.sessions[number].results[ident.seq] = result  # type: ignore[union-attr]
 
-    def open_session(self, now_ms: int) -> int:
-        """Opens a session and returns its id. At the limit, ends the session that was unused for longest."""
+    def open_session(self, now_ms: int, drawn: int = 0) -> int:
+        """Opens a session and returns its id: `drawn`, or else the counter's. At the limit, ends the session that was
+        unused for longest."""
         if len(self.sessions) >= self.limits.sessions_max:
             self._end_session(self._longest_unused())
         self.session_seq += 1
-        self.sessions[self.session_seq] = Session(now_ms)
-        self.session_table.changed.add(self.session_seq)
-        return self.session_seq
+        number = drawn or self.session_seq
+        self.sessions[number] = Session(now_ms)
+        self.session_table.changed.add(number)
+        return number
 
     def forget_all(self, jump: int) -> None:
         """Forgets all keys and sessions. Ids of new sessions continue `jump` higher."""
@@ -173,8 +176,8 @@ class IdempotencyBook:
         self.session_seq += jump
 
     def _longest_unused(self) -> int:
-        """Returns the session unused for longest; of several, the one opened first, because a restored node knows no
-        other order."""
+        """Returns the session unused for longest; of several, the one with the lowest id, because a restored node
+        knows no other order."""
         used_ms = next(iter(self.sessions.values())).used_ms
         return min(takewhile(lambda number: self.sessions[number].used_ms == used_ms, self.sessions))
 

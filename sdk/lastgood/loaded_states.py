@@ -47,7 +47,7 @@ async def follows_undone(space: Space, *, guarded: bool) -> bool:
     if known is None or known_of(space) is not None:
         return False
     try:
-        found = await space._ask(ListDeletedSpaces(uid=known[0]))
+        found = await space._ask(ListDeletedSpaces(prefix=space.name, uid=known[0]))
     except BadRequest:  # nodes of an older release
         return False
     return any((one.update and not guarded) or one.undo for one in found)

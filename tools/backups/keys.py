@@ -103,7 +103,10 @@ async def save(
     """Backs up all keys, unless the last backup has them and not `anew`. Returns None if there never were keys."""
     folder = _folder(owner.folder)
     before, _ = await _shelf(repository, f"{folder}/")
-    found = await if_there(store.kv.list(""))
+    try:
+        found = await if_there(store.kv.list(""))
+    except lastgood.Forbidden:
+        raise lastgood.Forbidden("a run of backups reads all keys, so it needs a token without limits") from None
     if found is not None and any(one.key == FLEET_MAP and is_map(one.value) for one in found.entries):
         found = Found(found.index, [one for one in found.entries if not one.key.startswith(FLEET_KEYS)])
     if found is None or not (before or found.entries):  # also if the nodes are of an older release

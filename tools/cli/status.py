@@ -182,7 +182,9 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
             f"{cluster.archive_space} has each second of the last {span_text(cluster.archive_s)} only: it has a "
             "large share of the archive (archive_bytes)"
         )
-    for node_id in cluster.tokens_differ:
+    for node_id in cluster.tokens_refused:
+        yield f"{node_id}: has refused its token file, and keeps its former tokens; its log says why"
+    for node_id in sorted({*cluster.tokens_differ} - {*cluster.tokens_refused}):
         yield f"{node_id}: its token file is not that of the others: one that was taken out may still work"
     if cluster.refused_full:
         yield f"{cluster.refused_full} requests refused within five minutes: too few disks have room"

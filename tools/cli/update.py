@@ -183,7 +183,7 @@ async def _open_one(store: lastgood.Store, word: str) -> int:
     """Returns the open update over the space with that name, else the one with that label."""
     over: list[lastgood.Update] = []
     if is_space_name(word):
-        with suppress(lastgood.NotFound):
+        with suppress(lastgood.NotFound, lastgood.Forbidden):  # a label is none of a limited token's spaces
             over = await store.updates.list(space=word, limit=1)
     recent = await store.updates.list(limit=LIST_MAX)
     labelled = [one for one in recent if one.label == word]

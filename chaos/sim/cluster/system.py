@@ -77,6 +77,7 @@ def sim_system(
         work_ms=work_ms,
         wall_ms=wall_ms,
         rng=rng,
+        session_rng=random.Random(hash(rng.getstate()[1])),  # seeded without a draw, which would shift all others
         threads=threads,
         sockets=SimSockets(threads, network, life),
         lock_folder=lambda folder: NoLock(),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from lastgood.api.events import Transfer
 from lastgood.api.operation import (
@@ -124,6 +124,7 @@ class ClusterStatus(Struct, frozen=True):
     archive_changes_space: The space that limits this time, because it writes so much; else null.
     archive_minutes_s: Like `archive_s`, for each minute, and at most 7 days.
     archive_minutes_space: The space that limits this time, because it has a large share of the archive; else null.
+    tokens_refused: Nodes that can't use their token file, and go on with the tokens that they had before.
 
     >>> status = await store.cluster()
     >>> len(status.nodes), status.commit_index >= status.applied_index
@@ -148,9 +149,10 @@ class ClusterStatus(Struct, frozen=True):
     archive_changes_space: str | None = None
     archive_minutes_s: int | None = None
     archive_minutes_space: str | None = None
+    tokens_refused: list[str] = []
 
 
-@operation("GET", "/v1/cluster", Role.READ, ClusterStatus)
+@operation("GET", "/v1/cluster", Role.READ, ClusterStatus, reach="anyone")
 class GetCluster(Nothing):
     """Returns the state of the cluster and of its nodes."""
 
@@ -164,7 +166,7 @@ class ClusterTime(Struct, frozen=True):
     at: str
 
 
-@operation("GET", "/v1/time", Role.READ, ClusterTime, "outside_window")
+@operation("GET", "/v1/time", Role.READ, ClusterTime, "outside_window", reach="anyone")
 class GetTime(Request, kw_only=True):
     """Returns what the clock of the cluster shows, or what it showed some time ago.
 
@@ -197,7 +199,7 @@ class Member(Struct, frozen=True):
     incarnation: str | None = None
 
 
-@operation("GET", "/v1/cluster/members/{id}", Role.READ, Member, "not_found")
+@operation("GET", "/v1/cluster/members/{id}", Role.READ, Member, "not_found", reach="closed")
 class GetMember(Question, kw_only=True):
     """Returns one member: whether it votes yet, and whether its data directory is known.
 
@@ -207,7 +209,7 @@ class GetMember(Question, kw_only=True):
     id: MemberId
 
 
-@operation("POST", "/v1/cluster/members", Role.ADMIN, Member, "conflict", status=(201, 200))
+@operation("POST", "/v1/cluster/members", Role.ADMIN, Member, "conflict", status=(201, 200), reach="closed")
 class AddMember(Accountable, kw_only=True):
     """Adds a member as a learner, which becomes a voter by itself once it has caught up.
 
@@ -222,7 +224,7 @@ class AddMember(Accountable, kw_only=True):
     http: Url
 
 
-@operation("PUT", "/v1/cluster/members/{id}", Role.ADMIN, Member, "not_found", "conflict")
+@operation("PUT", "/v1/cluster/members/{id}", Role.ADMIN, Member, "not_found", "conflict", reach="closed")
 class UpdateMember(Accountable, kw_only=True):
     """Gives a member other addresses; it keeps its data and its vote.
 
@@ -237,7 +239,7 @@ class UpdateMember(Accountable, kw_only=True):
     http: Url
 
 
-@operation("DELETE", "/v1/cluster/members/{id}", Role.ADMIN, None, "not_found", "conflict", status=204)
+@operation("DELETE", "/v1/cluster/members/{id}", Role.ADMIN, None, "not_found", "conflict", status=204, reach="closed")
 class RemoveMember(Accountable, kw_only=True):
     """Removes a member; a leader hands the leadership over first.
 
@@ -257,7 +259,16 @@ class SafeRestart(Struct, frozen=True):
     id: str
 
 
-@operation("GET", "/v1/cluster/members/{id}/safe-to-restart", Role.READ, SafeRestart, "not_found", "conflict", *READ)
+@operation(
+    "GET",
+    "/v1/cluster/members/{id}/safe-to-restart",
+    Role.READ,
+    SafeRestart,
+    "not_found",
+    "conflict",
+    *READ,
+    reach="closed",
+)
 class SafeToRestart(Request, kw_only=True):
     """Returns 200 when the others can store writes while this node restarts, else 409 with the reason.
 
@@ -279,7 +290,7 @@ class Leadership(Struct, frozen=True):
     term: int
 
 
-@operation("GET", "/v1/cluster/leader", Role.READ, Leadership, *READ)
+@operation("GET", "/v1/cluster/leader", Role.READ, Leadership, *READ, reach="anyone")
 class GetLeader(Request, kw_only=True):
     """Returns the leader that the asked node knows, without asking any other node.
 
@@ -291,7 +302,7 @@ class GetLeader(Request, kw_only=True):
     wait: str | None = None
 
 
-@operation("POST", "/v1/cluster/leader", Role.ADMIN, Leadership, "not_found", "conflict", *READ)
+@operation("POST", "/v1/cluster/leader", Role.ADMIN, Leadership, "not_found", "conflict", *READ, reach="closed")
 class MoveLeader(Request, kw_only=True):
     """Moves the leadership to a member that has caught up.
 
@@ -333,7 +344,7 @@ class SkippedEntry(Struct, frozen=True):
     not_rolled_back: list[KeptUpdate] = []
 
 
-@operation("POST", "/v1/cluster/skips", Role.ADMIN, SkippedEntry, "conflict", *READ, "storage_full")
+@operation("POST", "/v1/cluster/skips", Role.ADMIN, SkippedEntry, "conflict", *READ, "storage_full", reach="closed")
 class SkipEntry(Request, kw_only=True):
     """Lets all members go on without a log entry at which they have halted.
 
@@ -369,22 +380,22 @@ class Check(Struct):
     detail: str | None = None
 
 
-@operation("GET", "/livez", Role.NOBODY, list[Check], status=(200, 503))
+@operation("GET", "/livez", Role.NOBODY, list[Check], status=(200, 503), reach="anyone")
 class GetLivez(Nothing):
     """Tells whether this process is alive."""
 
 
-@operation("GET", "/readyz", Role.NOBODY, list[Check], status=(200, 503))
+@operation("GET", "/readyz", Role.NOBODY, list[Check], status=(200, 503), reach="anyone")
 class GetReadyz(Nothing):
     """Tells whether this node can serve: it knows a leader, has caught up and does not install."""
 
 
-@operation("GET", "/metrics", Role.READ, content="text")
+@operation("GET", "/metrics", Role.READ, content="text", reach="anyone")
 class GetMetrics(Nothing):
     """Returns the Prometheus metrics of this node."""
 
 
-@operation("GET", "/openapi.json", Role.READ, dict[str, Any])
+@operation("GET", "/openapi.json", Role.READ, dict[str, Any], reach="anyone")
 class GetOpenapi(Nothing):
     """Returns this document."""
 
@@ -430,12 +441,12 @@ class StorageReport(Struct):
     damages: list[str]
 
 
-@operation("POST", "/v1/verify", Role.ADMIN, StorageReport, status=202)
+@operation("POST", "/v1/verify", Role.ADMIN, StorageReport, status=202, reach="closed")
 class PostVerify(Nothing):
     """Begins to read and check everything that the asked node has stored."""
 
 
-@operation("GET", "/v1/verify", Role.READ, StorageReport)
+@operation("GET", "/v1/verify", Role.READ, StorageReport, reach="closed")
 class GetVerify(Nothing):
     """Returns what the newest check of the asked node's storage has read and found."""
 
@@ -445,15 +456,19 @@ class TokenInfo(Struct, frozen=True):
 
     name: Name of the token, null where none is needed.
     role: What it may do.
+    spaces: Prefixes of the spaces that it is limited to. Absent, like `keys`, for a token without limits.
+    keys: Prefixes of the keys that it is limited to.
     """
 
     name: str | None
     role: Annotated[str, one_of("read", "write", "admin")]
+    spaces: list[str] | UnsetType = UNSET
+    keys: list[str] | UnsetType = UNSET
 
 
-@operation("GET", "/v1/token", Role.READ, TokenInfo, content="value")
+@operation("GET", "/v1/token", Role.READ, TokenInfo, content="value", reach="anyone")
 class GetToken(Nothing):
-    """Returns the name and the role of the token that came with the request."""
+    """Returns the name, the role and the limits of the token that came with the request."""
 
 
 # ---------------------------------------------------------------- the stream
@@ -472,12 +487,12 @@ class SessionOpened(Struct, frozen=True):
     idle_s: float
 
 
-@operation("POST", "/v1/sessions", Role.WRITE, SessionOpened, id="postSession", status=201)
+@operation("POST", "/v1/sessions", Role.WRITE, SessionOpened, id="postSession", status=201, reach="anyone")
 class OpenSession(Seated, kw_only=True):
     """Opens a session for a client of the stream."""
 
 
-@operation("GET", "/v1/stream", Role.READ, id="stream", status=101, content="websocket")
+@operation("GET", "/v1/stream", Role.READ, id="stream", status=101, content="websocket", reach="anyone")
 class OpenStream(Nothing):
     """Opens a WebSocket on which many operations are under way at once, in msgpack."""
 
@@ -533,6 +548,6 @@ class NodeSamples(Struct, frozen=True):
     backups: list[BackedUp]
 
 
-@operation("GET", "/v1/samples", Role.READ, NodeSamples)
+@operation("GET", "/v1/samples", Role.READ, NodeSamples, reach="closed")
 class ListSamples(Request, kw_only=True):
     """Returns samples of the asked node's last hour."""

@@ -78,7 +78,9 @@ class ConsulChange(ConsulRequest, kw_only=True):
     idempotency_key: IdempotencyKey | None = None
 
 
-@operation("GET", KEY, Role.READ, list[ConsulKey] | list[str], *READ, status=(200, 404), content="consul")
+@operation(
+    "GET", KEY, Role.READ, list[ConsulKey] | list[str], *READ, status=(200, 404), content="consul", reach="translated"
+)
 class GetKv(ConsulRequest, kw_only=True):
     """Returns a key, or all below it, in Consul's format.
 
@@ -102,7 +104,9 @@ class GetKv(ConsulRequest, kw_only=True):
     wait: str | None = None
 
 
-@operation("PUT", KEY, Role.WRITE, bool, *READ, "update_in_progress", "storage_full", content="consul")
+@operation(
+    "PUT", KEY, Role.WRITE, bool, *READ, "update_in_progress", "storage_full", content="consul", reach="translated"
+)
 class PutKv(ConsulChange, kw_only=True):
     """Writes a key and answers `true`, or `false` if `cas` does not hold.
 
@@ -122,7 +126,7 @@ class PutKv(ConsulChange, kw_only=True):
     release: str | None = None
 
 
-@operation("DELETE", KEY, Role.WRITE, bool, *READ, "update_in_progress", content="consul")
+@operation("DELETE", KEY, Role.WRITE, bool, *READ, "update_in_progress", content="consul", reach="translated")
 class DeleteKv(ConsulChange, kw_only=True):
     """Removes a key and answers `true`, or `false` if `cas` does not hold.
 
@@ -136,7 +140,17 @@ class DeleteKv(ConsulChange, kw_only=True):
     cas: Natural | None = None
 
 
-@operation("PUT", "/v1/txn", Role.READ, ConsulResults, *READ, "storage_full", status=(200, 409), content="consul")
+@operation(
+    "PUT",
+    "/v1/txn",
+    Role.READ,
+    ConsulResults,
+    *READ,
+    "storage_full",
+    status=(200, 409),
+    content="consul",
+    reach="translated",
+)
 class PutTxn(ConsulChange, kw_only=True):
     """Does up to 128 operations on keys, all or none. One that changes any needs the role write.
 

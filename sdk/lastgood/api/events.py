@@ -111,7 +111,7 @@ class EventBody(Struct):
     address: str | UnsetType = UNSET
 
 
-@operation("GET", "/v1/events", Role.READ, list[EventBody], "gone", *READ, content="events")
+@operation("GET", "/v1/events", Role.READ, list[EventBody], "gone", *READ, content="events", reach="named")
 class GetEvents(Request, kw_only=True):
     """Returns events, or follows them as server-sent events if `Accept` asks for that.
 
@@ -222,7 +222,7 @@ class Transfer(Struct, frozen=True):
     reason: str | None = None
 
 
-@operation("PUT", "/v1/transfers/{id}", Role.WRITE, Transfer)
+@operation("PUT", "/v1/transfers/{id}", Role.WRITE, Transfer, reach="closed")
 class TellTransfer(Request, kw_only=True):
     """Tells a node how far the client is with a stream that it sends or receives, at least every 15 s.
 
@@ -247,7 +247,7 @@ class TellTransfer(Request, kw_only=True):
     prefix: Annotated[str, Meta(max_length=128)] = ""
 
 
-@operation("GET", "/v1/transfers", Role.READ, list[Transfer])
+@operation("GET", "/v1/transfers", Role.READ, list[Transfer], reach="closed")
 class ListTransfers(Request, kw_only=True):
     """Lists the transfers of the asked node, newest first.
 
@@ -354,7 +354,7 @@ def rollback_text(facts: dict[str, Any], named: list[TouchedSpace]) -> str:
     return did
 
 
-@operation("GET", "/v1/history", Role.READ, list[Happening])
+@operation("GET", "/v1/history", Role.READ, list[Happening], reach="closed")
 class ListHistory(Question, kw_only=True):
     """Tells what happened lately, newest first: releases, updates, rollbacks, and troubles of nodes.
 

@@ -8,11 +8,12 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from lastgood.api.operation import (
     Accountable,
+    KeyName,
+    KeyPrefix,
     Limit,
     Moment,
     Natural,
     Positive,
-    Prefix,
     Question,
     Reason,
     Role,
@@ -90,7 +91,7 @@ class KeyStep(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tru
     """
 
     verb: Verb
-    key: str
+    key: KeyName
     value: bytes = b""
     flags: Flags = 0
     index: Natural = 0
@@ -168,7 +169,7 @@ class KeysRolledBack(Struct, frozen=True):
     undo: int | UnsetType = UNSET
 
 
-@operation("GET", "/v1/keys", Role.READ, Found, "too_large", "rate_limited")
+@operation("GET", "/v1/keys", Role.READ, Found, "too_large", "rate_limited", reach="named")
 class ListKeys(Question, kw_only=True):
     """Returns one key, or all below a prefix; with `index`, waits until one of them has changed.
 
@@ -180,15 +181,15 @@ class ListKeys(Question, kw_only=True):
     wait: How long to wait at most, as `500ms` or `10s`; over HTTP no longer than 50 s.
     """
 
-    key: str | None = None
-    prefix: Prefix | None = None
+    key: KeyName | None = None
+    prefix: KeyPrefix | None = None
     only: Literal["keys"] | None = None
     after: str | None = None
     index: Positive | None = None
     wait: str = "5m"
 
 
-@operation("POST", "/v1/keys", Role.WRITE, Found, "conflict", "update_in_progress", "too_large")
+@operation("POST", "/v1/keys", Role.WRITE, Found, "conflict", "update_in_progress", "too_large", reach="named")
 class PostKeys(Signed, kw_only=True):
     """Changes keys by a list of steps that all happen, or none.
 
@@ -201,18 +202,27 @@ class PostKeys(Signed, kw_only=True):
     reason: Reason | None = None
 
 
-@operation("GET", "/v1/keys/history", Role.READ, list[KeyChange], "too_large")
+@operation("GET", "/v1/keys/history", Role.READ, list[KeyChange], "too_large", reach="named")
 class ListKeyChanges(Question, kw_only=True):
     """Lists the newest changes of the keys below a prefix that are still kept, newest first.
 
     prefix: All keys that begin with this; without it, all keys.
     """
 
-    prefix: Prefix = ""
+    prefix: KeyPrefix = ""
     limit: Limit = 100
 
 
-@operation("POST", "/v1/keys/rollback", Role.WRITE, KeysRolledBack, "not_found", "update_in_progress", "outside_window")
+@operation(
+    "POST",
+    "/v1/keys/rollback",
+    Role.WRITE,
+    KeysRolledBack,
+    "not_found",
+    "update_in_progress",
+    "outside_window",
+    reach="named",
+)
 class PostKeysRollback(Accountable, kw_only=True):
     """Brings all keys below a prefix back to what they were, in one step.
 
@@ -223,7 +233,7 @@ class PostKeysRollback(Accountable, kw_only=True):
     undo: Roll back only the keys that the change at `index` changed, to what they were before it.
     """
 
-    prefix: Prefix
+    prefix: KeyPrefix
     index: Positive | None = None
     reason: Reason | None = None
     at: Moment | UnsetType = UNSET

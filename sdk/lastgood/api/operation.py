@@ -62,7 +62,22 @@ FLEET_STEP: Final = "fleet-step-"
 """Idempotency keys `fleet-step-NUMBER-…` mark one cluster's part of a step over a fleet. The prefix may be without
 spaces in that cluster, and a rollback names its undo `before-rollback-fleet-NUMBER`, as in all other clusters."""
 HOLDER_PATTERN: Final = f"^{_NAME}{END}"
-SpaceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING}){END}")]
+
+
+class Names(enum.Enum):
+    """Marks the type of a member that names data. A limited token must have a prefix of its value."""
+
+    SPACE = enum.auto()
+    SPACES = enum.auto()  # by a prefix
+    KEYS = enum.auto()  # one, or by a prefix
+    ROUTE = enum.auto()
+
+
+SpaceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING}){END}"), Names.SPACE]
+SpacePrefix = Annotated[str, Meta(max_length=512), Names.SPACES]
+KeyName = Annotated[str, Names.KEYS]
+KeyPrefix = Annotated[str, Meta(max_length=512), Names.KEYS]  # no key is longer
+ServiceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING}){END}"), Names.ROUTE]
 Holder = Annotated[str, Meta(pattern=HOLDER_PATTERN)]
 SnapshotRef = Annotated[str, Meta(pattern=f"^(?:{_REFERENCE}){END}")]
 SnapshotOrLive = Annotated[str, Meta(pattern=f"^(?:live|{_REFERENCE}){END}")]
@@ -72,7 +87,6 @@ Address = Annotated[str, Meta(pattern=f"^{_HOST}:[0-9]{{1,5}}{END}")]
 Url = Annotated[str, Meta(pattern=f"^https?://{_HOST}(?::[0-9]{{1,5}})?{END}")]
 Label = Annotated[str, Meta(min_length=1, max_length=128)]
 Moment = Annotated[str, Meta(min_length=1, max_length=192)]  # docs/rollback.md, "Moments"
-Prefix = Annotated[str, Meta(max_length=512)]  # of names or keys; none of them is longer
 Reason = Annotated[str, Meta(max_length=1024)]
 Notice = str | UnsetType  # labelled snapshots that this request pushed out, and how to keep one; left out if none
 TtlS = Annotated[float, Meta(ge=1, le=1e9)]
@@ -87,7 +101,7 @@ HEADERS: Final = {
     "if_none_match": "If-None-Match",
     "last_event_id": "Last-Event-ID",
 }
-HIDDEN: Final = frozenset({"session", "seq", "ack", "sse", "by", "author", "made_from"})
+HIDDEN: Final = frozenset({"session", "seq", "ack", "sse", "by", "author", "made_from", "within"})
 
 READ: Final = ("no_leader", "installing", "unknown_outcome")
 CHANGE: Final = ("gone", "unsupported_media_type", "idempotency_conflict", "skipped", *READ, "storage_full")
@@ -95,6 +109,14 @@ CHANGE: Final = ("gone", "unsupported_media_type", "idempotency_conflict", "skip
 Body = Literal["none", "json", "tx", "value", "raw"]  # value: any JSON, not validated
 # consul: JSON as Consul writes it, and plain-text errors
 Content = Literal["json", "value", "consul", "bytes", "text", "events", "nothing", "websocket"]
+# What a token that is limited to prefixes may do with an operation:
+#   anyone      it names no data
+#   named       it must name something, and all its names must be the token's
+#   update      also all that the update `id` covers must be the token's
+#   filtered    the answer has only what is the token's
+#   translated  the request that it becomes is judged
+#   closed      nothing, as for an operation that does not say
+Reaches = Literal["anyone", "named", "update", "filtered", "translated", "closed"]
 R = TypeVar("R", bound="type[Request]")
 
 
@@ -186,6 +208,7 @@ class Operation:
     content: Content
     body: Body
     own_errors: tuple[str, ...]
+    reach: Reaches | None
 
     @cached_property
     def members(self) -> tuple[str, ...]:
@@ -295,6 +318,7 @@ def operation(
     status: int | tuple[int, ...] = 200,
     content: Content = "json",
     body: Body | None = None,
+    reach: Reaches | None = None,
 ) -> Callable[[R], R]:
     """Declares the operation that a struct asks for. `id`: the struct's name by default, with a small letter.
 
@@ -321,6 +345,7 @@ def operation(
             content="nothing" if status == 204 else content,
             body=sent,
             own_errors=errors,
+            reach=reach,
         )
         OPERATIONS.append(args.operation)
         return args

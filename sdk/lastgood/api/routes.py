@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
-from lastgood.api.operation import Question, Role, SpaceName, operation
+from lastgood.api.operation import Question, Role, ServiceName, operation
 
 
 class RouteChoice(Struct, frozen=True):
@@ -24,7 +24,7 @@ class RouteChoice(Struct, frozen=True):
     index: int
 
 
-@operation("GET", "/v1/route/{service}", Role.READ, RouteChoice, "not_found")
+@operation("GET", "/v1/route/{service}", Role.READ, RouteChoice, "not_found", reach="named")
 class GetRoute(Question, kw_only=True):
     """Returns the version of a service that serves a user.
 
@@ -35,6 +35,6 @@ class GetRoute(Question, kw_only=True):
     attr: Attributes of the user by their names.
     """
 
-    service: SpaceName
+    service: ServiceName
     user: Annotated[str, Meta(max_length=1_024)] | None = None
     attr: dict[str, str] = field(default_factory=dict)

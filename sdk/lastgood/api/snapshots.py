@@ -19,7 +19,6 @@ from lastgood.api.operation import (
     Natural,
     Notice,
     Positive,
-    Prefix,
     Reason,
     Request,
     Role,
@@ -27,6 +26,7 @@ from lastgood.api.operation import (
     SnapshotOrLive,
     SnapshotRef,
     SpaceName,
+    SpacePrefix,
     SpaceQuestion,
     TtlS,
     one_of,
@@ -84,7 +84,7 @@ class Snapshot(Struct, frozen=True):
     notice: Notice = UNSET
 
 
-@operation("POST", f"{SPACE}/snapshots", Role.WRITE, Snapshot, status=201)
+@operation("POST", f"{SPACE}/snapshots", Role.WRITE, Snapshot, status=201, reach="named")
 class CreateSnapshot(Seated, kw_only=True):
     """Takes a snapshot and answers when its checksum is known.
 
@@ -117,18 +117,18 @@ class Cut(Struct, frozen=True):
     spaces: int | UnsetType = UNSET
 
 
-@operation("POST", "/v1/snapshots", Role.WRITE, Cut, "not_found", status=201)
+@operation("POST", "/v1/snapshots", Role.WRITE, Cut, "not_found", status=201, reach="named")
 class CreateSnapshots(Seated, kw_only=True):
     """Takes snapshots of many spaces at the same moment."""
 
     spaces: Annotated[list[SpaceName], Meta(min_length=1, max_length=10_000)] | None = None
-    prefix: Prefix | None = None
+    prefix: SpacePrefix | None = None
     label: Label | None = None
     ttl_s: TtlS | None = None
     pin: bool = False
 
 
-@operation("GET", f"{SPACE}/snapshots", Role.READ, list[Snapshot])
+@operation("GET", f"{SPACE}/snapshots", Role.READ, list[Snapshot], reach="named")
 class ListSnapshots(SpaceQuestion, kw_only=True):
     """Lists the snapshots of a space, newest first."""
 
@@ -136,14 +136,14 @@ class ListSnapshots(SpaceQuestion, kw_only=True):
     before: Positive | None = None
 
 
-@operation("GET", SNAPSHOT, Role.READ, Snapshot)
+@operation("GET", SNAPSHOT, Role.READ, Snapshot, reach="named")
 class GetSnapshot(SpaceQuestion, kw_only=True):
     """Returns one snapshot."""
 
     snapshot: SnapshotRef
 
 
-@operation("DELETE", SNAPSHOT, Role.WRITE, None, "pinned", "update_in_progress", status=204)
+@operation("DELETE", SNAPSHOT, Role.WRITE, None, "pinned", "update_in_progress", status=204, reach="named")
 class DeleteSnapshot(Accountable, kw_only=True):
     """Deletes a snapshot, unless it is pinned."""
 
@@ -152,7 +152,7 @@ class DeleteSnapshot(Accountable, kw_only=True):
     epoch: Natural | None = None
 
 
-@operation("POST", f"{SNAPSHOT}/pin", Role.WRITE, Snapshot)
+@operation("POST", f"{SNAPSHOT}/pin", Role.WRITE, Snapshot, reach="named")
 class PinSnapshot(Seated, kw_only=True):
     """Pins a snapshot for a holder, so that it is not deleted.
 
@@ -165,7 +165,7 @@ class PinSnapshot(Seated, kw_only=True):
     epoch: Natural | None = None
 
 
-@operation("POST", f"{SNAPSHOT}/unpin", Role.WRITE, Snapshot)
+@operation("POST", f"{SNAPSHOT}/unpin", Role.WRITE, Snapshot, reach="named")
 class UnpinSnapshot(PinSnapshot, kw_only=True):
     """Removes the pin of a holder from a snapshot."""
 
@@ -173,7 +173,7 @@ class UnpinSnapshot(PinSnapshot, kw_only=True):
 # ---------------------------------------------------------------- their bytes
 
 
-@operation("GET", f"{SNAPSHOT}/data", Role.READ, Read, status=(200, 206, 304), content="bytes")
+@operation("GET", f"{SNAPSHOT}/data", Role.READ, Read, status=(200, 206, 304), content="bytes", reach="named")
 class GetSnapshotData(SpaceQuestion, kw_only=True):
     """Returns bytes of a snapshot, which never change."""
 
@@ -185,7 +185,7 @@ class GetSnapshotData(SpaceQuestion, kw_only=True):
     if_none_match: str | None = None
 
 
-@operation("GET", f"{SNAPSHOT}/digests", Role.READ, Read, content="bytes")
+@operation("GET", f"{SNAPSHOT}/digests", Role.READ, Read, content="bytes", reach="named")
 class GetDigests(SpaceQuestion, kw_only=True):
     """Returns checksums of a snapshot's pages as binary rows.
 
@@ -200,7 +200,7 @@ class GetDigests(SpaceQuestion, kw_only=True):
     limit: Annotated[int, Meta(ge=1, le=240)] = 240
 
 
-@operation("GET", f"{SNAPSHOT}/pages", Role.READ, Read, "range_not_satisfiable", content="bytes")
+@operation("GET", f"{SNAPSHOT}/pages", Role.READ, Read, "range_not_satisfiable", content="bytes", reach="named")
 class ReadPages(SpaceQuestion, kw_only=True):
     """Returns scattered pages of a snapshot, one after the other.
 
@@ -230,7 +230,7 @@ class Diff(Struct, frozen=True):
     ranges: list[tuple[int, int]]
 
 
-@operation("GET", f"{SPACE}/snapshots/{{a}}/diff/{{b}}", Role.READ, Diff)
+@operation("GET", f"{SPACE}/snapshots/{{a}}/diff/{{b}}", Role.READ, Diff, reach="named")
 class DiffSnapshots(SpaceQuestion, kw_only=True):
     """Returns which pages differ between two snapshots, or between a snapshot and the present state.
 
@@ -344,6 +344,7 @@ class RollbackIf(Request, kw_only=True):
     "conflict",
     "update_in_progress",
     "outside_window",
+    reach="named",
 )
 class PostRollback(Accountable, kw_only=True):
     """Brings a space back to a snapshot, to a version, or to before an update.
@@ -454,6 +455,7 @@ class SpacesRolledBack(Struct, frozen=True):
     "update_in_progress",
     "outside_window",
     "too_large",
+    reach="named",
 )
 class PostRollbacks(Accountable, kw_only=True):
     """Brings many spaces back to one moment, all or none.
@@ -479,13 +481,13 @@ class PostRollbacks(Accountable, kw_only=True):
     names: Roll back only these spaces.
     """
 
-    prefix: Prefix | None = None
+    prefix: SpacePrefix | None = None
     to: Moment | None = None
     update: Positive | Label | UnsetType = UNSET
     reason: Reason | None = None
     dry_run: bool = False
     keep_new: bool = False
-    fence: Prefix | None = None
+    fence: SpacePrefix | None = None
     steps: Annotated[list[KeyStep], Meta(max_length=KEY_STEPS_MAX)] = msgspec.field(default_factory=list)
     at: Moment | UnsetType = UNSET
     or_before: bool = False
@@ -495,7 +497,7 @@ class PostRollbacks(Accountable, kw_only=True):
     names: Annotated[list[SpaceName], Meta(min_length=1, max_length=LISTED_MAX)] | UnsetType = UNSET
 
 
-@operation("POST", f"{SPACE}/adopt", Role.WRITE, RolledBack, "conflict", "update_in_progress")
+@operation("POST", f"{SPACE}/adopt", Role.WRITE, RolledBack, "conflict", "update_in_progress", reach="named")
 class PostAdopt(Accountable, kw_only=True):
     """Replaces the content of a space by a snapshot of another space; a rollback undoes that.
 

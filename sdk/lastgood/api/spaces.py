@@ -17,12 +17,12 @@ from lastgood.api.operation import (
     Natural,
     Notice,
     Positive,
-    Prefix,
     Question,
     Request,
     Role,
     Seated,
     SpaceName,
+    SpacePrefix,
     SpaceQuestion,
     TtlS,
     one_of,
@@ -126,7 +126,7 @@ class Fork(Request, kw_only=True):
     snapshot: Positive | Moment
 
 
-@operation("PUT", SPACE, Role.WRITE, SpaceInfo, "conflict", status=(201, 200))
+@operation("PUT", SPACE, Role.WRITE, SpaceInfo, "conflict", status=(201, 200), reach="named")
 class PutSpace(Seated, kw_only=True):
     """Creates a space, or answers with the one that exists if it has the same settings.
 
@@ -142,7 +142,7 @@ class PutSpace(Seated, kw_only=True):
     label: Label | None = None
 
 
-@operation("PATCH", SPACE, Role.WRITE, SpaceInfo)
+@operation("PATCH", SPACE, Role.WRITE, SpaceInfo, reach="named")
 class PatchSpace(Accountable, kw_only=True):
     """Changes a space's policy; settings that are left out keep their values."""
 
@@ -151,7 +151,7 @@ class PatchSpace(Accountable, kw_only=True):
     epoch: Natural | None = None
 
 
-@operation("GET", "/v1/spaces", Role.READ, list[SpaceInfo])
+@operation("GET", "/v1/spaces", Role.READ, list[SpaceInfo], reach="named")
 class ListSpaces(Question, kw_only=True):
     """Lists the spaces in order of their names.
 
@@ -161,7 +161,7 @@ class ListSpaces(Question, kw_only=True):
 
     limit: Limit = 100
     after: str | None = None
-    prefix: Prefix | None = None
+    prefix: SpacePrefix | None = None
 
 
 class ListedSpace(Struct, frozen=True):
@@ -205,7 +205,7 @@ class SpacesFound(Struct, frozen=True):
     spaces: list[ListedSpace]
 
 
-@operation("GET", "/v1/catalogue", Role.READ, SpacesFound)
+@operation("GET", "/v1/catalogue", Role.READ, SpacesFound, reach="closed")
 class BrowseSpaces(Question, kw_only=True):
     """Lists spaces in an order of your choice, and tells how many there are.
 
@@ -253,7 +253,7 @@ class DeletedSpace(Struct, frozen=True):
     undo: str | None = None
 
 
-@operation("GET", "/v1/deleted", Role.READ, list[DeletedSpace])
+@operation("GET", "/v1/deleted", Role.READ, list[DeletedSpace], reach="named")
 class ListDeletedSpaces(Question, kw_only=True):
     """Lists the spaces that were deleted and can be restored, newest first.
 
@@ -264,11 +264,11 @@ class ListDeletedSpaces(Question, kw_only=True):
 
     limit: Limit = 100
     from_: Natural = msgspec.field(name="from", default=0)
-    prefix: Prefix = ""
+    prefix: SpacePrefix = ""
     uid: Natural | None = None
 
 
-@operation("POST", f"{SPACE}/restore", Role.WRITE, SpaceInfo, "conflict")
+@operation("POST", f"{SPACE}/restore", Role.WRITE, SpaceInfo, "conflict", reach="named")
 class RestoreSpace(Accountable, kw_only=True):
     """Brings back the space of that name that was deleted last, with all of its snapshots.
 
@@ -279,7 +279,7 @@ class RestoreSpace(Accountable, kw_only=True):
     uid: Natural | None = None
 
 
-@operation("GET", SPACE, Role.READ, SpaceInfo)
+@operation("GET", SPACE, Role.READ, SpaceInfo, reach="named")
 class GetSpace(SpaceQuestion, kw_only=True):
     """Returns the size, version, settings and state of a space.
 
@@ -290,7 +290,7 @@ class GetSpace(SpaceQuestion, kw_only=True):
     holder: Holder | None = None
 
 
-@operation("DELETE", SPACE, Role.WRITE, None, "conflict", "pinned", "update_in_progress", status=204)
+@operation("DELETE", SPACE, Role.WRITE, None, "conflict", "pinned", "update_in_progress", status=204, reach="named")
 class DeleteSpace(Accountable, kw_only=True):
     """Deletes a space with its snapshots and undo log."""
 
@@ -299,7 +299,9 @@ class DeleteSpace(Accountable, kw_only=True):
     if_match: str | UnsetType = UNSET
 
 
-@operation("DELETE", "/v1/fleet/copies/{space}", Role.ADMIN, None, "pinned", "update_in_progress", status=204)
+@operation(
+    "DELETE", "/v1/fleet/copies/{space}", Role.ADMIN, None, "pinned", "update_in_progress", status=204, reach="closed"
+)
 class DeleteCopy(Accountable, kw_only=True):
     """Deletes a space for good, because another cluster of the fleet has it. No rollback brings it back.
 
@@ -329,7 +331,7 @@ class Owned(Struct, frozen=True):
     lvc: int
 
 
-@operation("POST", f"{SPACE}/owner", Role.WRITE, Owned)
+@operation("POST", f"{SPACE}/owner", Role.WRITE, Owned, reach="named")
 class TakeOver(Accountable, kw_only=True):
     """Makes the caller the owner of a space: writes without the new owner's number are refused.
 
@@ -345,6 +347,8 @@ class TakeOver(Accountable, kw_only=True):
     epoch: Natural | None = None
     leave: bool = False
     holder: Holder | UnsetType = UNSET
+    # Set by a node: the prefixes of a limited token. A guard that covers other spaces too stays open.
+    within: tuple[str, ...] | UnsetType = UNSET
 
 
 # ---------------------------------------------------------------- changes
@@ -386,7 +390,7 @@ class SpacesWatched(Struct, frozen=True):
     spaces: list[SpaceVersion] | None
 
 
-@operation("GET", "/v1/watch", Role.READ, SpacesWatched, "rate_limited")
+@operation("GET", "/v1/watch", Role.READ, SpacesWatched, "rate_limited", reach="named")
 class WatchSpaces(Question, kw_only=True):
     """Tells which spaces have changed; with `index`, waits until one has.
 
@@ -399,7 +403,7 @@ class WatchSpaces(Question, kw_only=True):
     """
 
     space: SpaceName | None = None
-    prefix: Prefix | None = None
+    prefix: SpacePrefix | None = None
     index: Natural | None = None
     wait: str = "5m"
 
@@ -422,7 +426,7 @@ class Written(Struct, frozen=True):
     tx_id: str | None = None
 
 
-@operation("PUT", f"{SPACE}/data", Role.WRITE, Written)
+@operation("PUT", f"{SPACE}/data", Role.WRITE, Written, reach="named")
 class PutData(Seated, kw_only=True):
     """Writes bytes at an offset, all of them or none.
 
@@ -458,7 +462,7 @@ class If(Request, kw_only=True):
     pages: Annotated[dict[str, Natural], Meta(max_length=LISTED_MAX)] | None = None
 
 
-@operation("POST", f"{SPACE}/tx", Role.WRITE, Written, "conflict", body="tx")
+@operation("POST", f"{SPACE}/tx", Role.WRITE, Written, "conflict", body="tx", reach="named")
 class PostTx(Seated, kw_only=True):
     """Writes many ranges of a space, in order, all of them or none.
 
@@ -504,7 +508,15 @@ class Read(Struct, frozen=True):
 
 
 @operation(
-    "GET", f"{SPACE}/data", Role.READ, Read, "outside_window", "storage_full", status=(200, 206, 304), content="bytes"
+    "GET",
+    f"{SPACE}/data",
+    Role.READ,
+    Read,
+    "outside_window",
+    "storage_full",
+    status=(200, 206, 304),
+    content="bytes",
+    reach="named",
 )
 class GetData(SpaceQuestion, kw_only=True):
     """Returns bytes of a space, as they are now or were at an earlier moment.
@@ -549,7 +561,7 @@ class Then(Struct, frozen=True):
     address: str | None = None
 
 
-@operation("GET", f"{SPACE}/moment", Role.READ, Then, "outside_window", "storage_full")
+@operation("GET", f"{SPACE}/moment", Role.READ, Then, "outside_window", "storage_full", reach="named")
 class GetMoment(SpaceQuestion, kw_only=True):
     """Returns which version a space had at a moment, or names the nearest moments that are kept.
 
@@ -580,7 +592,7 @@ class Reach(Struct, frozen=True):
     day: str | None
 
 
-@operation("GET", f"{SPACE}/reach", Role.READ, Reach)
+@operation("GET", f"{SPACE}/reach", Role.READ, Reach, reach="named")
 class GetReach(SpaceQuestion, kw_only=True):
     """Returns how far back a space can be read and rolled back."""
 
@@ -604,7 +616,7 @@ class PageState(Struct, frozen=True):
     dirty: bool
 
 
-@operation("GET", f"{SPACE}/pages", Role.READ, list[PageState])
+@operation("GET", f"{SPACE}/pages", Role.READ, list[PageState], reach="named")
 class GetPages(SpaceQuestion, kw_only=True):
     """Lists the pages that hold something, with version and checksum.
 
@@ -656,7 +668,7 @@ class WalRecord(Struct, frozen=True):
     address: str | None = None
 
 
-@operation("GET", f"{SPACE}/wal", Role.READ, list[WalRecord], "gone")
+@operation("GET", f"{SPACE}/wal", Role.READ, list[WalRecord], "gone", reach="named")
 class GetWal(SpaceQuestion, kw_only=True):
     """Lists the undo log of a space, oldest first, at most 8 MiB in one answer.
 
@@ -695,7 +707,7 @@ class Version(Struct, frozen=True):
     address: str | None = None
 
 
-@operation("GET", f"{SPACE}/versions", Role.READ, list[Version])
+@operation("GET", f"{SPACE}/versions", Role.READ, list[Version], reach="named")
 class ListVersions(SpaceQuestion, kw_only=True):
     """Lists the versions that the undo log and the archive have, newest first, without their bytes.
 
@@ -721,7 +733,7 @@ class Turn(Struct, frozen=True):
     size: int
 
 
-@operation("POST", f"{SPACE}/turn", Role.WRITE, Turn, "rate_limited", "no_leader")
+@operation("POST", f"{SPACE}/turn", Role.WRITE, Turn, "rate_limited", "no_leader", reach="named")
 class TakeTurn(Request, kw_only=True):
     """Waits for the write lease of a space, which orders SQL transactions; other writers are not blocked.
 

@@ -11,11 +11,11 @@ from lastgood.api.operation import (
     Limit,
     Moment,
     Natural,
-    Prefix,
     Question,
     Role,
     Seated,
     SpaceName,
+    SpacePrefix,
     SpaceQuestion,
     operation,
 )
@@ -24,7 +24,7 @@ from lastgood.api.spaces import SPACE, Written
 PAST: Final = ("outside_window", "storage_full", "unsupported_media_type")
 
 
-@operation("GET", f"{SPACE}/state", Role.READ, Any, *PAST, status=(200, 304), content="value")
+@operation("GET", f"{SPACE}/state", Role.READ, Any, *PAST, status=(200, 304), content="value", reach="named")
 class GetState(SpaceQuestion, kw_only=True):
     """Returns the state that was saved in a space, or a part of it.
 
@@ -37,7 +37,7 @@ class GetState(SpaceQuestion, kw_only=True):
     if_none_match: str | None = None
 
 
-@operation("PUT", f"{SPACE}/state", Role.WRITE, Written, "conflict", body="value")
+@operation("PUT", f"{SPACE}/state", Role.WRITE, Written, "conflict", body="value", reach="named")
 class PutState(Seated, kw_only=True):
     """Makes any JSON value the state of a space; only pages that differ are written.
 
@@ -81,7 +81,7 @@ class StateDiff(Struct, frozen=True):
     more: bool
 
 
-@operation("GET", f"{SPACE}/state/diff", Role.READ, StateDiff, *PAST, content="value")
+@operation("GET", f"{SPACE}/state/diff", Role.READ, StateDiff, *PAST, content="value", reach="named")
 class DiffState(SpaceQuestion, kw_only=True):
     """Returns the fields of a state that differ between two moments.
 
@@ -155,7 +155,9 @@ class Changes(Struct, frozen=True):
     other_authors: list[str] | UnsetType = UNSET
 
 
-@operation("GET", "/v1/changes", Role.READ, Changes, "not_found", "outside_window", "unsupported_media_type")
+@operation(
+    "GET", "/v1/changes", Role.READ, Changes, "not_found", "outside_window", "unsupported_media_type", reach="named"
+)
 class GetChanges(Question, kw_only=True):
     """Tells which spaces were changed within some time, how often, and some of what differs.
 
@@ -166,7 +168,7 @@ class GetChanges(Question, kw_only=True):
     changed_by: Only changes by this program or token. Fields are compared from its first change to its last.
     """
 
-    prefix: Prefix = ""
+    prefix: SpacePrefix = ""
     since: Moment
     until: Moment | None = None
     limit: Limit = 20
@@ -212,7 +214,7 @@ class FieldLog(Struct, frozen=True):
     anchor: int | UnsetType = UNSET
 
 
-@operation("GET", f"{SPACE}/state/log", Role.READ, FieldLog, *PAST, content="value")
+@operation("GET", f"{SPACE}/state/log", Role.READ, FieldLog, *PAST, content="value", reach="named")
 class LogState(SpaceQuestion, kw_only=True):
     """Returns the values that a field of a state has had, newest first, as far as the space can be read.
 
@@ -253,7 +255,7 @@ class Rows(Struct, frozen=True):
     took_ms: float
 
 
-@operation("POST", f"{SPACE}/sql", Role.READ, Rows, *PAST, "too_large", content="value")
+@operation("POST", f"{SPACE}/sql", Role.READ, Rows, *PAST, "too_large", content="value", reach="named")
 class PostSql(SpaceQuestion, kw_only=True):
     """Runs one read-only SQL statement on the SQLite database in a space.
 

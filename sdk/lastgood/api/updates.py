@@ -12,15 +12,16 @@ from lastgood.api.operation import (
     Holder,
     Label,
     Limit,
+    Names,
     Natural,
     Notice,
     Positive,
-    Prefix,
     Question,
     Reason,
     Request,
     Role,
     SpaceName,
+    SpacePrefix,
     one_of,
     operation,
 )
@@ -113,7 +114,7 @@ class Update(Struct, frozen=True):
     epoch: int | UnsetType = UNSET
 
 
-@operation("POST", f"{SPACE}/updates", Role.WRITE, Update, "update_in_progress", status=201)
+@operation("POST", f"{SPACE}/updates", Role.WRITE, Update, "update_in_progress", status=201, reach="named")
 class OpenUpdate(Accountable, kw_only=True):
     """Opens an update of a space: unless it is confirmed in time, the cluster rolls the space back.
 
@@ -127,7 +128,7 @@ class OpenUpdate(Accountable, kw_only=True):
     holder: UpdateHolder | UnsetType = UNSET
 
 
-@operation("POST", "/v1/updates", Role.WRITE, Update, "not_found", "update_in_progress", status=201)
+@operation("POST", "/v1/updates", Role.WRITE, Update, "not_found", "update_in_progress", status=201, reach="named")
 class OpenUpdates(Accountable, kw_only=True):
     """Opens one update of several spaces, which are all confirmed or all rolled back.
 
@@ -136,14 +137,14 @@ class OpenUpdates(Accountable, kw_only=True):
     """
 
     spaces: Annotated[list[SpaceName], Meta(min_length=1, max_length=1_024)] | None = None
-    prefix: Prefix | None = None
+    prefix: SpacePrefix | None = None
     label: Label
     deadline_s: DeadlineS
     holder: UpdateHolder | UnsetType = UNSET
-    keys: Annotated[str, Meta(min_length=1, max_length=511)] | UnsetType = UNSET
+    keys: Annotated[str, Meta(min_length=1, max_length=511), Names.KEYS] | UnsetType = UNSET
 
 
-@operation("GET", "/v1/updates", Role.READ, list[Update])
+@operation("GET", "/v1/updates", Role.READ, list[Update], reach="filtered")
 class ListUpdates(Question, kw_only=True):
     """Lists the updates, newest first.
 
@@ -155,21 +156,21 @@ class ListUpdates(Question, kw_only=True):
     state: Literal["open"] | UnsetType = UNSET
 
 
-@operation("GET", f"{SPACE}/updates", Role.READ, list[Update])
+@operation("GET", f"{SPACE}/updates", Role.READ, list[Update], reach="named")
 class ListSpaceUpdates(ListUpdates, kw_only=True):
     """Lists the updates of a space, newest first."""
 
     space: SpaceName
 
 
-@operation("GET", "/v1/updates/{id}", Role.READ, Update, "not_found")
+@operation("GET", "/v1/updates/{id}", Role.READ, Update, "not_found", reach="update")
 class GetUpdate(Question, kw_only=True):
     """Returns one update."""
 
     id: Positive
 
 
-@operation("GET", "/v1/updates/{id}/spaces", Role.READ, list[UpdatePart], "not_found")
+@operation("GET", "/v1/updates/{id}/spaces", Role.READ, list[UpdatePart], "not_found", reach="update")
 class ListUpdateSpaces(Question, kw_only=True):
     """Lists the spaces of an update that have a snapshot from before it; of many, those that were changed.
 
@@ -181,14 +182,16 @@ class ListUpdateSpaces(Question, kw_only=True):
     limit: Limit = 100
 
 
-@operation("GET", f"{SPACE}/updates/{{id}}", Role.READ, Update)
+@operation("GET", f"{SPACE}/updates/{{id}}", Role.READ, Update, reach="update")
 class GetSpaceUpdate(GetUpdate, kw_only=True):
     """Returns one update of a space."""
 
     space: SpaceName
 
 
-@operation("POST", "/v1/updates/{id}/extend", Role.WRITE, Update, "not_found", "conflict", "update_in_progress")
+@operation(
+    "POST", "/v1/updates/{id}/extend", Role.WRITE, Update, "not_found", "conflict", "update_in_progress", reach="update"
+)
 class ExtendUpdate(Accountable, kw_only=True):
     """Adds spaces to an open update, and moves its deadline.
 
@@ -206,18 +209,18 @@ class ExtendUpdate(Accountable, kw_only=True):
     fence: bool = False
     steps: Annotated[list[KeyStep], Meta(max_length=KEY_STEPS_MAX)] = field(default_factory=list)
     reason: Reason | None = None
-    prefix: Prefix | UnsetType = UNSET
+    prefix: SpacePrefix | UnsetType = UNSET
     percent: Annotated[float, Meta(ge=0, le=100)] = 100
 
 
-@operation("POST", "/v1/updates/{id}/confirm", Role.WRITE, Update, "not_found", "conflict")
+@operation("POST", "/v1/updates/{id}/confirm", Role.WRITE, Update, "not_found", "conflict", reach="update")
 class ConfirmUpdate(Accountable, kw_only=True):
     """Confirms an update in all of its spaces; a second time does no harm."""
 
     id: Positive
 
 
-@operation("POST", f"{SPACE}/updates/{{id}}/confirm", Role.WRITE, Update, "conflict")
+@operation("POST", f"{SPACE}/updates/{{id}}/confirm", Role.WRITE, Update, "conflict", reach="update")
 class ConfirmSpaceUpdate(ConfirmUpdate, kw_only=True):
     """Confirms an update, named by one of its spaces; a second time does no harm."""
 
@@ -225,21 +228,21 @@ class ConfirmSpaceUpdate(ConfirmUpdate, kw_only=True):
     epoch: Natural | None = None
 
 
-@operation("POST", "/v1/updates/{id}/hold", Role.WRITE, Update, "not_found", "conflict", "no_leader")
+@operation("POST", "/v1/updates/{id}/hold", Role.WRITE, Update, "not_found", "conflict", "no_leader", reach="update")
 class HoldUpdate(Request, kw_only=True):
     """Reports that the holder of an open update is alive; call it more often than every `lost_s`."""
 
     id: Positive
 
 
-@operation("POST", f"{SPACE}/updates/{{id}}/hold", Role.WRITE, Update, "conflict", "no_leader")
+@operation("POST", f"{SPACE}/updates/{{id}}/hold", Role.WRITE, Update, "conflict", "no_leader", reach="update")
 class HoldSpaceUpdate(HoldUpdate, kw_only=True):
     """Reports that the holder of an open update is alive; the update is named by one of its spaces."""
 
     space: SpaceName
 
 
-@operation("POST", "/v1/updates/{id}/abort", Role.WRITE, Update, "not_found", "conflict")
+@operation("POST", "/v1/updates/{id}/abort", Role.WRITE, Update, "not_found", "conflict", reach="update")
 class AbortUpdate(Accountable, kw_only=True):
     """Rolls all spaces of an update back to where they were before it."""
 
@@ -247,7 +250,7 @@ class AbortUpdate(Accountable, kw_only=True):
     reason: Reason | None = None
 
 
-@operation("POST", f"{SPACE}/updates/{{id}}/abort", Role.WRITE, Update, "conflict")
+@operation("POST", f"{SPACE}/updates/{{id}}/abort", Role.WRITE, Update, "conflict", reach="update")
 class AbortSpaceUpdate(AbortUpdate, kw_only=True):
     """Rolls an update back, named by one of its spaces."""
 

@@ -950,6 +950,10 @@ class Steps:
                         with suppress(LastgoodError):  # one that is down must not hold up the others
                             await self.catch_up(member)
                 index = None if work else index  # a dead client changes no key
+            except Forbidden:  # steps are left to clients with a token without limits
+                if index is None:
+                    return
+                index = None
             except LastgoodError:
                 index = None
             if index is None:

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lastgood.answers import Found, RouteChoice
-from lastgood.errors import Conflict, LastgoodError, NotFound, UpdateInProgress
+from lastgood.errors import Conflict, Forbidden, LastgoodError, NotFound, UpdateInProgress
 from lastgood.process.blocking import Blocking, Worker, attribute, blocking
 from lastgood.process.forks import FORKED, own
 from lastgood.requests import GetEvents, GetRoute, KeyStep
@@ -290,7 +290,10 @@ class Route:
         known, after, limit = space.state_epoch, 0, 1000
         while known < space.epoch:
             asked = GetEvents(index=after, types="spaces.rolled_back", limit=limit)
-            found = await space.store.stream.call("getEvents", asked, _EVENTS, changing=False)
+            try:
+                found = await space.store.stream.call("getEvents", asked, _EVENTS, changing=False)
+            except Forbidden:  # a limited token can't tell, so the program loads the state again
+                return True
             if any(known < one.epoch <= space.epoch and space.name.startswith(one.prefix or "") for one in found):
                 return True
             if len(found) < limit:

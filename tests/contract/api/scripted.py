@@ -59,6 +59,7 @@ class ScriptedService:
     def __init__(self) -> None:
         self.asked: list[tuple[str, Request]] = []
         self.forwarded: list[bool] = []
+        self.limited: list[Any] = []  # prefixes of the requests of limited tokens
         self.script: Script = lambda op, args: Answer(200, {"op": op})
         self.events: list[EventMembers] = []
         self.refuse_events: Answer | None = None
@@ -89,6 +90,10 @@ class ScriptedService:
         else:
             reply(answer)
         return None
+
+    def dispatch_limited(self, prefixes: Any, args: Request, reply: Reply) -> asyncio.Task[Any] | None:
+        self.limited.append(prefixes)
+        return self.dispatch(args.operation.id, args, reply)
 
     async def is_worth_repeating(self, answer: Answer, waited_s: float) -> bool:
         return False

@@ -20,7 +20,7 @@ from lastgood_server.cluster.answer import Answer, problem
 from lastgood_server.cluster.api import access
 from lastgood_server.cluster.security.tokens import parse_tokens
 from tests.contract.api.scripted import from_node, running
-from tests.contract.api.tokens import bearer, table
+from tests.contract.api.tokens import GAME, bearer, table
 
 RANK = {None: 0, "read": 1, "write": 2, "admin": 3}
 
@@ -317,3 +317,23 @@ async def test_refused_requests_are_told_once_a_minute_with_their_number(door, c
         ("deleteSpace", "read", None),
         ("deleteSpace", "read", 2),
     ]
+
+
+async def test_what_is_open_or_waits_follows_new_limits():
+    async with running(tokens=table()) as door, stream(door, "write") as idle, stream(door, "write") as waiting:
+        events = await door.http.get(door.url("/v1/events"), headers=bearer("write") | {"Accept": "text/event-stream"})
+        door.service.held = True
+        await waiting.send_bytes(msgspec.msgpack.encode([[1, "getEvents", {"wait": "1m"}]]))
+        while not door.service.polls:
+            await asyncio.sleep(0.001)
+        poll = asyncio.ensure_future(door.ask("GET", "/v1/events?wait=10s", headers=bearer("write")))
+        while len(door.service.polls) < 2:
+            await asyncio.sleep(0.001)
+        door.service.held = False
+        door.access.replace_tokens(GAME)
+        door.service.answer_poll()
+        assert (await poll)[0] == 403
+        assert (await waiting.receive(60)).type is not WSMsgType.BINARY
+        await asyncio.wait_for(events.read(), 60)
+        answers = await talk(idle, [1, "getSpace", {"space": "room-1"}], [2, "getSpace", {"space": "a"}])
+        assert (answers[1][0], answers[2][0]) == (200, 403)

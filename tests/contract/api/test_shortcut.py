@@ -17,7 +17,7 @@ from lastgood_server.cluster.api.http import Api, ApiOptions
 from lastgood_server.cluster.security.tokens import parse_tokens
 from lastgood_server.cluster.service.pace import LoopBudget
 from tests.contract.api.scripted import NoFleet, running
-from tests.contract.api.tokens import TOKENS, table
+from tests.contract.api.tokens import GAME, TOKENS, table
 
 SHOWN = Answer(200, b'{"gold":17}', {"ETag": '"7-7-12"', "Content-Type": "application/json"}, About(12, 7, 99))
 HEAD = f"Host: localhost\r\nUser-Agent: game\r\nAuthorization: Bearer {TOKENS['write']}\r\n"
@@ -332,3 +332,13 @@ async def test_a_node_that_stops_answers_and_closes():
         status, headers, _ = await line.answer()
         assert (status, headers["Connection"], await line.reader.read()) == (200, "close", b"")
         await draining
+
+
+async def test_a_remembered_head_follows_new_limits():
+    async with known() as line:
+        line.door.access.replace_tokens(GAME)
+        assert [(await line.ask(one))[0] for one in (get("room-1/state"), put(target="room-1/state"))] == [200, 200]
+        assert (Line.parsed, len(line.service.limited)) == (0, 2)
+        assert [(await line.ask(one))[0] for one in (get(), put())] == [403, 403]
+        line.door.access.replace_tokens(table())
+        assert (await line.ask(get()))[0] == 200

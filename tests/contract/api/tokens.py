@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 
-from lastgood_server.cluster.security.tokens import parse_tokens
+from lastgood_server.cluster.security.tokens import parse_tokens, token_line
 
 TOKENS = {"read": "tok-r-\u00e9", "write": "tok-w", "admin": "tok-a"}
+GAME = parse_tokens(token_line(TOKENS["write"], "write", "game", ["spaces=room-"]), "tokens")
 
 
 def table(*roles):

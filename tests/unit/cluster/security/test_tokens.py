@@ -123,3 +123,27 @@ def test_only_who_knows_the_secret_of_the_receiver_is_a_node() -> None:
     for wrong in ("", "Node", "Node ", proof, f"Bearer {proof}", f"Node {proof[:-1]}", "Node \udcff"):
         assert not here.admits("n2", wrong)
     assert "secret" not in good["Authorization"]
+
+
+def test_limits_are_words_behind_the_name_and_count_in_the_digest():
+    lines = [token_line("t", "write", "game", words) for words in ([], ["spaces=a,b"], ["spaces=a,b", "keys=k/"])]
+    tables = [parse_tokens(line, "tokens") for line in lines]
+    assert [table.find("t").prefixes for table in tables] == [None, (("a", "b"), ()), (("a", "b"), ("k/",))]
+    assert len({table.digest for table in tables}) == 3
+    assert tables[0].digest == sha(f"WRITE {sha('t')} game")[:16]  # as older releases report it
+    assert [len(line.split()) for line in lines] == [3, 4, 5]  # these refuse all but three words
+
+
+@pytest.mark.parametrize(
+    "limits",
+    [f"spaces={listed}" for listed in ("", "a,", ".r", "a*", "a spaces=b", "a space=b", "a keys")]
+    + [f"keys={listed}" for listed in ("", "f", "fleet/x", "/a", "a #")],
+)
+def test_limits_that_could_mean_more_than_they_say_are_refused(limits):
+    with pytest.raises(TokenFileError, match="line 1"):
+        parse_tokens(f"write {sha('t')} game {limits}", "tokens")
+
+
+def test_an_admin_has_no_limits():
+    with pytest.raises(ValueError, match="admin"):
+        token_line("t", "admin", "ops", ["spaces=a"])

@@ -35,6 +35,7 @@ from lastgood_server.node.log.commands import (
     Key,
     KvOp,
     KvStep,
+    OpenDrawnSessionOp,
     OpenHeldUpdateOp,
     OpenSessionOp,
     OpenUpdateOp,
@@ -231,6 +232,13 @@ def test_a_delete_with_a_condition():
     operations = [DeleteUnchangedOp("a", WithCaller("ci"), 7, (5, 7, 12))]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-unchanged.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_a_drawn_session():
+    operations = [OpenDrawnSessionOp(WithCaller("ci"), 2**62 + 7)]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-drawn.bin", raw)
     assert decode_command(raw).operations == operations
 
 

@@ -1,0 +1,176 @@
+"""Executes the requests of tokens that are limited to prefixes, on the node that was asked.
+
+Their names were checked at the door (cluster/security/rights.py). This module judges what a request reaches without
+naming it, through an update or an undo, and keeps foreign names out of answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Coroutine
+from functools import partial
+from hashlib import sha256
+from typing import Any, Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lastgood import answers, requests
+from lastgood.routes.rules import BadRules
+from lastgood.routes.state import parse_key, parse_release
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem
+from lastgood_server.cluster.security.rights import has_update, with_limits
+from lastgood_server.cluster.security.tokens import Prefixes
+from lastgood_server.cluster.service.barrier import Barrier
+from lastgood_server.cluster.service.conditions import about_space, unwrap, update_answer
+from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.writes import below_level
+from lastgood_server.node.apply.updates import unknown_update
+from lastgood_server.node.log.levels import DRAWN
+from lastgood_server.node.log.results import UpdateInfo
+from lastgood_server.node.rollback.resolve import is_undo
+from lastgood_server.node.snapshots.take import UPDATE
+
+NAMING: Final = ("archive_space", "archive_changes_space", "archive_minutes_space")  # members of the cluster's status
+# In refusals of apply, whose words can't change: the origin of a clone, and the prefix of an update.
+_TOLD: Final = re.compile(r"(?<=from )\('([^']*)', .*\)|(?<=was over )the prefix '([^']*)': name that one")
+_UPDATE_ID: Final = re.compile(rf"{UPDATE}([1-9][0-9]*)")
+Waiting = asyncio.Future[Any] | None
+
+
+class Limited:
+    """Loop thread only. `dispatch`: executes a request as for a token without limits."""
+
+    def __init__(self, host: NodeParts, barrier: Barrier, dispatch: Callable[[str, Any, Reply], Waiting]) -> None:
+        self._host, self._barrier, self._dispatch = host, barrier, dispatch
+
+    def dispatch(self, prefixes: Prefixes, args: Any, reply: Reply) -> Coroutine[Any, Any, None] | Waiting:
+        """Returns a coroutine if the request needs a look-up. It raises ProblemError."""
+        if isinstance(args, requests.Seated) and args.idempotency_key is not None:
+            # Each name of a token has keys of its own. A copy, because the door may dispatch the request again.
+            both = f"{args.author and args.author.token}\n{args.idempotency_key}"
+            args = replace(args, idempotency_key=sha256(both.encode()).hexdigest())
+        if isinstance(args, requests.ListUpdates):
+            self._barrier.run(args.consistency, lambda: reply(self._updates(prefixes, args)), reply)
+            return None
+        if isinstance(args, requests.TakeOver):  # only the leader knows which guard it meets
+            args.within = prefixes.spaces
+        elif isinstance(args, requests.GetCluster | requests.PutSpace | requests.PostRollbacks):
+            reply = partial(_without_names, prefixes, reply)
+        is_indirect = args.operation.reach == "update" or isinstance(
+            args, requests.PostRollbacks | requests.OpenSession
+        )
+        if is_indirect or _releases(args):
+            return self._look_up(prefixes, args, reply)
+        return self._dispatch(args.operation.id, args, reply)
+
+    async def _look_up(self, prefixes: Prefixes, args: Any, reply: Reply) -> None:
+        if (refused := await self._barrier.passed(getattr(args, "consistency", "linearizable"))) is not None:
+            raise ProblemError.of(refused)
+        registry = self._host.machine.registry
+        if args.operation.reach == "update":
+            if registry.updates.find(args.id) is None and getattr(args, "consistency", None) == "stale":
+                return await self._look_up(prefixes, replace(args, consistency="linearizable"), reply)
+            if not self._has_update(prefixes, args.id):
+                unknown = unknown_update(args.id, getattr(args, "space", None)).detail
+                raise ProblemError("not_found", with_limits(prefixes, f"{unknown}, or it covers other data too"))
+        elif isinstance(args, requests.PostRollbacks):
+            self._check_moments(prefixes, args)
+        elif isinstance(args, requests.OpenSession) and registry.level < DRAWN:
+            unwrap(below_level(self._host, DRAWN, "a session of a limited token"))
+        for update in _releases(args):  # a rollback of the route acts on these, whoever asks for it
+            is_forgotten = update <= registry.updates.seq and registry.updates.find(update) is None
+            if not is_forgotten and not self._has_update(prefixes, update):
+                raise ProblemError("forbidden", with_limits(prefixes, "`steps` has a release of another's update"))
+        if (waiting := self._dispatch(args.operation.id, args, reply)) is not None:
+            try:
+                await asyncio.wait([waiting])  # it replies by itself, also if it fails
+            finally:
+                waiting.cancel()
+        return None
+
+    def _has_update(self, prefixes: Prefixes, update: int) -> bool:
+        info = self._host.machine.registry.updates.find(update)
+        return info is not None and has_update(prefixes, info)
+
+    # ------------------------------------------------------------ rollbacks of many spaces
+
+    def _check_moments(self, prefixes: Prefixes, args: requests.PostRollbacks) -> None:
+        """Raises ProblemError. Without a prefix or names, the moment says which spaces go back. Then only an id of an
+        update or an undo will do: a label may mean other spaces by the time that the entry is applied."""
+        given = [args.to, args.at, None if args.update is UNSET else f"{UPDATE}{args.update}"]
+        moments = [moment for moment in given if isinstance(moment, str)]
+        found = [self._owns(prefixes, moment) for moment in moments]
+        if args.prefix is None and args.names is UNSET and not (found and all(one and all(one) for one in found)):
+            why = (
+                "without `prefix` or `names` only the undo of the token's own spaces, or the id of its update, will do"
+            )
+            raise ProblemError("forbidden", with_limits(prefixes, why))
+        for moment, owned in zip(moments, found, strict=True):
+            if owned and not any(owned):  # the usual refusals would tell what it is about
+                raise ProblemError("not_found", with_limits(prefixes, f"there is no {moment!r} of the token's spaces"))
+
+    def _owns(self, prefixes: Prefixes, moment: str) -> set[bool]:
+        """Returns True if an undo or an id of an update covers some of the token's spaces, and False if it covers other
+        data: both, one, or neither for an unknown or another kind of moment."""
+        registry, names, below = self._host.machine.registry, list[str](), list[str]()
+        if is_undo(moment):
+            for take in registry.bulk.labelled(moment[1:], None):
+                if take.uids and not take.prefix.startswith(prefixes.spaces):
+                    names += [space.name for space in map(registry.look_up, take.uids) if space is not None]
+                else:
+                    below.append(take.prefix)
+        elif (by_id := _UPDATE_ID.fullmatch(moment)) and (info := registry.updates.find(int(by_id[1]))):
+            names, below = [part.space for part in info.parts], [] if info.prefix is UNSET else [info.prefix]
+        wider = {True for prefix in below for own in prefixes.spaces if own.startswith(prefix)}
+        return {name.startswith(prefixes.spaces) for name in (*names, *below)} | wider
+
+    # ------------------------------------------------------------ lists of updates
+
+    def _updates(self, prefixes: Prefixes, args: requests.ListUpdates) -> Answer:
+        """Lists the token's updates; of a space also the others that cover it."""
+        machine, space = self._host.machine, args.space if isinstance(args, requests.ListSpaceUpdates) else None
+        every = len(machine.registry.updates)
+        infos = unwrap(machine.updates(space, before=args.before, limit=every, only_open=args.state == "open"))
+        infos = [info for info in infos if space is not None or has_update(prefixes, info)]
+        following = f"before={infos[args.limit - 1].id}" if len(infos) > args.limit else None
+        body = [_shown(prefixes, info, space) for info in infos[: args.limit]]
+        return Answer(200, body, about=about_space(self._host, space), next=following)
+
+
+def _shown(prefixes: Prefixes, info: UpdateInfo, space: str | None) -> answers.Update:
+    """Makes the answer about an update, without the members that may name other data."""
+    whole = update_answer(info, space)
+    if has_update(prefixes, info):
+        return whole
+    own = [part for part in whole.spaces if part.space.startswith(prefixes.spaces)]
+    return replace(whole, spaces=own, prefix=UNSET, keys=None, notice=UNSET, reason=None, holder=None)
+
+
+def _without_names(prefixes: Prefixes, reply: Reply, answer: Answer) -> None:
+    """Passes the cluster's status or a refusal on, without the foreign names that it may have."""
+
+    def shown(told: re.Match[str]) -> str:
+        return told[0] if (told[1] or told[2] or "").startswith(prefixes.spaces) else "other data"
+
+    body = answer.body
+    if is_problem(body):
+        answer = replace(answer, body={**body, "detail": _TOLD.sub(shown, body["detail"])})
+    elif isinstance(body, dict):
+        foreign = [name for name in NAMING if body.get(name) and not body[name].startswith(prefixes.spaces)]
+        answer = replace(answer, body=body | dict.fromkeys(foreign))
+    reply(answer)
+
+
+def _releases(args: Any) -> list[int]:
+    """Lists the updates that the steps of a request write into the releases of routes."""
+    found: list[int] = []
+    for step in getattr(args, "steps", ()):
+        if step.verb in ("set", "cas") and (place := parse_key(step.key)) is not None and place.part == "release":
+            try:
+                release = parse_release(step.value)
+            except BadRules:  # the leader refuses it
+                continue
+            found += [release.update, *release.before]
+    return found

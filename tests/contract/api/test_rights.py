@@ -1,0 +1,47 @@
+"""Limited tokens: the contract decides each operation and each of its members."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+
+from lastgood.api import OPERATIONS
+from lastgood.api.operation import Names
+from lastgood.requests import GetSpace
+from lastgood_server.cluster.security.rights import parts_of, why_refused
+from lastgood_server.cluster.security.tokens import Prefixes
+
+# Texts that name no space and no key. A new one goes here, or gets a type that is marked with `Names`.
+PLAIN = {
+    *("a", "b", "at", "from", "to", "since", "until", "snapshot", "update", "label"),  # moments of the named spaces
+    *("after", "path", "only", "where", "query", "params", "pages", "range", "ranges", "types"),  # parts of those
+    *("holder", "id", "turn", "tx_id", "user", "attr", "changed_by", "reason", "wait"),
+    *("idempotency_key", "if_match", "if_none_match", "last_event_id"),
+    *("by", "token", "program", "address", "within"),  # the node sets them
+}
+
+
+def unmarked(struct):
+    for field in msgspec.structs.fields(struct):
+        parts = parts_of(field.type)
+        if str in parts and not any(isinstance(part, Names) for part in parts):
+            yield field.encode_name
+        for part in parts:
+            if isinstance(part, type) and issubclass(part, msgspec.Struct):
+                yield from unmarked(part)
+
+
+def test_each_operation_and_each_text_is_decided():
+    assert [row.id for row in OPERATIONS if row.reach is None] == [], "say `reach=` in its @operation"
+    judged = [row for row in OPERATIONS if row.reach not in ("closed", "translated")]
+    assert {name for row in judged for name in unmarked(row.args)} == PLAIN
+
+
+def test_an_operation_that_is_not_decided_is_closed(monkeypatch):
+    prefixes, asked = Prefixes(("room-",)), GetSpace(space="room-1")
+    assert why_refused(prefixes, asked) is None
+    monkeypatch.setattr(GetSpace, "operation", replace(GetSpace.operation, reach=None))
+    assert (
+        why_refused(prefixes, asked) == "getSpace needs a token without limits; this token is limited to spaces=room-"
+    )

@@ -1,0 +1,294 @@
+"""A game and a shop share a cluster. The game's token does all of the game's work, and meets nothing of the shop."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import ssl
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from urllib.parse import urlencode
+
+import aiohttp
+import msgspec
+import pytest
+
+import lastgood
+import lastgood.sqlite
+from lastgood import hotswap, requests
+from lastgood.api import OPERATIONS
+from lastgood_server.cluster.security.rights import names_in, parts_of
+from lastgood_server.cluster.security.tokens import token_line
+from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.localfiles import write_atomically
+from lastgood_server.tools.probe import fetch
+from tests.system.users import User
+from tests.waiting import eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
+TOKEN, LIMITS = "the-token-of-the-game", ["spaces=room-,repair.game-", "keys=game/,route/game/"]
+SECRET = "shop-secret"  # in all names of the shop
+# For each member that names data: a value of the game's, and foreign ones.
+NAMES = {
+    "space": ("room-1", SECRET, "shop-none", "room"),
+    "spaces": (["room-1"], ["room-1", SECRET]),
+    "names": (["room-1"], ["room-1", SECRET]),
+    "prefix": ("room-", "shop-", "room", "", ".receive-", "game/"),
+    "fence": ("room-", "shop-", ""),
+    "from": tuple({"space": space, "snapshot": "@good"} for space in ("room-1", SECRET)),
+    "key": ("game/max", SECRET, "game", "room-1"),
+    "keys": ("game/", "shop", "game", "fleet/"),
+    "service": ("game", "shop", "gam"),
+    "steps": (
+        [{"verb": "delete", "key": "game/max"}],
+        [{"verb": "delete", "key": "game/max"}, {"verb": "delete", "key": SECRET}],
+        [{"verb": "delete-tree", "key": ""}],
+        [{"verb": "set", "key": "fleet/map"}],
+        [{"verb": "set", "key": "route/game/spaces"}],  # empty: all spaces
+        [{"verb": "set", "key": "route/game/spaces", "value": b"shop-"}],
+    ),
+}
+KEY_PREFIX = {"prefix": ("game/", "shop", "game", "", "room-")}
+NEEDED = {"a": "@good", "b": "live", "at": "@good", "snapshot": "@good", "label": "v2", "holder": "me", "id": 1}
+NEEDED |= {"data": b"1", "offset": 0, "query": "select 1", "ranges": "0", "deadline_s": 0.01, "policy": {}}
+NEEDED |= {"since": "1s ago", "from": "@good"}
+ALSO = {"postTx": {"size": 1}, "postRollback": {"to": "@good"}, "postKeysRollback": {"index": 1}}
+ALSO |= {"postRollbacks": {"prefix": "room-", "to": "@good"}, "takeOver": {"leave": True}}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with LocalCluster.create(tmp_path_factory.mktemp("shared") / "c", secure=True).up() as made:
+        table = made.folder / "tokens"
+        write_atomically(table, f"{table.read_text()}{token_line(TOKEN, 'write', 'game', LIMITS)}\n", mode=0o600)
+        trust = replace(made.trust(), token=TOKEN)
+        asyncio.run(
+            eventually(lambda: all(fetch(url, "/v1/token", trust=trust).status == 200 for url in made.endpoints))
+        )
+        yield made
+
+
+def follower(cluster):
+    return next(node.http for node in cluster.nodes if node.id != cluster.leader())
+
+
+def connect(cluster, token=None):
+    return lastgood.connect(follower(cluster), cafile=cluster.trust().cafile, token=token or cluster.trust().token)
+
+
+@pytest.fixture
+async def ops(cluster):
+    """The operator's client. The shop must be as it was after each test."""
+    async with connect(cluster) as store:
+        shop, room = [await store.space(name, create=True) for name in (SECRET, "room-1")]
+        await asyncio.gather(shop.save({SECRET: 0}), room.write(0, b"17"), store.kv.put(SECRET, b"1"))
+        await store.snapshot_many(prefix="", label="good")
+        await shop.save({SECRET: 1})
+        before = await shop.info()
+        yield store
+        after = await shop.info()
+        assert (after.lvc, after.epoch, (await store.kv.get(SECRET)).value) == (before.lvc, before.epoch, b"1")
+
+
+@pytest.fixture
+async def game(cluster):
+    async with connect(cluster, TOKEN) as store:
+        yield store
+
+
+@pytest.fixture
+def user(cluster, tmp_path):
+    (tmp_path / "token").write_text(TOKEN)
+    return User(cluster, tmp_path, LASTGOOD_TOKEN_FILE=f"{tmp_path}/token", LASTGOOD_CACERT=cluster.trust().cafile)
+
+
+@asynccontextmanager
+async def doors(cluster):
+    """Yields `http` and `ask`, which asks at each door. They fail if an answer has a name of the shop."""
+    tls = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=cluster.trust().cafile))
+    async with (
+        aiohttp.ClientSession(follower(cluster), connector=tls, headers={"Authorization": f"Bearer {TOKEN}"}) as client,
+        client.ws_connect("/v1/stream") as socket,
+    ):
+
+        async def http(method, path, body=None):
+            headers = {} if body is None else {"Content-Type": "application/json"}
+            async with client.request(method, path, data=body, headers=headers) as answer:
+                said = await answer.read()
+                assert b"shop" not in said, (method, path, body)
+                return answer.status, said
+
+        async def ask(row, members):
+            rest = dict(members)
+            path = re.sub(r"{(\w+)}", lambda found: str(rest.pop(found[1], "n1")), row.path)
+            query = urlencode({name: rest.pop(name) for name in row.query if name in rest})
+            body = rest.get("data") if row.as_it_came or row.body == "none" else msgspec.json.encode(rest)
+            found = [await http(row.method, f"{path}?{query}", body)]
+            if row.stream:
+                await socket.send_bytes(msgspec.msgpack.encode([[1, row.id, members]]))
+                found.append(msgspec.msgpack.decode(await socket.receive_bytes())[0][1:])
+                assert "shop" not in repr(found[-1]), (row.id, members)
+            return found
+
+        yield http, ask
+
+
+def variants(row):
+    """Yields the members of requests, and whether a name in them is foreign."""
+    names = NAMES | KEY_PREFIX if "/keys" in row.path else NAMES
+    fields = {field.encode_name: field for field in msgspec.structs.fields(row.args)}
+    naming = [name for name, one in fields.items() if name in names and one.type is not bool]
+    naming = [name for name in naming if name != "from" or requests.Fork in parts_of(fields[name].type)]
+    base = {name: names[name][0] if name in naming else NEEDED[name] for name, one in fields.items() if one.required}
+    base |= ALSO.get(row.id, {})
+    if not naming:
+        yield base, False
+    for name in naming:
+        for place, value in enumerate(names[name]):
+            yield base | {name: value}, place > 0
+
+
+async def test_each_operation_with_a_foreign_name_in_each_member_at_each_door(cluster, ops):
+    await ops.updates.confirm(await ops.updates.open([SECRET, "room-1"], label="both", deadline_s=60))
+    async with doors(cluster) as (http, ask):
+        for row in OPERATIONS:
+            if row.reach == "closed":
+                assert (await ask(row, {}))[0][0] == 403, row.id
+            for members, is_foreign in () if row.reach in ("closed", "translated") else variants(row):
+                statuses = {status for status, _ in await ask(row, members)}
+                assert statuses == {403} if is_foreign else not statuses & {403, 500}, (row.id, members)
+                assert row.reach != "named" or any(names_in(msgspec.convert(members, row.args))), row.id
+                if row.id == "deleteSpace" and not is_foreign:
+                    await ops.restore_space("room-1")
+        for path in (
+            "spaces",
+            "deleted",
+            "deleted?uid=1",
+            "events",
+            "changes?since=1s+ago",
+            "keys/history",
+            "kv/?keys",
+        ):
+            assert (await http("GET", f"/v1/{path}"))[0] == 403, path
+        for path in ("spaces?prefix=room-&after=", "keys?prefix=game/&after=", "keys?key=fleet/map"):
+            assert (await http("GET", f"/v1/{path}"))[0] == 200, path
+        for method in ("GET", "PUT", "DELETE"):  # Consul's routes
+            assert [(await http(method, f"/v1/kv/{key}", b"1"[: method == "PUT"] or None))[0] == 403
+                    for key in ("game/max", SECRET)] == [False, True]  # fmt: skip
+        assert (await http("PUT", "/v1/txn", b'[{"KV": {"Verb": "get-tree"}}]'))[0] == 403
+        there, none = [await http("GET", f"/v1/spaces/{name}/state") for name in (SECRET, "shop-none")]
+        assert there == none and b"`space` begins with none" in there[1] and " ".join(LIMITS).encode() in there[1]
+        shown = msgspec.json.decode((await http("GET", "/v1/token"))[1])
+        assert (shown["spaces"], shown["keys"]) == (["room-", "repair.game-"], ["game/", "route/game/"])
+
+
+async def test_an_update_that_covers_the_shop_too_is_out_of_reach(cluster, ops, game):
+    await (await ops.space("room-1")).take_over()
+    holder = requests.UpdateHolder("deploy", 3_600)
+    both = await ops.ask(requests.OpenUpdates(spaces=["room-1", SECRET], label="v2", deadline_s=600, holder=holder))
+    async with doors(cluster) as (http, ask):
+        for row in (row for row in OPERATIONS if row.reach == "update"):
+            members = next(variants(row))[0] | {"id": both.id}
+            assert {status for status, _ in await ask(row, members)} == {404}, row.id
+        assert (await http("POST", "/v1/spaces/room-1/owner", b"{}"))[0] == 200
+        assert (await http("POST", "/v1/spaces/room-1/owner", b'{"leave": true}'))[0] == 200
+        for path in ("updates", "spaces/room-1/updates", "events?space=room-1&limit=1000"):
+            assert (await http("GET", f"/v1/{path}"))[0] == 200
+    assert both.id not in [one.id for one in await game.updates.list()]
+    assert (await game.updates.list(space="room-1"))[0].id == both.id
+    for update in (both.id, both.id + 1):
+        with pytest.raises(lastgood.Forbidden):
+            await game.kv.put("route/game/release", b'{"version": "v2", "update": %d}' % update)
+    assert (await ops.updates.confirm(both)).state == "confirmed"
+    for moment in ({"update": both.id}, {"update": "v2"}, {"to": "@good"}, {"where": "gold < 0"}):
+        with pytest.raises(lastgood.Forbidden):
+            await game.rollback(**moment)
+
+
+async def test_labels_undos_clones_sessions_and_keys_of_others(cluster, ops, game):
+    other = await ops.space("shop-other", create=True)
+    await other.save({SECRET: 0})
+    update = await ops.updates.confirm(await ops.updates.open(prefix="shop-o", label="v3", deadline_s=60))
+    await other.save({SECRET: 1})
+    undo = (await ops.rollback("shop-o", update="v3", only=SECRET)).undo
+    await ops.space("room-clone", create=True, fork="shop-other")
+    rollbacks, put_space = requests.PostRollbacks.operation, requests.PutSpace.operation
+    async with doors(cluster) as (_, ask):
+        for row, members, status in (
+            (rollbacks, {"to": undo}, 403),
+            (rollbacks, {"to": undo, "prefix": "room-"}, 404),
+            (rollbacks, {"to": undo, "names": ["room-1"]}, 404),
+            (rollbacks, {"update": update.id, "prefix": "room-"}, 404),
+            (requests.CreateSnapshots.operation, {"prefix": "room-", "label": undo[1:]}, 403),
+            (put_space, {"space": "room-clone", "from": {"space": "room-1", "snapshot": "@good"}}, 409),
+        ):
+            assert {found for found, _ in await ask(row, members)} == {status}, members
+        _, (status, refusal) = await ask(put_space, {"space": "room-1", "session": 1, "seq": 1, "ack": 1})
+        assert status == 403 and "`session`" in refusal["detail"]
+    sessions = [(await store.ask(requests.OpenSession(idempotency_key="k"))).session for store in (ops, game, game)]
+    assert sessions[0] != sessions[1] == sessions[2] and min(sessions) >= 2**62
+    assert abs(sessions[0] - sessions[1]) > 2**20
+
+
+async def test_the_game_does_all_of_its_work(cluster, ops, game, user, tmp_path):
+    room = await game.space("room-work", create=True)
+    await room.take_over()
+    await room.save({"gold": 1})
+    with suppress(ZeroDivisionError):
+        async with room.guard("v2", deadline_s=60):
+            await room.save({"gold": -1})
+            raise ZeroDivisionError
+    assert await room.load() == {"gold": 1}
+    assert (await anext(game.watch("room-w"))).name == (await anext(room.rollbacks(since_epoch=0))).space == room.name
+    await game.snapshot_many(prefix="room-w", label="fine")
+    await room.save({"gold": -5})
+    for choice in ([], ["--where", "gold < 0"], ["--only", "gold"]):
+        said = await asyncio.to_thread(user.run, "rollback", "--prefix", "room-w", "@fine", *choice)
+        await asyncio.to_thread(user.run, *said.partition("undo it: lastgood ")[2].splitlines()[0].split())
+        assert await room.load() == {"gold": -5}
+    assert room.name in await asyncio.to_thread(user.run, "changed", "--prefix", "room-w", "--since", "1s ago")
+    how = {"prefix": "room-w", "since": "@fine", "rolled_back_too": True}
+    with pytest.raises(lastgood.Forbidden, match=r"a prefix such as repair\.game-"):
+        await game.repair("ticket-1", lambda line: line["before"], **how)
+    await game.repair("game-1", lambda line: line["before"], **how)
+    assert await room.load() == {"gold": 1}
+    await game.undo_repair("game-1")
+    assert await room.load() == {"gold": -5}
+    await game.updates.open([room.name], label="by-hand", deadline_s=600)
+    await asyncio.to_thread(user.run, "update", "abort", "by-hand")
+    await room.load()
+    await room.export_file(tmp_path / "out")  # through a hidden space
+
+    for version in ("v1", "v2"):
+        rules = f"VERSION = {version!r}\ndef new_state(): return {{}}\ndef tick(state): return 0\n"
+        (tmp_path / f"{version}.py").write_text(rules)
+    async with hotswap.Host(hotswap.load(tmp_path / "v1.py"), room=await game.space("room-hot", create=True)) as host:
+        swapping = asyncio.create_task(host.swap(tmp_path / "v2.py"))
+        while not swapping.done():
+            await host.tick()
+            await asyncio.sleep(0.001)
+        assert (await swapping).live
+
+    def sql():
+        db = lastgood.sqlite.connect(cluster.endpoints, "room-db", token=TOKEN, cafile=cluster.trust().cafile)
+        try:
+            return db.execute("create table t(n); insert into t values (7); select n from t").get
+        finally:
+            db.close()
+
+    assert await asyncio.to_thread(sql) == 7
+    await game.routes.start("game", "v1")
+    await game.release("game", "v2", weights=[50, 100], prefix="room-w", every_s=0.1)
+    assert (await game.routes.take_back("game")).version == "v1"
+
+
+async def test_status_shows_nodes_that_refuse_the_token_file(cluster, user):
+    table = cluster.folder / "tokens"
+    good = table.read_text()
+    for text, refusing in ((good.replace("spaces=", "space="), 3), (good, 0)):
+        write_atomically(table, text, mode=0o600)
+
+        async def is_shown(refusing=refusing):
+            return (await asyncio.to_thread(user.run, "status")).count("refused its token file") == refusing
+
+        await eventually(is_shown)
