@@ -41,7 +41,7 @@ class Source(NamedTuple):
 
 class Imports(NamedTuple):
     """What a version imports. `anew`: modules of which it needs a copy, by the names of the copies in `sys.modules`.
-    `stale`: files that have changed, but stay as they were loaded. `texts`: all sources, its own too."""
+    `stale`: files that have changed, but stay as they were loaded. `texts`: the sources that it runs."""
 
     anew: dict[str, Source]
     stale: list[Path]
@@ -80,7 +80,8 @@ def before_loading(place: Path, name: str) -> Imports:
                 digest = blake2b(repr([sources[each] for each in below]).encode(), digest_size=6).hexdigest()
                 anew[f"{PREFIX}{one.replace('.', '_')}_{digest}"], _known[one].copied = sources[one], True
         stale = sorted(sources[one].path for one in changed - free)
-        return Imports(anew, stale, (*texts, *(sources[one].text for one in sorted(sources))))
+        texts += [(sources[one] if one in free else _known[one].source).text for one in sorted(sources)]
+        return Imports(anew, stale, tuple(texts))
 
 
 def after_loading(place: Path, name: str) -> None:
@@ -108,7 +109,8 @@ def _note_loaded(folder: Path) -> None:
 
 def _imported(place: Path, name: str) -> tuple[list[bytes], dict[str, Source]]:
     """Returns the texts of the rules, and all modules that they import, directly or not."""
-    texts = [path.read_bytes() for path in (sorted(place.rglob("*.py")) if place.is_dir() else [place])]
+    files = sorted(place.rglob("*.py")) if place.is_dir() else [place]
+    texts = [path.read_bytes() for path in files if path.is_file()]
     todo = [one for text in texts for one in _names(text, "")[0] if not f"{one}.".startswith(f"{name}.")]
     folder, seen, sources = place.parent, set[str](), {}
     while todo:

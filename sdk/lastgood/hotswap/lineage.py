@@ -17,6 +17,8 @@ from lastgood.memento import DamagedMemento
 FORMAT: Final = 1
 VERSIONS_MAX: Final = 16
 NAME_CHARS_MAX: Final = 128
+FILLING: Final = {"add", "append", "extend", "insert", "register", "setdefault", "update"}
+"""Methods by which a module fills a table. Its other calls, such as those that log, are no part of a migration."""
 
 
 class Migration(NamedTuple):
@@ -96,11 +98,17 @@ def migration_of(texts: Iterable[bytes], declared: str | None, chosen: str | Non
 
 @lru_cache(maxsize=16)  # many rooms load the same files
 def _read_migrate(texts: tuple[bytes, ...]) -> tuple[str, frozenset[str]]:
-    """Returns the syntax of `migrate` and its strings. Comments, layout and the version of Python don't matter."""
+    """Returns the syntax of `migrate` and its strings. Comments, docstrings, annotations, layout and the version of
+    Python don't matter."""
     makers: dict[str, list[ast.stmt]] = {}
     for statement in (one for text in texts for one in parsed(text).body):
-        for name in _made_by(statement):
-            makers.setdefault(name, []).append(statement)
+        # A class is left to the codec, apart from what is used by its name, as in `Game.from_old`.
+        owner, body = (
+            (f"{statement.name}.", statement.body) if isinstance(statement, ast.ClassDef) else ("", [statement])
+        )
+        for inner in body:
+            for name in _made_by(inner):
+                makers.setdefault(owner + name, []).append(inner)
     todo, seen, words, strings = ["migrate"], set[str](), set[str](), set[str]()
     while todo:
         if (name := todo.pop()) in seen:
@@ -110,16 +118,49 @@ def _read_migrate(texts: tuple[bytes, ...]) -> tuple[str, frozenset[str]]:
             if isinstance(statement, ast.Import | ast.ImportFrom):
                 todo += [one.name for one in statement.names if one.asname == name]
                 continue
-            nodes = list(ast.walk(statement))
+            nodes = list(ast.walk(_Bare().visit(statement)))
             words.add(repr([(type(node).__name__, _values(node)) for node in nodes]))
             strings |= {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-            todo += _names(statement)
-            todo += [node.attr for node in nodes if isinstance(node, ast.Attribute) and _is_module(node.value, makers)]
+            todo += _used_by(statement, nodes, makers)
     return repr(sorted(words)), frozenset(strings)
 
 
+class _Bare(ast.NodeTransformer):
+    """Removes docstrings and annotations."""
+
+    def visit_AnnAssign(self, node: ast.AnnAssign) -> ast.AST:
+        return ast.Pass() if node.value is None else ast.Assign([node.target], node.value)
+
+    def visit_arg(self, node: ast.arg) -> ast.AST:
+        return ast.arg(node.arg)
+
+    def visit_FunctionDef(self, node: ast.FunctionDef) -> ast.AST:
+        node.returns = None
+        node.body = [
+            one for one in node.body if not (isinstance(one, ast.Expr) and isinstance(one.value, ast.Constant))
+        ]
+        return self.generic_visit(node)
+
+
+def _used_by(statement: ast.stmt, nodes: list[ast.AST], makers: dict[str, list[ast.stmt]]) -> set[str]:
+    """Returns the names that a statement takes from its module, or from other modules and classes."""
+    used = set(_names(nodes[0]))
+    if isinstance(statement, ast.FunctionDef):
+        own = {one.arg for one in nodes if isinstance(one, ast.arg)}
+        own |= {one.id for one in nodes if isinstance(one, ast.Name) and isinstance(one.ctx, ast.Store)}
+        used = (used - own) | set(_names(statement.args))
+    imported = {name for one in nodes if isinstance(one, ast.Import | ast.ImportFrom) for name in _made_by(one)}
+    for node in nodes:
+        if isinstance(node, ast.Attribute):
+            owners = _names(node.value)
+            used |= {f"{owner}.{node.attr}" for owner in owners}
+            if imported.intersection(owners) or _is_module(node.value, makers):
+                used.add(node.attr)
+    return used
+
+
 def _made_by(statement: ast.stmt) -> list[str]:
-    """Returns the names whose values a statement may make or change. Classes are left to the codec."""
+    """Returns the names whose values a statement may make or change."""
     if isinstance(statement, ast.Import | ast.ImportFrom):
         return [one.asname or one.name.partition(".")[0] for one in statement.names]
     if isinstance(statement, ast.FunctionDef):
@@ -129,7 +170,8 @@ def _made_by(statement: ast.stmt) -> list[str]:
     if isinstance(statement, ast.AnnAssign | ast.AugAssign):
         return _names(statement.target)
     if isinstance(statement, ast.Expr):
-        return _names(getattr(statement.value, "func", statement))
+        called = getattr(statement.value, "func", None)
+        return _names(called) if isinstance(called, ast.Attribute) and called.attr in FILLING else []
     inside = [] if isinstance(statement, ast.ClassDef) else ast.iter_child_nodes(statement)
     return [name for one in inside if isinstance(one, ast.stmt) for name in _made_by(one)]
 

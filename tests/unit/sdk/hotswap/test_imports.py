@@ -122,3 +122,21 @@ async def test_a_package_of_rules(folder: Path) -> None:
         write(folder, fighting="HIT = 2")
         await swap(host, folder / "rules")
         assert await host.tick() == 2
+
+
+async def test_a_migration_that_needs_a_restart_does_not_run_its_old_code_again(folder: Path) -> None:
+    cents = "def migrate(old, version): return {'gold': old.get('gold', 17) * 100}"
+    write(folder, counting=cents, its_server="import counting", rules="def tick(state): pass")
+    importlib.import_module("its_server")
+    async with made(folder / "rules.py") as host:
+        write(folder, rules="from counting import migrate\ndef tick(state): pass")
+        await swap(host, folder / "rules.py")
+        write(folder, counting="def migrate(old, version): return old | {'mana': 5}")
+        outcome, _ = await swap(host, folder / "rules.py")
+        assert (len(outcome.warnings), host.state) == (1, {"gold": 1700})
+
+
+def test_a_package_that_is_open_in_an_editor(folder: Path) -> None:
+    write(folder, rules__INIT="VERSION = 7")
+    (folder / "rules" / ".#__init__.py").symlink_to("ann@laptop.4711")  # the lock of Emacs
+    assert hotswap.load(folder / "rules").version == "v7"

@@ -319,3 +319,42 @@ async def test_failed_saves_are_logged_again(game: Game, caplog: pytest.LogCaptu
             host._kept.tell_save(ValueError("a float"))
     counts = [record.args[1] for record in caplog.records if record.levelno == logging.ERROR]
     assert counts == [1, 2, 4, 8, 16, 32, 64, 128, 192]
+
+
+# ---------------------------------------------------------------- edits of the file, and saves by others
+
+LOGS = "import logging\nlog = logging.getLogger('game')\n"
+TALKS = "def migrate(old, version):\n    log.info('cents'), print(end='')\n    return {'gold': old['gold'] * 100}\n"
+
+
+@pytest.mark.parametrize("at_swap", [False, True])
+@pytest.mark.parametrize(
+    ("one", "two"),
+    [
+        (CENTS, CENTS.replace(": return", ":\n    'Gold becomes cents.'\n    return")),
+        (CENTS, CENTS.replace("(old, version)", "(old: dict, version: str) -> dict")),
+        (CENTS.replace("100", "RATE") + "RATE = 100", CENTS.replace("100", "RATE") + "RATE: int = 100"),
+        (CENTS + "def old(state): return 1", CENTS + "def old(state): return 2"),
+        (LOGS + TALKS, LOGS + TALKS + "log.info('loaded')\nprint(end='')\nlogging.getLogger('other').setLevel(10)"),
+    ],
+)
+async def test_an_edit_that_leaves_migrate_as_it_works(game: Game, at_swap: bool, one: str, two: str) -> None:
+    await game.start(PLAIN)
+    async with game.host(one) as host:
+        if at_swap:
+            await game.swap(host, two)
+    assert await game.start(two) == {"gold": 1700}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "class Steps:\n    def up(old): return old | NEW\ndef migrate(old, version): return Steps.up(old)",
+        "RATE = NEW\ndef migrate(old, version, RATE=RATE): return old | RATE",
+        "ALL = {}\nALL.update(NEW)\ndef migrate(old, version): return old | ALL",
+        "def up(old): return old | NEW\ndef migrate(old, version):\n    import rules\n    return rules.up(old)",
+    ],
+)
+async def test_an_edit_of_what_migrate_reaches(game: Game, source: str) -> None:
+    await game.start(PLAIN + source.replace("NEW", "{}"))
+    assert await game.start(source.replace("NEW", "{'mana': 5}")) == {"gold": 17, "mana": 5}
