@@ -27,6 +27,7 @@ from lastgood.hotswap.core import (
 from lastgood.hotswap.lineage import Lineage
 from lastgood.hotswap.loading import Code, load
 from lastgood.memento import Codec, Incompatible, Kind, Memento
+from lastgood.memento.anything import is_value
 from lastgood.memento.copies import Copier, cloned, shared_in
 from lastgood.memento.older import as_saved, without_fields
 from lastgood.memento.structs import unchecked
@@ -158,7 +159,7 @@ class Swap:
         """Makes the candidate's state from the present one, and checks it."""
         (old, _, lineage), new = self.before, self.candidate.code
         source, codec = codec_of(old, self._codec), codec_of(new, self._codec)
-        warnings = []
+        warnings: list[str] = []
 
         def copy_for(reader: Codec[Any], *, is_old: bool) -> tuple[Any, Copier]:
             copier = Copier(source, reader)
@@ -169,6 +170,7 @@ class Swap:
             if captured.state is not None and state is not captured.state:
                 replaced = old.alias if self.switching else None  # a trial gets no sockets
                 state = copier.complete(captured.state, state, replaced, is_simple=_is_simple(source, captured.memento))
+            warnings.extend(f"{one} is reset: it was an object of the old version" for one in sorted(copier.reset))
             return state, copier
 
         def migrated() -> Any:
@@ -184,7 +186,7 @@ class Swap:
             codec.pack(charge.state)  # finds a state of the wrong shape
         if captured.error is not None:
             warnings.append(f"the state of {old.version} could not be saved: {words_of(captured.error)}")
-        return Prepared(charge, was_migrated or _shape(source) != _shape(codec), tuple(warnings))
+        return Prepared(charge, was_migrated or _shape(source) != _shape(codec), tuple(dict.fromkeys(warnings)))
 
     def check(self) -> None:
         """Runs the candidate's health check on the migrated copy of the state."""
@@ -268,7 +270,8 @@ def started(code: Code, given: GivenCodec, saved: Memento, lineage: Lineage | No
     is_own = _shape(codec) is None and not isinstance(codec, PlainCodec)
     is_same = is_own or saved.fingerprint == _shape(codec)
     if lineage is None:
-        may_migrate = is_due = saved.version < version if saved_by is None else saved_by != code.version
+        is_older = saved.version < version and not is_value(saved)  # the version of a plain value says nothing
+        may_migrate = is_due = is_older if saved_by is None else saved_by != code.version
         lineage = Lineage(by=saved_by or f"v{saved.version}")
     else:
         is_due = lineage.is_due(code._migration, lost_fields=saved.version < version and not is_same)

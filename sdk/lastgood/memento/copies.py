@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection
 from gc import get_referents, is_tracked
 from itertools import compress, count
+from operator import length_hint
 from types import NoneType
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from lastgood.memento.structs import Codec
 ATOMS: Final = frozenset({NoneType, bool, int, float, str, bytes})
 ROWS: Final = frozenset({list, tuple, set})
 CONTAINERS: Final = ROWS | {dict, bytearray}
+HOLDERS: Final = (dict, list, tuple, set, deque)
 INDEX_DEPTH_MAX: Final = 4  # of an excluded field that refers to saved objects
 
 
@@ -61,6 +63,8 @@ class Copier:
         self._fields: dict[type, dict[str, Any]] = {}
         self._left_out: list[tuple[str, Any, Any]] = []
         self._carried: list[tuple[str, Any]] = []
+        self.reset: set[str] = set()
+        """Excluded fields that are not carried, because their objects belong to the old code and the old state."""
 
     def _of(self, kind: type) -> dict[str, Any]:
         """Returns the fields of a class by name."""
@@ -84,14 +88,16 @@ class Copier:
             return self._made[id(old)] if type(self._made[id(old)]) is type(new) else new
         self._made[id(old)], kind = new, type(old)
         if kind is dict and type(new) is dict:
-            for key in compress(old, self._matter(old.values())):
+            # Keys such as the members of an enum are equal only within one version.
+            keys = list(new if len(old) == len(new) and old.keys() != new.keys() else old)
+            for key, inner in compress(zip(keys, old.values(), strict=True), self._matter(old.values())):
                 if key in new:
-                    new[key] = self.link(old[key], new[key])
+                    new[key] = self.link(inner, new[key])
         elif kind in (list, tuple) and type(new) in (list, tuple) and len(old) == len(new):
-            items = list(new)
+            items = new if type(new) is list else list(new)  # what `__post_init__` has made may refer to the list
             for at in compress(count(), self._matter(old)):
                 items[at] = self.link(old[at], new[at])
-            self._made[id(old)] = new = type(new)(items)
+            self._made[id(old)] = new = items if items is new else tuple(items)
         elif self._of(kind) and self._of(type(new)):
             renamed = self._renamed.get(type(new).__name__, {})
             for name in self._of(kind):
@@ -111,15 +117,19 @@ class Copier:
     def _carry(self, replaced: str) -> None:
         """Gives the linked copy the very values of the excluded fields. It keeps data that its class has just computed,
         and its own objects for those of the module `replaced`."""
+        linked = {old: id(new) for old, new in self._made.items() if type(new) in (dict, list) or self._of(type(new))}
+        olds, news = set(linked), set(linked.values())
         for label, value, owner in self._left_out:
             name = label.partition(".")[2]
             fresh = getattr(owner, name, None)
+            is_replaced = f"{getattr(value, '__module__', '')}.".startswith(f"{replaced}.")
             if fresh is not None:
-                is_computed = (type(fresh) in ATOMS or type(fresh) in CONTAINERS) and fresh
-                if f"{getattr(value, '__module__', '')}.".startswith(f"{replaced}.") or (
-                    is_computed and fresh is not self._of(type(owner))[name].default
-                ):
+                is_computed = fresh if type(fresh) in ATOMS else length_hint(fresh) or _leads_to(fresh, news)
+                if is_replaced or (is_computed and fresh is not self._of(type(owner))[name].default):
                     continue
+            if is_replaced and id(value) not in olds and _leads_to(value, olds):
+                self.reset.add(label)
+                continue
             _set(owner, name, value := self._moved(value, INDEX_DEPTH_MAX))
             if type(value) not in ATOMS:
                 self._carried.append((label, value))
@@ -127,19 +137,35 @@ class Copier:
     def _moved(self, value: Any, depth: int) -> Any:
         """Returns the value itself, or, if it refers to objects of the state, one that refers to their copies."""
         kind = type(value)
-        if id(value) in self._made or not depth or (kind is not dict and kind not in ROWS):
+        if id(value) in self._made or not depth or not (kind in ROWS or kind is deque or isinstance(value, dict)):
             return self._made.get(id(value), value)
-        old = list(value.values() if kind is dict else value)
+        old = list(value.values() if isinstance(value, dict) else value)
         new = [self._moved(one, depth - 1) for one in old]
         if all(one is other for one, other in zip(old, new, strict=True)):
             return value
-        self._made[id(value)] = dict(zip(value, new, strict=True)) if kind is dict else kind(new)
-        return self._made[id(value)]
+        if isinstance(value, dict):
+            moved: Any = copy.copy(value)
+            for key, inner in zip(value, new, strict=True):
+                moved[key] = inner
+        else:
+            moved = deque(new, value.maxlen) if kind is deque else kind(new)
+        self._made[id(value)] = moved
+        return moved
 
     def missing_in(self, state: Any) -> list[str]:
         """Returns the carried fields whose values a state lacks."""
         there = set(map(id, get_referents(*_containers(state)[0]))) if self._carried else set()
         return sorted({label for label, value in self._carried if id(value) not in there})
+
+
+def _leads_to(value: Any, ids: set[int]) -> bool:
+    """Tells whether an object has one of these objects in its attributes, or in containers there."""
+    level = [value]
+    for _ in range(INDEX_DEPTH_MAX + 1):
+        if not ids.isdisjoint(map(id, level := get_referents(*level))):
+            return True
+        level = [one for one in level if isinstance(one, HOLDERS)]
+    return False
 
 
 def cloned(state: Any, codec: Codec[Any]) -> Any:

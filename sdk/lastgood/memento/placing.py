@@ -76,9 +76,9 @@ def place(
     memento: Memento, page_size: int, before: Placed | None = None, note: bytes | None = None
 ) -> tuple[Placed, list[tuple[int, bytes]]]:
     """Places a memento in a space that holds `before`. Returns it with the writes to make: pairs of offset and
-    bytes. `note`: by default that of `before`, if both mementos have the same schema and version."""
+    bytes. `note`: by default that of `before`, if the memento continues that one."""
     if note is None:
-        note = before.note if before and before.note and _identity(before.memento) == _identity(memento) else b""
+        note = before.note if before and before.note and _continues(memento, before.memento) else b""
     payload = whole_payload(memento)
     small = _small(memento, note) if len(payload) < page_size else None
     was_small = before is None or not before.first_page
@@ -171,8 +171,10 @@ def _room_for(note: bytes) -> int:
     return NOTE.size + len(note) if note else 0
 
 
-def _identity(memento: Memento) -> tuple[str, int, bytes]:
-    return memento.schema, memento.version, memento.fingerprint
+def _continues(new: Memento, old: Memento) -> bool:
+    """Tells whether a memento has the fields of another, and no newer version. An object that is saved without its
+    codec has version 1."""
+    return (new.schema, new.fingerprint) == (old.schema, old.fingerprint) and new.version <= old.version
 
 
 def looks_placed(start: bytes) -> bool:

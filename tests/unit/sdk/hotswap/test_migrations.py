@@ -358,3 +358,93 @@ async def test_an_edit_that_leaves_migrate_as_it_works(game: Game, at_swap: bool
 async def test_an_edit_of_what_migrate_reaches(game: Game, source: str) -> None:
     await game.start(PLAIN + source.replace("NEW", "{}"))
     assert await game.start(source.replace("NEW", "{'mana': 5}")) == {"gold": 17, "mana": 5}
+
+
+TIMES_100 = typed("gold: int = 17", 2, "def migrate(old, version): return Game(old.gold * 100)")
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_an_object_that_is_saved_without_its_codec_is_not_migrated_again(game: Game, is_running: bool) -> None:
+    async def give_one() -> None:
+        state = await game.room.load(type(host.state))
+        state.gold += 1
+        await game.room.save(state)
+
+    await game.start(typed("gold: int = 17", 1))
+    async with game.host(TIMES_100) as host:
+        await host._kept.save()
+        if is_running:
+            await give_one()
+    if not is_running:
+        await give_one()
+    assert (await game.start(TIMES_100)).gold == 1701
+
+
+async def test_a_plain_value_is_not_taken_for_the_first_version_of_a_codec(game: Game) -> None:
+    await game.room.save({"gold": 1700})
+    with pytest.raises(lastgood.Incompatible, match="a memento of 'value'"):
+        await game.start(TIMES_100.replace("old.gold", "old['gold']"))
+
+
+# ---------------------------------------------------------------- excluded fields that refer to the state
+
+TEAMS = """
+import collections, types
+class Team(enum.Enum):
+    RED = 1
+@dataclass
+class Player:
+    gold: int = 0
+    sock: object = None
+class Grid:
+    def __init__(self, game): self.cells = {(0, 0): list(game.players.values())}
+"""
+
+
+def with_index(index: str, more: str) -> str:
+    players = "players: dict[Team, Player] = field(default_factory=lambda: {Team.RED: Player()})"
+    return TEAMS + typed(f"{players}; index: object = {index}", 1, more, "exclude=['Player.sock', 'Game.index']")
+
+
+async def test_sockets_survive_under_keys_of_an_enum(game: Game) -> None:
+    async with game.host(source := with_index("None", "")) as host:
+        (ann,) = host.state.players.values()
+        ann.sock = sock = object()
+        await game.swap(host, source)
+        assert [one.sock for one in host.state.players.values()] == [sock]
+
+
+@pytest.mark.parametrize(
+    ("index", "first"),
+    [
+        ("None;def __post_init__(self): self.index = collections.deque(self.players.values())", "game.index[0]"),
+        (
+            "None;def __post_init__(self): self.index = types.SimpleNamespace(all=self.players)",
+            "game.index.all[Team.RED]",
+        ),
+        ("field(default_factory=lambda: collections.defaultdict(list))", "game.index.setdefault(0, [ann])[0]"),
+        ("field(default_factory=collections.deque)", "(game.index.append(ann), game.index[0])[1]"),
+        ("None", "(setattr(game, 'index', game.index or Grid(game)), game.index.cells[0, 0][0])[1]"),
+    ],
+)
+async def test_an_index_does_not_lead_to_the_old_state(game: Game, index: str, first: str) -> None:
+    source = with_index(index, f"def tick(game):\n    ann = game.players[Team.RED]\n    return {first} is ann")
+    async with game.host(source) as host:
+        assert await host.tick()
+        outcome = await game.swap(host, source)
+        assert await host.tick() and len(outcome.warnings) == ("Grid" in first)
+
+
+async def test_what_a_class_computes_keeps_its_list(game: Game) -> None:
+    fields = "seats: list[int] = field(default_factory=lambda: [1]); view: object = None"
+    source = typed(f"{fields}; def __post_init__(self): self.view = [self.seats]", 1, "", "exclude='Game.view'")
+    async with game.host(source) as host:
+        await game.swap(host, source)
+        assert host.state.view[0] is host.state.seats
+
+
+async def test_an_array_that_a_class_computes_is_not_carried(game: Game) -> None:
+    source = with_index("None;def __post_init__(self): self.index = numpy.full(3, SPEED)", "import numpy\nSPEED = ")
+    async with game.host(source.strip() + "1") as host:
+        await game.swap(host, source.strip() + "2")
+        assert host.state.index.tolist() == [2, 2, 2]
