@@ -100,7 +100,7 @@ class _Reader:
         return self.read(key, node)
 
     def _object(self, value: dict[Any, Any], node: Any) -> Any:
-        """Makes an object of the present class if that has the same fields, else of a dataclass with those of then."""
+        """Makes an object of the present class if that has the same fields, else of one with those of then."""
         fields = {field.encode_name: field for field in getattr(node, "fields", ())}
         renamed = self._renamed.get(node.cls.__name__, {}) if fields else {}
         found = {
@@ -112,13 +112,18 @@ class _Reader:
         }
         if not isinstance(node, CLASSES):
             return found if fields else Fields(found)
-        if found.keys() == {field.name for field in node.fields}:
-            kind = self._mirrored.get(node.cls, node.cls)
+        kind, saved = self._mirrored.get(node.cls, node.cls), {field.name for field in node.fields}
+        if found.keys() == saved:
             return made_of(kind, found, [one.name for one in fields_of(kind) if not one.init and one.name in found])
+        for one in fields_of(kind) if kind is not node.cls else ():
+            if one.name not in saved and one.name not in found:  # excluded, which a migration passes on
+                default = one.default if one.has_default else None
+                found[one.name] = default if one.factory is msgspec.NODEFAULT else one.factory()
         shape = (node.cls.__name__, *found)
         if shape not in self._stand_ins:
+            make: Any = dataclasses.make_dataclass if dataclasses.is_dataclass(kind) else msgspec.defstruct
             try:
-                self._stand_ins[shape] = dataclasses.make_dataclass(shape[0], shape[1:])
+                self._stand_ins[shape] = make(shape[0], shape[1:])
             except TypeError:  # it was a dict, whose keys are no names
                 return Fields(found)
         return self._stand_ins[shape](**found)

@@ -448,3 +448,17 @@ async def test_an_array_that_a_class_computes_is_not_carried(game: Game) -> None
     async with game.host(source.strip() + "1") as host:
         await game.swap(host, source.strip() + "2")
         assert host.state.index.tolist() == [2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    ("head", "as_dict"),
+    [("@dataclass\nclass Game:", "dataclasses"), ("class Game(msgspec.Struct):", "msgspec.structs")],
+)
+async def test_a_migrate_that_passes_on_excluded_fields_works_at_a_start(game: Game, head: str, as_dict: str) -> None:
+    def source(fields: str, version: int, more: str = "") -> str:
+        text = typed(f"{fields}; sock: object = None", version, more, "exclude='Game.sock'")
+        return "import msgspec\n" + text.replace("@dataclass\nclass Game:", head)
+
+    await game.start(source("gold: int = 17", 1))
+    more = f"def migrate(old, version): return Game({as_dict}.asdict(old)['gold'] * 100, old.sock)"
+    assert (await game.start(source("cents: int = 0", 2, more))).cents == 1700
