@@ -117,10 +117,14 @@ class Limited:
         registry, names, below = self._host.machine.registry, list[str](), list[str]()
         if is_undo(moment):
             for take in registry.bulk.labelled(moment[1:], None):
-                if take.uids and not take.prefix.startswith(prefixes.spaces):
-                    names += [space.name for space in map(registry.look_up, take.uids) if space is not None]
-                else:
+                is_below = take.prefix.startswith(prefixes.spaces)
+                # An update may also list spaces that are not below its prefix, but only few.
+                if not take.uids or (is_below and len(take.uids) > registry.limits.update_spaces_max):
                     below.append(take.prefix)
+                    continue
+                names += [space.name for space in map(registry.look_up, take.uids) if space is not None]
+                if is_below and not all(name.startswith(prefixes.spaces) for name in names):
+                    return {False}  # a prefix in the request would not confine its undo
         elif (by_id := _UPDATE_ID.fullmatch(moment)) and (info := registry.updates.find(int(by_id[1]))):
             names, below = [part.space for part in info.parts], [] if info.prefix is UNSET else [info.prefix]
         wider = {True for prefix in below for own in prefixes.spaces if own.startswith(prefix)}

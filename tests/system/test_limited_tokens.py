@@ -211,11 +211,19 @@ async def test_labels_undos_clones_sessions_and_keys_of_others(cluster, ops, gam
     update = await ops.updates.confirm(await ops.updates.open(prefix="shop-o", label="v3", deadline_s=60))
     await other.save({SECRET: 1})
     undo = (await ops.rollback("shop-o", update="v3", only=SECRET)).undo
+    mixed = await ops.updates.open(["shop-other"], label="v4", deadline_s=60)
+    await ops.ask(requests.ExtendUpdate(id=mixed.id, prefix="room-1", deadline_s=60))
+    await ops.updates.confirm(mixed)
+    await other.resync()
+    await other.write(0, b"later")
+    undo_of_both = (await ops.rollback(update=mixed.id)).undo
     await ops.space("room-clone", create=True, fork="shop-other")
     rollbacks, put_space = requests.PostRollbacks.operation, requests.PutSpace.operation
     async with doors(cluster) as (_, ask):
         for row, members, status in (
             (rollbacks, {"to": undo}, 403),
+            (rollbacks, {"to": undo_of_both}, 403),
+            (rollbacks, {"to": undo_of_both, "prefix": "room-"}, 404),
             (rollbacks, {"to": undo, "prefix": "room-"}, 404),
             (rollbacks, {"to": undo, "names": ["room-1"]}, 404),
             (rollbacks, {"update": update.id, "prefix": "room-"}, 404),
