@@ -17,8 +17,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood import answers, requests
+from lastgood.fleet.steps import overlap
 from lastgood.routes.rules import BadRules
-from lastgood.routes.state import parse_key, parse_release
+from lastgood.routes.state import ROUTES, parse_key, parse_release, service_prefix
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem
 from lastgood_server.cluster.security.rights import has_update, with_limits
 from lastgood_server.cluster.security.tokens import Prefixes
@@ -33,6 +34,7 @@ from lastgood_server.node.rollback.resolve import is_undo
 from lastgood_server.node.snapshots.take import UPDATE
 
 NAMING: Final = ("archive_space", "archive_changes_space", "archive_minutes_space")  # members of the cluster's status
+LOOKED_UP: Final = (requests.PostRollbacks, requests.PostKeysRollback, requests.OpenSession)
 # In refusals of apply, whose words can't change: the origin of a clone, and the prefix of an update.
 _TOLD: Final = re.compile(r"(?<=from )\('([^']*)', .*\)|(?<=was over )the prefix '([^']*)': name that one")
 _UPDATE_ID: Final = re.compile(rf"{UPDATE}([1-9][0-9]*)")
@@ -58,10 +60,7 @@ class Limited:
             args.within = prefixes.spaces
         elif isinstance(args, requests.GetCluster | requests.PutSpace | requests.PostRollbacks):
             reply = partial(_without_names, prefixes, reply)
-        is_indirect = args.operation.reach == "update" or isinstance(
-            args, requests.PostRollbacks | requests.OpenSession
-        )
-        if is_indirect or _releases(args):
+        if args.operation.reach == "update" or isinstance(args, LOOKED_UP) or _releases(args):
             return self._look_up(prefixes, args, reply)
         return self._dispatch(args.operation.id, args, reply)
 
@@ -77,6 +76,8 @@ class Limited:
                 raise ProblemError("not_found", with_limits(prefixes, f"{unknown}, or it covers other data too"))
         elif isinstance(args, requests.PostRollbacks):
             self._check_moments(prefixes, args)
+        elif isinstance(args, requests.PostKeysRollback):
+            self._check_routes(prefixes, args.prefix)
         elif isinstance(args, requests.OpenSession) and registry.level < DRAWN:
             unwrap(below_level(self._host, DRAWN, "a session of a limited token"))
         for update in _releases(args):  # a rollback of the route acts on these, whoever asks for it
@@ -93,6 +94,16 @@ class Limited:
     def _has_update(self, prefixes: Prefixes, update: int) -> bool:
         info = self._host.machine.registry.updates.find(update)
         return info is not None and has_update(prefixes, info)
+
+    def _check_routes(self, prefixes: Prefixes, below: str) -> None:
+        """Raises ProblemError if a rollback of these keys could give foreign spaces new epochs, through their route."""
+        route = "/".join(below.split("/")[:2])
+        for key, row in self._host.machine.registry.kv.below(route) if overlap(below, ROUTES) else ():
+            place = parse_key(key)
+            if row.value is not None and place and place.part == "spaces":
+                is_own = row.value.decode("utf-8", "replace").startswith(prefixes.spaces)
+                if not is_own and overlap(below, service_prefix(place.service)):
+                    raise ProblemError("forbidden", with_limits(prefixes, "`prefix` has a route of others' spaces"))
 
     # ------------------------------------------------------------ rollbacks of many spaces
 

@@ -216,9 +216,8 @@ class World:
             assert not any(task.done() for task in serving), serving
             for task in serving:
                 task.cancel()
-            await asyncio.wait(
-                serving
-            )  # or the end of the loop would cancel them again, while they close their clients
+            # Or the end of the loop would cancel them again, while they close their clients.
+            await asyncio.wait(serving)
             assert new.written or not rounds, "nothing was tried"
             self.wrong += [f"both versions wrote to {one}" for one in old.written & new.written]
 

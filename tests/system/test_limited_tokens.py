@@ -233,6 +233,10 @@ async def test_labels_undos_clones_sessions_and_keys_of_others(cluster, ops, gam
             assert {found for found, _ in await ask(row, members)} == {status}, members
         _, (status, refusal) = await ask(put_space, {"space": "room-1", "session": 1, "seq": 1, "ack": 1})
         assert status == 403 and "`session`" in refusal["detail"]
+    await ops.kv.put("route/game/spaces", b"shop-")
+    with pytest.raises(lastgood.Forbidden, match="route"):
+        await game.kv.rollback("route/game/current", 1)
+    await ops.kv.delete("route/game/spaces")
     sessions = [(await store.ask(requests.OpenSession(idempotency_key="k"))).session for store in (ops, game, game)]
     assert sessions[0] != sessions[1] == sessions[2] and min(sessions) >= 2**62
     assert abs(sessions[0] - sessions[1]) > 2**20
@@ -288,6 +292,7 @@ async def test_the_game_does_all_of_its_work(cluster, ops, game, user, tmp_path)
     await game.routes.start("game", "v1")
     await game.release("game", "v2", weights=[50, 100], prefix="room-w", every_s=0.1)
     assert (await game.routes.take_back("game")).version == "v1"
+    assert (await game.kv.rollback("route/game/", (await game.kv.list("route/game/")).index)).keys == 0
 
 
 async def test_status_shows_nodes_that_refuse_the_token_file(cluster, user):
