@@ -16,7 +16,7 @@ import itertools
 import os
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, Final, NamedTuple
@@ -51,6 +51,16 @@ class _Loader(importlib.machinery.SourceFileLoader):
         if self._copy is not None:
             module.__package__ = self._copy.package
         super().exec_module(module)
+
+
+class _View(ModuleType):
+    """A package as one version sees it. The package itself is shared, so it can't have the copies as attributes."""
+
+    def __init__(self, name: str, package: ModuleType, inside: Callable[[str], Any]) -> None:
+        vars(self).update(__getattr__=inside, __dir__=package.__dir__, __wrapped__=package, __name__=name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self.__wrapped__, name, value)
 
 
 class _Finder(importlib.abc.MetaPathFinder):
@@ -194,7 +204,7 @@ def _own_builtins(imports: Imports, name: str | None = None, alias: str = "") ->
         if wanted not in above and not (wanted in copies and hasattr(found, "__path__")):
             return found
 
-        def inside(part: str) -> Any:  # the package itself is shared, so it can't have the copies as attributes
+        def inside(part: str) -> Any:
             inner, there = f"{wanted}.{part}", getattr(found, part, found)
             if isinstance(there, ModuleType) and (inner in copies or inner in above):
                 return module_of(inner)
@@ -202,9 +212,7 @@ def _own_builtins(imports: Imports, name: str | None = None, alias: str = "") ->
                 return module_of(inner)
             return getattr(found, part)
 
-        view = ModuleType(wanted)
-        view.__dict__["__getattr__"] = inside
-        return view
+        return _View(wanted, found, inside)
 
     def own_import(wanted: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
         if level and name is None:

@@ -140,3 +140,18 @@ def test_a_package_that_is_open_in_an_editor(folder: Path) -> None:
     write(folder, rules__INIT="VERSION = 7")
     (folder / "rules" / ".#__init__.py").symlink_to("ann@laptop.4711")  # the lock of Emacs
     assert hotswap.load(folder / "rules").version == "v7"
+
+
+async def test_a_package_with_a_changed_module_is_still_that_package(folder: Path) -> None:
+    rules = """
+import importlib.resources, little_game.hits
+def tick(state):
+    little_game.turn += 1
+    return little_game.hits.HIT, little_game.turn == little_game.told(), "told" in dir(little_game)
+def invariant(state): return importlib.resources.files(little_game).joinpath("hits.py").is_file()
+"""
+    write(folder, little_game__INIT="turn = 0\ndef told(): return turn", little_game__hits="HIT = 1", rules=rules)
+    async with made(folder / "rules.py") as host:
+        write(folder, little_game__hits="HIT = 2")
+        await swap(host, folder / "rules.py")
+        assert await host.tick() == (2, True, True)
