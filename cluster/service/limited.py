@@ -35,7 +35,8 @@ from lastgood_server.node.snapshots.take import UPDATE
 
 NAMING: Final = ("archive_space", "archive_changes_space", "archive_minutes_space")  # members of the cluster's status
 LOOKED_UP: Final = (requests.PostRollbacks, requests.PostKeysRollback, requests.OpenSession)
-# In refusals of apply, whose words can't change: the origin of a clone, and the prefix of an update.
+# In refusals of apply, whose words can't change: the origin of a clone, and the prefix of an update. A selective
+# rollback repeats such refusals in `without`.
 _TOLD: Final = re.compile(r"(?<=from )\('([^']*)', .*\)|(?<=was over )the prefix '([^']*)': name that one")
 _UPDATE_ID: Final = re.compile(rf"{UPDATE}([1-9][0-9]*)")
 Waiting = asyncio.Future[Any] | None
@@ -52,7 +53,9 @@ class Limited:
         if isinstance(args, requests.Seated) and args.idempotency_key is not None:
             # Each name of a token has keys of its own. A copy, because the door may dispatch the request again.
             both = f"{args.author and args.author.token}\n{args.idempotency_key}"
-            args = replace(args, idempotency_key=sha256(both.encode()).hexdigest())
+            stored = sha256(both.encode()).hexdigest()
+            reply = partial(_with_given_key, stored, args.idempotency_key, reply)
+            args = replace(args, idempotency_key=stored)
         if isinstance(args, requests.ListUpdates):
             self._barrier.run(args.consistency, lambda: reply(self._updates(prefixes, args)), reply)
             return None
@@ -114,9 +117,7 @@ class Limited:
         moments = [moment for moment in given if isinstance(moment, str)]
         found = [self._owns(prefixes, moment) for moment in moments]
         if args.prefix is None and args.names is UNSET and not (found and all(one and all(one) for one in found)):
-            why = (
-                "without `prefix` or `names` only the undo of the token's own spaces, or the id of its update, will do"
-            )
+            why = "give `prefix` or `names`. Only your own undo, or the id of your own update, needs neither"
             raise ProblemError("forbidden", with_limits(prefixes, why))
         for moment, owned in zip(moments, found, strict=True):
             if owned and not any(owned):  # the usual refusals would tell what it is about
@@ -163,8 +164,15 @@ def _shown(prefixes: Prefixes, info: UpdateInfo, space: str | None) -> answers.U
     return replace(whole, spaces=own, prefix=UNSET, keys=None, notice=UNSET, reason=None, holder=None)
 
 
+def _with_given_key(stored: str, given: str, reply: Reply, answer: Answer) -> None:
+    """Passes an answer on. A refusal names the idempotency key as the client knows it."""
+    if is_problem(body := answer.body):
+        answer = replace(answer, body={**body, "detail": body["detail"].replace(repr(stored), repr(given))})
+    reply(answer)
+
+
 def _without_names(prefixes: Prefixes, reply: Reply, answer: Answer) -> None:
-    """Passes the cluster's status or a refusal on, without the foreign names that it may have."""
+    """Passes the cluster's status, a rollback's result or a refusal on, without foreign names."""
 
     def shown(told: re.Match[str]) -> str:
         return told[0] if (told[1] or told[2] or "").startswith(prefixes.spaces) else "other data"
@@ -172,6 +180,10 @@ def _without_names(prefixes: Prefixes, reply: Reply, answer: Answer) -> None:
     body = answer.body
     if is_problem(body):
         answer = replace(answer, body={**body, "detail": _TOLD.sub(shown, body["detail"])})
+    elif isinstance(body, answers.SpacesRolledBack) and body.without:
+        answer = replace(answer, body=replace(body, without=[_TOLD.sub(shown, why) for why in body.without]))
+    elif isinstance(body, dict) and body.get("without"):  # the same, passed on from the leader
+        answer = replace(answer, body=body | {"without": [_TOLD.sub(shown, why) for why in body["without"]]})
     elif isinstance(body, dict):
         foreign = [name for name in NAMING if body.get(name) and not body[name].startswith(prefixes.spaces)]
         answer = replace(answer, body=body | dict.fromkeys(foreign))

@@ -242,6 +242,25 @@ async def test_labels_undos_clones_sessions_and_keys_of_others(cluster, ops, gam
     assert abs(sessions[0] - sessions[1]) > 2**20
 
 
+async def test_spaces_that_a_rollback_leaves_out_name_no_foreign_prefix(cluster, ops, game):
+    for name in ("room-in", "room-out", "shop-wide"):
+        await (await ops.space(name, create=True)).save({"gold": 1})
+    update = await ops.updates.open(["room-in"], label="v5", deadline_s=60)
+    await ops.ask(requests.ExtendUpdate(id=update.id, prefix="shop-w", deadline_s=60))
+    await ops.updates.confirm(update)
+    how = {"update": "v5", "only": "gold"}
+    assert "shop-w" in str((await ops.rollback_dry_run("room-", **how)).without)
+    for back in (game.rollback_dry_run, game.rollback):  # the asked node answers one, and the leader the other
+        without = str((await back("room-", **how)).without)
+        assert "room-out" in without and "shop" not in without
+
+
+async def test_a_reused_idempotency_key_is_named_as_the_client_wrote_it(game):
+    await game.ask(requests.PutSpace(space="room-order", idempotency_key="order-17"))
+    with pytest.raises(lastgood.Refused, match="under the key 'order-17'"):
+        await game.ask(requests.PutSpace(space="room-another", idempotency_key="order-17"))
+
+
 async def test_the_game_does_all_of_its_work(cluster, ops, game, user, tmp_path):
     room = await game.space("room-work", create=True)
     await room.take_over()
