@@ -14,10 +14,10 @@ import msgspec
 from msgspec import UNSET
 
 from lastgood import requests
-from lastgood.api.operation import FLEET_KEYS, FLEET_MAP, Names, Operation
+from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, Names, Operation
 from lastgood.files import hidden_spaces
 from lastgood.repair import record
-from lastgood.routes.state import parse_key, service_prefix
+from lastgood.routes.state import ROUTES, parse_key, service_prefix
 from lastgood_server.cluster.security.tokens import Prefixes
 from lastgood_server.node.log.results import KeptKeys, UpdateInfo
 from lastgood_server.node.rollback.resolve import UNDO
@@ -118,6 +118,12 @@ def _fault(kind: Names, name: str) -> str:
     fault = f"begins with none of the token's prefixes of {what}"
     if kind is Names.KEYS and name.startswith(FLEET_KEYS):
         return f"{fault}: steps over several clusters of a fleet need a token without limits"
+    if kind is Names.KEYS and name == ROUTES:
+        return f"{fault}: the list of all routes needs a token without limits"
+    if kind is Names.KEYS and name.startswith(APPLIED_KEYS):
+        return f"{fault}: to apply the file of a route, it needs the prefix {APPLIED_KEYS}SERVICE"
+    if kind is Names.SPACES and name.startswith(hidden_spaces.PREFIX):
+        return f"{fault}: the list of arriving streams needs a token without limits"
     if kind is Names.SPACE and name.startswith(record.PREFIX):
         return f"{fault}: a repair with the name game-1 needs a prefix such as {record.PREFIX}game- for its record"
     return fault

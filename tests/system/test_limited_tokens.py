@@ -17,6 +17,7 @@ import lastgood
 import lastgood.sqlite
 from lastgood import hotswap, requests
 from lastgood.api import OPERATIONS
+from lastgood.api.operation import APPLIED_KEYS
 from lastgood_server.cluster.security.rights import names_in, parts_of
 from lastgood_server.cluster.security.tokens import token_line
 from lastgood_server.tools.local import LocalCluster
@@ -259,6 +260,13 @@ async def test_a_reused_idempotency_key_is_named_as_the_client_wrote_it(game):
     await game.ask(requests.PutSpace(space="room-order", idempotency_key="order-17"))
     with pytest.raises(lastgood.Refused, match="under the key 'order-17'"):
         await game.ask(requests.PutSpace(space="room-another", idempotency_key="order-17"))
+
+
+async def test_commands_that_choose_their_own_names_say_what_they_need(game, user):
+    for command in ("route list", "receive --pending"):
+        assert "needs a token without limits" in await asyncio.to_thread(user.run, *command.split(), code=1)
+    with pytest.raises(lastgood.Forbidden, match="needs the prefix applied/route/SERVICE"):
+        await game.kv.get(f"{APPLIED_KEYS}game")  # as `lastgood apply` does
 
 
 async def test_the_game_does_all_of_its_work(cluster, ops, game, user, tmp_path):
