@@ -276,6 +276,7 @@ class BaseHost(ABC, Generic[G]):
             check_invariant(charge)
             return result, begun, ended
 
+        found = None if function == "tick" else swap.found_by_call()
         hold_s = 0.0 if loop is None else min(limits.tick_s / 2, max(HOLD_S, 2 * swap.pace.longest_s))
         try:
             answer = await self._held_in_lane(turn, limits.tick_s, hold_s, swap)
@@ -287,8 +288,10 @@ class BaseHost(ABC, Generic[G]):
             return None  # the old version is back, so the effects of this call are gone
         if answer is not None and answer[0]:
             answer, begun, ended = answer[1]
-            if not answer[0] and swap.is_refusal(function, args, answer[1]):
-                raise answer[1]
+            if not answer[0]:
+                if (fault := swap.fault_in(function, args, answer[1], found)) is None:
+                    raise answer[1]
+                answer = False, fault
         if answer is None or not answer[0]:
             broken = answer is not None and isinstance(answer[1], BrokenRule)
             self._accept(answer, function, limits.tick_s, Reason.INVARIANT if broken else Reason.TICK)

@@ -7,7 +7,8 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from time import perf_counter
+from typing import Any, Final, NamedTuple
 
 from lastgood.hotswap.core import (
     BrokenRule,
@@ -32,6 +33,10 @@ from lastgood.memento.copies import Copier, cloned, shared_in
 from lastgood.memento.older import as_saved, without_fields
 from lastgood.memento.structs import unchecked
 from lastgood.verdicts import is_false
+
+PACKING_FREE_S: Final = 0.1
+PACKING_SHARE: Final = 10
+"""To pack the state before calls on probation may take `PACKING_FREE_S`, and then one part in so many of the time."""
 
 
 class Captured(NamedTuple):
@@ -90,6 +95,7 @@ class Swap:
         self.interruption_s = 0.0
         self.guard_error: str | None = None
         self.warnings: list[str] = []
+        self._packing_paid_at = 0.0
         self._version = version
         self._codec = codec
 
@@ -211,20 +217,47 @@ class Swap:
             return old
         return None
 
-    def is_refusal(self, function: str, args: tuple[Any, ...], error: BaseException) -> bool:
-        """Tells whether an error of the new version is none of its own: the old one raises the same, on a copy."""
+    def found_by_call(self) -> bytes | None:
+        """Returns the bytes of the state before a call. None if it can't be packed, or that would slow the game."""
+        begun = perf_counter()
+        if self._packing_paid_at > begun + PACKING_FREE_S * PACKING_SHARE:
+            return None
+        found = self._bytes_of(self.candidate)
+        self._packing_paid_at = max(begun, self._packing_paid_at) + (perf_counter() - begun) * PACKING_SHARE
+        return found
+
+    def _bytes_of(self, charge: InCharge) -> bytes | None:
+        with suppress(Exception):
+            packed = unchecked(codec_of(charge.code, self._codec)).pack(charge.state)
+            return bytes(getattr(packed, "payload", packed))  # an arena's is plain bytes
+        return None
+
+    def fault_in(self, function: str, args: tuple[Any, ...], error: Exception, found: bytes | None) -> Exception | None:
+        """Returns why a call that raised is a failure of the new version. None if it is a refusal: the old version
+        raises the same on a copy, and the new one has not changed the state alone. `found`: from `found_by_call`."""
         call, on_purpose = self.before.code.get(function), _is_on_purpose(error)
         if call is None:
-            return on_purpose or self.candidate.code.get(function) is None
+            return None if on_purpose or self.candidate.code.get(function) is None else error
         # On a migrated state the old version may stumble as the new one did, over a field that is gone.
         for charge in [self.candidate] * (on_purpose or not self.migrated) + [self.before] * self.migrated:
+            if (old := self.for_the_old(charge)) is None:
+                continue
+            old_found = self._bytes_of(old)
             try:
-                if (old := self.for_the_old(charge)) is not None:
-                    call(old.state, *args)
+                call(old.state, *args)
             except Exception as its:
-                if _gist(its) == _gist(error):
-                    return True
-        return False
+                if _gist(its) != _gist(error):
+                    continue
+                if found is not None and found == self._bytes_of(self.candidate):
+                    return None
+                if found is not None and old_found == self._bytes_of(old):
+                    fault = HotswapError(f"{function} changed the state before it raised {words_of(error)}")
+                    fault.__cause__ = error
+                    return fault
+                words = f"a refused call of {function} may have changed the state"
+                self.warnings += [words] * (words not in self.warnings)
+                return None
+        return error
 
 
 def _gist(error: BaseException) -> tuple[str, str]:

@@ -95,6 +95,43 @@ async def test_another_error_is_one(tmp_path: Path, buy: str) -> None:
         assert not (await swapping).live and host.state == {"gold": 100}
 
 
+DAMAGES = """
+fair = buy
+def buy(state, price):
+    state[{gold}] = 40
+    fair(state, price)
+"""
+
+
+@pytest.mark.parametrize("more", ["", MIGRATES])
+@pytest.mark.parametrize("in_arena", [False, True])
+async def test_a_refusal_after_damage_is_one(tmp_path: Path, room: lastgood.Space, in_arena: bool, more: str) -> None:
+    source, gold = (ARENA, 0) if in_arena else (SHOP, "gold")
+    with lastgood.Arena(room, 4096, tracking="compare") as arena:
+        async with made(tmp_path, source, arena if in_arena else room) as host:
+            swapping = await on_probation(host, tmp_path, source + more + DAMAGES.format(gold=repr(gold)))
+            await host.call("buy", 60)
+            assert "buy changed the state before it raised" in str((await swapping).error)
+            assert (host.version, host.state[gold]) == ("v1", 40)
+            swapping = await on_probation(host, tmp_path, source + more)
+            with pytest.raises(Exception, match="only 40 gold"):
+                await host.call("buy", 60)
+            assert (await ticked(host, swapping)).live
+
+
+@pytest.mark.parametrize("why", ["both change it", "no time to pack"])
+async def test_a_refusal_in_doubt_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+    source = SHOP.replace("    if price", "    state['gold'] -= 1\n    if price") if why == "both change it" else SHOP
+    if why == "no time to pack":
+        monkeypatch.setattr("lastgood.hotswap.swap.PACKING_FREE_S", -1e12)
+    async with made(tmp_path, source) as host:
+        swapping = await on_probation(host, tmp_path, source)
+        with pytest.raises(Exception, match="gold"):
+            await host.call("buy", 500)
+        outcome = await ticked(host, swapping)
+        assert outcome.live and outcome.warnings == ("a refused call of buy may have changed the state",)
+
+
 async def test_a_call_that_was_forgotten_in_a_migration_is_a_failure(tmp_path: Path) -> None:
     """The old version would stumble over the migrated state in the same way."""
     source = SHOP.replace("def invariant", "def unused")
