@@ -21,7 +21,16 @@ from lastgood.answers import StateDiff
 from lastgood.memento import exact, small
 from lastgood.memento.anything import READABLE, exact_state, is_value, pack_text, with_state
 from lastgood.memento.frame import Kind, Memento, MementoError, Unsavable, looks_like_memento
-from lastgood.memento.placing import Placed, is_modest, looks_placed, place, read_pages, read_placed, whole_payload
+from lastgood.memento.placing import (
+    Placed,
+    is_modest,
+    kept_note,
+    looks_placed,
+    place,
+    read_pages,
+    read_placed,
+    whole_payload,
+)
 from lastgood.memento.plain import NO_SCHEMA
 from lastgood.states.fields import (
     ABSENT,
@@ -348,7 +357,7 @@ def _replaced(task: Replace) -> Change:
             if has_types or (of_class and any(map(exact.is_long, exact.survey(state)[1]))):
                 state = fitted(state, old, of_class=of_class)
             new = with_state(memento, state)
-    after, writes = place(new, task.page_size, None if task.whole else placed)
+    after, writes = place(new, task.page_size, None if task.whole else placed, kept_note(new, placed))
     return after.size, writes
 
 

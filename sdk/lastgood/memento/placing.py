@@ -78,7 +78,7 @@ def place(
     """Places a memento in a space that holds `before`. Returns it with the writes to make: pairs of offset and
     bytes. `note`: by default that of `before`, if the memento continues that one."""
     if note is None:
-        note = before.note if before and before.note and _continues(memento, before.memento) else b""
+        note = kept_note(memento, before)
     payload = whole_payload(memento)
     small = _small(memento, note) if len(payload) < page_size else None
     was_small = before is None or not before.first_page
@@ -169,6 +169,11 @@ def _note_behind(header: bytes, content: bytes) -> bytes:
 
 def _room_for(note: bytes) -> int:
     return NOTE.size + len(note) if note else 0
+
+
+def kept_note(memento: Memento, before: Placed | None) -> bytes:
+    """Returns the note of a state if the memento continues that state."""
+    return before.note if before and before.note and _continues(memento, before.memento) else b""
 
 
 def _continues(new: Memento, old: Memento) -> bool:
