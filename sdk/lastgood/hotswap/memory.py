@@ -47,6 +47,11 @@ class MemoryCodec:
     def unpack(self, memento: Any) -> Any:
         return memoryview(bytearray(memento))
 
+    def _as_memory(self, state: Any) -> Any:
+        """Makes writable memory of the arena's size from what `migrate` returned, as from `new_state`."""
+        is_flat = isinstance(state, memoryview) and (state.format, state.shape) == ("B", (self._size,))
+        return state if is_flat and not state.readonly else self.unpack(self.pack(state))
+
 
 class MemorySync(StateSync):
     """Loads, saves and checks the state of one host in an arena."""
@@ -182,6 +187,6 @@ class MemorySync(StateSync):
                 raise
 
     def _install(self, code: Code, saved: Saved, then: Lineage | None = None) -> None:
-        charge = InCharge(code, self._arena.memory, then or saved.lineage or Lineage())
+        charge = InCharge(code, self._arena.memory, then or self._host._charge.lineage)
         check_invariant(charge)
         self._host._charge, self._good = charge, Saved(charge.state, None)

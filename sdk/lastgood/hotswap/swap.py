@@ -184,7 +184,7 @@ class Swap:
             state = _migrate(new, state, old.version)
             if missing := copier.missing_in(state):
                 warnings.append(f"migrate has not passed on the excluded fields {', '.join(missing)}")
-            return state
+            return codec._as_memory(state) if hasattr(codec, "_as_memory") else state
 
         is_due = lineage.is_due(new._migration, lost_fields=_is_older(source, codec))
         charge, was_migrated = _taken_over(new, lineage, is_due, lambda: copy_for(codec, is_old=False)[0], migrated)

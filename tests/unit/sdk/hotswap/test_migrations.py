@@ -118,6 +118,31 @@ async def test_a_save_by_hand_keeps_the_lineage(game: Game) -> None:
     assert await game.start(CENTS + TYPED) == {"gold": 500}
 
 
+@pytest.mark.parametrize("meanwhile", ["restart", "commit of another"])
+async def test_an_arena_is_not_migrated_for_the_version_that_runs(game: Game, meanwhile: str) -> None:
+    one = "def new_state(): return bytes([1])\n"
+    two = one + "def migrate(old, version): return bytes([old[0] * 2])\n"
+
+    def host_of(source: str) -> Host:
+        game.path.write_text(HEAD + source)
+        return Host(hotswap.load(game.path), room=arena, limits=PATIENT, save_every_s=NEVER_S)
+
+    with lastgood.Arena(game.room, 4096, tracking="compare") as arena:
+        async with host_of(one) as host:
+            await game.swap(host, two)
+            if meanwhile != "restart":
+                await game.room.tx([(9, b"x")])
+                await host._kept.save()
+                assert host.state[9] == ord("x")
+                await game.swap(host, two)
+        async with host_of(two) as host:
+            if meanwhile == "restart":
+                await game.swap(host, two + "def tick(state): 'mended'")
+            assert host.state[0] == 2
+            await game.swap(host, two + "VERSION = 3")
+            assert host.state[0] == 4
+
+
 async def test_an_older_file_is_still_kept_out(game: Game) -> None:
     await game.start(typed("gold: int = 17", 2, options="readable_from=2"))
     with pytest.raises(lastgood.Incompatible, match="to be read by version 2"):
