@@ -239,7 +239,7 @@ async def test_labels_undos_clones_sessions_and_keys_of_others(cluster, ops, gam
         await game.kv.rollback("route/game/current", 1)
     await ops.kv.delete("route/game/spaces")
     sessions = [(await store.ask(requests.OpenSession(idempotency_key="k"))).session for store in (ops, game, game)]
-    assert sessions[0] != sessions[1] == sessions[2] and min(sessions) >= 2**62
+    assert sessions[0] != sessions[1] == sessions[2] and all(2**52 <= one < 2**53 for one in sessions)
     assert abs(sessions[0] - sessions[1]) > 2**20
 
 
