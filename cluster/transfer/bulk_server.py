@@ -314,8 +314,10 @@ class ServingSession:
             codec, packed = frames.pack(b"".join(views), header.codec)
             views = views if codec is PageCodec.RAW else [memoryview(packed)]
         body_bytes = sum(map(len, views)) + len(marks)
+        # Before sending, which may fail: these pages are marked, so they will count as sent again.
+        kept.tracked.update(done_bytes=kept.tracked.row.done_bytes + raw_bytes - again * size)
         self._wire.send(frames.encode_header(FrameKind.PAGES, header.request, body_bytes, 0, codec), *views, marks)
-        self._count(raw_bytes, again * size, codec)
+        self._count(0, again * size, codec)
 
     def _checkpoint_for(self, header: Header) -> PinnedCheckpoint:
         """The checkpoint that a request is about. A request that was not made before counts as progress. Raises OSError
@@ -336,13 +338,13 @@ class ServingSession:
             raise Damaged("request before a manifest was chosen")
         return kept
 
-    def _count(self, page_bytes: int, again: int = 0, codec: PageCodec = PageCodec.RAW) -> None:
+    def _count(self, done_bytes: int, again: int = 0, codec: PageCodec = PageCodec.RAW) -> None:
         """Counts an answer. `again`: bytes of pages that were sent before."""
         kept = self._serving()
         sent, self._counted = self._wire.sent_bytes - self._counted, self._wire.sent_bytes
         row = kept.tracked.row
         kept.tracked.update(
-            done_bytes=row.done_bytes + page_bytes - again,
+            done_bytes=row.done_bytes + done_bytes,
             resent_bytes=row.resent_bytes + again,
             codec=codec.name.lower(),
             wire_bytes=row.wire_bytes + sent,

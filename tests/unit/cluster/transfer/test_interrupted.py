@@ -9,8 +9,7 @@ import time
 import pytest
 
 from lastgood_server.cluster.transfer.manifest import META
-from lastgood_server.cluster.transfer.wire import TransferSettings
-from lastgood_server.tools.probe import wait_until
+from lastgood_server.cluster.transfer.wire import BulkSocket, TransferSettings
 from tests.effort import first
 from tests.unit.cluster.transfer.fetching import fetch
 
@@ -39,12 +38,26 @@ def test_a_cut_costs_at_most_a_mebibyte(world, percent):
     node = world.node().open()
     image = fetch(node, node.client([proxy.address], world.base_of(held)))
     assert image == world.image_of(source)
-    wait_until(lambda: only_row(server.registry).done_bytes == 32 * MIB, timeout_s=30)  # it counts what it has sent
     sent, received = only_row(server.registry), only_row(node.registry)
     assert sent.resent_bytes <= MIB and received.resent_bytes <= MIB
     assert (sent.done_bytes, received.done_bytes, received.resumes) == (32 * MIB, 32 * MIB, 1)
     assert [kind for kind, _ in node.events] == ["transfer.started", "transfer.resumed"]
     assert len(proxy.passed) == 2
+
+
+def test_pages_whose_sending_fails_count_once(world, monkeypatch):
+    source, send, failed = world.source().fill(2), BulkSocket.send, []
+
+    def failing(wire, *parts):
+        if not failed and sum(map(len, parts)) > MIB // 4:
+            failed.append(wire)
+            raise BrokenPipeError
+        send(wire, *parts)
+
+    held, server, node = source.publish(), world.serve(source), world.node().open()
+    monkeypatch.setattr(BulkSocket, "send", failing)
+    assert fetch(node, node.client([server.address], world.base_of(held))) == world.image_of(source)
+    assert (len(failed), only_row(server.registry).done_bytes) == (1, 2 * MIB)
 
 
 def test_many_cuts_each_cost_at_most_a_mebibyte(world):
