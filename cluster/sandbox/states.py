@@ -396,7 +396,8 @@ def replace_at_once(content: bytes, json: bytes, page_size: int, *, whole: bool)
     if placed is None and len(json) <= small.PAYLOAD_BYTES_MAX:
         new = small.content_of_text(json)
         return len(new), small.writes(new, None if whole else content)
-    after, writes = place(pack_text(json), page_size, None if whole else placed)
+    text = pack_text(json)
+    after, writes = place(text, page_size, None if whole else placed, kept_note(text, placed))
     return after.size, writes
 
 

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from lastgood.memento.frame import MEMENTO_BYTES_MAX, Crc32, DamagedMemento, Memento, head_of
+from lastgood.memento.plain import NO_SCHEMA
 
 HEAD: Final = Struct(">4sBBHIIQI")  # magic format page_bits memento_head_bytes runs first_page payload_bytes crc
 NOTE: Final = Struct(">IH")  # crc note_bytes
@@ -178,8 +179,9 @@ def kept_note(memento: Memento, before: Placed | None) -> bytes:
 
 def _continues(new: Memento, old: Memento) -> bool:
     """Tells whether a memento has the fields of another, and no newer version. An object that is saved without its
-    codec has version 1."""
-    return (new.schema, new.fingerprint) == (old.schema, old.fingerprint) and new.version <= old.version
+    codec has version 1. Plain values continue each other, although a host saves them under another name."""
+    is_alike = new.schema == old.schema or new.fingerprint == NO_SCHEMA
+    return is_alike and new.fingerprint == old.fingerprint and new.version <= old.version
 
 
 def looks_placed(start: bytes) -> bool:

@@ -111,6 +111,17 @@ async def test_a_state_without_a_lineage_goes_by_its_codec(game: Game, version: 
     assert await game.start(CENTS + TYPED.replace("=1", "=2")) == {"gold": gold}
 
 
+@pytest.mark.parametrize("is_migrated", [False, True])
+async def test_a_plain_save_by_hand_keeps_the_lineage(game: Game, is_migrated: bool) -> None:
+    await game.start(PLAIN)
+    if is_migrated:
+        await game.start(PLAIN + CENTS)
+    for gold in (4, 5):
+        await game.room.save(await game.room.load() | {"gold": gold})
+    for _ in range(2):
+        assert await game.start(PLAIN + CENTS) == {"gold": 5 if is_migrated else 500}
+
+
 async def test_a_save_by_hand_keeps_the_lineage(game: Game) -> None:
     await game.start(PLAIN + TYPED)
     await game.room.load()
