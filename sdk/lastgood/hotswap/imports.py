@@ -40,7 +40,7 @@ class Source(NamedTuple):
 
 
 class Imports(NamedTuple):
-    """What a version imports. `anew`: modules of which it needs a copy, by the names of the copies in `sys.modules`.
+    """Imports of a version. `anew`: modules of which it needs a copy, by the names of the copies in `sys.modules`.
     `stale`: files that have changed, but stay as they were loaded. `texts`: the sources that it runs."""
 
     anew: dict[str, Source]

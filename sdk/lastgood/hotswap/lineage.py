@@ -22,7 +22,7 @@ FILLING: Final = {"add", "append", "extend", "insert", "register", "setdefault",
 
 
 class Migration(NamedTuple):
-    """What tells the `migrate` of one version from that of another.
+    """Identity of the `migrate` of a version.
 
     `name`: the version, "" if it has only the number of its loading. `chosen`: whether the caller has given that name,
     and not the module. `mark`: digest of `VERSION`, of `migrate`, and of the functions and constants that it uses.

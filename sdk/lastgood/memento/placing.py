@@ -57,7 +57,7 @@ class Placed:
     header: bytes
     """With the note."""
     note: bytes = b""
-    """What a host knows about the state. Releases before 0.6.0 ignore it, and their next save makes it void."""
+    """Note of a host about the state. Releases before 0.6.0 ignore it, and their next save makes it void."""
 
     @property
     def size(self) -> int:

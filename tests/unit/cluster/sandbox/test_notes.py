@@ -1,4 +1,4 @@
-"""What the sandbox writes keeps a host's note, without which a migration would run twice."""
+"""Saves through the sandbox keep a host's note, without which a migration would run twice."""
 
 from __future__ import annotations
 

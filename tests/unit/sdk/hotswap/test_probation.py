@@ -1,4 +1,4 @@
-"""What counts in a probation, and that a good version loses nothing in it."""
+"""Probations: which calls count, and that a good version loses no play."""
 
 from __future__ import annotations
 
