@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import fcntl
+import itertools
 import os
 import random
 import shutil
@@ -502,17 +503,22 @@ def choose_ports(nodes: int, first: tuple[int, int, int]) -> list[tuple[int, int
     return list(zip(*rows, strict=True))
 
 
+_turns: Final = itertools.count(1)
+_given: Final[dict[int, int]] = {}  # port -> turn in which this process last handed it out
+
+
 def free_ports(count: int, among: range | None = None) -> list[int]:
-    """Returns ports on which no program listens now, chosen at random, so that concurrent callers rarely get the
-    same."""
+    """Returns ports on which no program listens now, chosen at random, so that concurrent callers rarely get the same.
+
+    Those that it has returned before come last, oldest first: they may belong to a node that is stopped at the moment.
+    """
     chance, among = random.SystemRandom(), among or FREE_PORTS
-    found: list[int] = []
-    for port in chance.sample(among, min(2_000, len(among))):
-        if len(found) == count:
-            return found
-        if _is_free(port):
-            found.append(port)
-    raise LocalClusterError(f"no {count} free ports between {among.start} and {among.stop}")
+    drawn = sorted(chance.sample(among, min(2_000, len(among))), key=lambda port: _given.get(port, 0))
+    found = list(itertools.islice(filter(_is_free, drawn), count))
+    if len(found) < count:
+        raise LocalClusterError(f"no {count} free ports between {among.start} and {among.stop}")
+    _given.update(dict.fromkeys(found, next(_turns)))
+    return found
 
 
 def _is_free(port: int) -> bool:

@@ -269,6 +269,11 @@ def test_ports():
     assert len(set(free_ports(30))) == 30
 
 
+def test_the_port_of_a_stopped_node_is_not_handed_out_again():
+    drawn = [port for _ in range(100) for port in free_ports(3, range(7_000, 7_700))]
+    assert len(set(drawn)) == 300
+
+
 def test_the_last_cluster_is_remembered(cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     assert last_endpoints() == []
