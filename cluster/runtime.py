@@ -685,7 +685,7 @@ def sample_node(
     metrics.set("undo_bytes", registry.book.bytes)
     metrics.set("undo_disk_bytes", undo.bytes_on_disk)
     metrics.set("spaces", len(registry.by_name))
-    living = (space for space in registry.spaces.objects.values() if space.left is None and space.gone is None)
+    living = (space for uid in registry.spaces.whole if (space := registry.spaces.objects[uid]).gone is None)
     metrics.set("snapshots", sum(len(space.snapshots) for space in living) + registry.spaces.packed_snapshots)
     metrics.set("updates_open", len(registry.updates.open))
     metrics.set("sessions", len(registry.idempotency.sessions))

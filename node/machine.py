@@ -221,7 +221,7 @@ class StateMachine(StateReader):
         if self.registry.bulk.seq != bulk_seq and self.registry.level >= WHOLE_ENTRIES:
             # Not earlier: a rollback adds several operations, which could push out the one that it goes back to.
             self.registry.bulk.forget(self.registry.updates.open, self.registry.level)
-        yield from self.registry.book.flush_in_slices()
+        yield from self.registry.book.end_entry()
         self._end(index, term, None if expires or first is not None else command.operations)
         self._job = None
 
@@ -325,6 +325,11 @@ class StateMachine(StateReader):
             self.registry.finish_some()
             return True
         return self._freezer.prepare(whole=whole)
+
+    @property
+    def unsaved(self) -> int:
+        """Estimate of the spaces that the next checkpoint writes."""
+        return self._freezer.unsaved
 
     def take_changes(self) -> set[int]:
         """Returns uids of spaces that changed since the last call, or since the state was replaced. The first call only

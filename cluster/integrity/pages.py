@@ -25,7 +25,7 @@ from lastgood_server.node.pages.damage import Repairable
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HASHED, U32, Heap, HeapSet, RottenSlot, StillRotten
 from lastgood_server.node.pages.page_table import Leaf, Leaves
-from lastgood_server.node.state.packed import Packed, unpack
+from lastgood_server.node.state.packed import unpack
 from lastgood_server.node.state.registry import Registry
 
 log = get_log("cluster.repair")
@@ -433,12 +433,13 @@ def owners_of(registry: Registry, heap: Heap, slots: Iterable[int]) -> Iterator[
 def _tables(registry: Registry, uid: int, heap: Heap, wanted: U32) -> tuple[str, list[tuple[int | None, Leaves]]]:
     """Returns name and page tables of a space. Returns none if it uses another heap, or is packed and has no wanted
     slot."""
-    space, image = registry.spaces.opened(registry.spaces.objects.get(uid)), registry.spaces.images.get(uid)
+    image = registry.spaces.packed(uid)
+    space = None if image else registry.spaces.objects.get(uid)
     if space is not None and space.heap is heap:
         tables: list[tuple[int | None, Leaves]] = [(None, space.table.leaves)]
         tables += [(identity, snapshot.leaves) for identity, snapshot in space.snapshots.items()]
         return space.name, tables + [(0, leaves) for leaves in space.window.retained.values()]
-    if space is not None or not isinstance(image, Packed) or image.heap is not heap:
+    if image is None or image.heap is not heap:
         return "", []
     if not np.isin(np.frombuffer(image.slots, np.uint32), wanted).any():
         return "", []

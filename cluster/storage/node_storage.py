@@ -332,5 +332,5 @@ class CheckpointKeeper:
             return False
         grown = machine.applied_bytes - self._last_bytes  # bytes
         late = (now_s - self._last_s) * 1000 >= self._config.checkpoint_interval_ms
-        much = grown >= self._config.checkpoint_bytes or len(machine.registry.changed) >= CHANGED_MAX
+        much = grown >= self._config.checkpoint_bytes or machine.unsaved >= CHANGED_MAX
         return self.wanted or late or much

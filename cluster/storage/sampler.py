@@ -197,17 +197,15 @@ class Sampler:
             for uid, lvc, size, is_anchored in rows:
                 if size is not None and size <= SMALL_BYTES and is_anchored:  # its chain needs no later state
                     continue
-                packed = spaces.packed(uid)
-                space = spaces.objects.get(uid) if packed is None else packed.row
-                if space is not None:
+                if space := spaces.objects.get(uid) or ((packed := spaces.packed(uid)) and packed.row):
                     self._sampled.add(uid)
                     if space.lvc != lvc:
                         found.add(uid)
                     elif size is None or size <= SMALL_BYTES:
                         self._unanchored.append(uid)
         await self._quiet()
-        objects = self._registry.spaces.objects
-        return found | {uid for uid, space in objects.items() if len(space.table.leaves) > LARGE_LEAVES}
+        spaces = self._registry.spaces
+        return found | {uid for uid in spaces.whole if len(spaces.objects[uid].table.leaves) > LARGE_LEAVES}
 
     def _pairs(self, uid: int, before_ms: int) -> list[Pair]:
         registry = self._registry

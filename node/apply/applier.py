@@ -103,7 +103,7 @@ from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.tables.lineage import JUMP, Ancestor
 from lastgood_server.node.writes.catalogue import Catalogue, check_label, check_reason, in_progress, unknown_space
 from lastgood_server.node.writes.keys import KeyChanges
-from lastgood_server.node.writes.small_writes import commit_small
+from lastgood_server.node.writes.small_writes import SLICE_OPERATIONS, commit_small
 from lastgood_server.node.writes.transact import (
     apply_slices,
     check_owner,
@@ -218,7 +218,11 @@ class Applier:
         yields damage that an operation met before it had any effect. Once that is repaired, the operation starts
         again."""
         authors = self.registry.authors.of_entry = self._authors_of(operations)
+        paused_at = 0
         while (position := len(outcomes)) < len(operations):
+            if position >= paused_at + SLICE_OPERATIONS:
+                paused_at = position
+                yield None
             operation = operations[position]
             try:
                 small = type(operation) is Tx and operation.stage is None
@@ -283,13 +287,16 @@ class Applier:
         space = registry.spaces.find(tx.space)
         if space is None:
             return False
-        if space.seen != registry.bulk.seq:
-            registry.spaces.opened(space)
+        uid, is_behind = space.uid, space.seen != registry.bulk.seq
+        if is_behind:
+            registry.spaces.whole_one(uid)
             self._follow(space)
         if (due := commit_small(registry, space, operations, outcomes, self.moment)) is not None:
             self._automatic_snapshot(due)
-        if space.left is not None:
-            registry.spaces.put_back(space)
+        # Else a snapshot of all rooms would leave thousands whole, which the garbage collector has to visit.
+        if is_behind and registry.spaces.has_many_whole and registry.is_room(space):
+            del space, due
+            registry.spaces.put_away(uid)
         return len(outcomes) > position
 
     def _take_over(self, asked: TakeOverOp, position: int) -> Result:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import sqlite3
-from typing import Final
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any, Final
 
 PAGE_BYTES: Final = 4096
 WAL_BYTES: Final = 4 << 20
+VALUES_AT_ONCE: Final = 32  # each number of them makes a statement that SQLite keeps
 VACUUM_PAGES: Final = 1_024  # returned to the disk at a time
 
 
@@ -29,6 +32,12 @@ class Database:
             raise sqlite3.DatabaseError(f"the file is of format {found}, known is {version}")
         if not found:
             connection.executescript(f"BEGIN;{tables}PRAGMA user_version={version};COMMIT")
+
+    def among(self, asked: str, values: Iterable[int]) -> Iterator[Any]:
+        """Yields the rows of a query that ends with a column, where that has one of these values."""
+        left = iter(values)
+        while some := [*islice(left, VALUES_AT_ONCE)]:
+            yield from self.ask(f"{asked} IN ({','.join('?' * len(some))})", some).fetchall()
 
     def commit(self) -> None:
         """Commits all writes, so that they survive a crash. Called seldom, because each commit writes whole pages."""

@@ -34,6 +34,7 @@ READ_BYTES: Final = 2 << 20  # of the undo log at a time
 SPACE_IMAGES_BYTES_MAX: Final = 16 << 20  # of one large state in one period; of more only the heads are kept
 LARGE_IMAGES_BYTES_MAX: Final = 64 << 20  # of all large states
 GATHERED_BYTES_MAX: Final = 256 << 20  # in memory; beyond it the older records are given up
+LATER_MAX: Final = 16  # parts that are searched one by one: to join them touches each record
 RECORD_BYTES: Final = 256  # of memory, beside the images
 
 _HEAD: Final = np.dtype(
@@ -98,12 +99,16 @@ def joined(parts: Sequence[Records]) -> Records:
     return parts[0] if len(parts) == 1 else Records(*map(np.concatenate, zip(NO_RECORDS, *parts, strict=True)))
 
 
+def _order(heads: I64) -> I64:
+    order = np.lexsort((heads[:, FLAGS], heads[:, LVC], heads[:, UID]))
+    found: I64 = order[np.diff(heads[order, :2], axis=0, append=[[-1, -1]]).any(axis=1)]
+    return found
+
+
 def in_order(records: Records) -> Records:
     """Sorts by space and version, and leaves out repetitions. Of those, the one that undoes most stays: the compactor
     copies a rollback's record without its images."""
-    order = np.lexsort((records.heads[:, FLAGS], records.heads[:, LVC], records.heads[:, UID]))
-    keys = records.heads[order, :2]
-    return records.take(order[np.diff(keys, axis=0, append=[[-1, -1]]).any(axis=1)])
+    return records.take(_order(records.heads))
 
 
 # ------------------------------------------------------------ from the undo log
@@ -186,12 +191,16 @@ class Gatherer:
     def __init__(self) -> None:
         self.has_gap = False  # whether records were given up
         self.too_large: set[int] = set()  # uids of large states with more images than are kept
-        self._sorted = NO_RECORDS
-        self._later: list[Records] = []  # read since these were sorted
+        self._index(NO_RECORDS)
         self._nbytes = 0
         self._pieces: list[memoryview] = []  # of a long blob
         self._retained: dict[tuple[int, int], tuple[int, bytes, bool]] = {}  # (uid, LVC) -> offset, image, is whole
         self._large_bytes = Counter[int]()  # of images by uid; 0: of all
+
+    def _index(self, records: Records) -> None:
+        self._records, self._order = records, _order(records.heads)
+        self._uids = records.heads[self._order, UID]
+        self._later: list[Records] = []  # read since
 
     def read(self, extent: Extent) -> Extent | None:
         """Reads the next records, and returns what is left of the extent. Raises Corrupt."""
@@ -231,7 +240,8 @@ class Gatherer:
                 counted[uid], counted[0] = counted[uid] + nbytes, counted[0] + nbytes
         nbytes = sum(map(len, records.images)) + RECORD_BYTES * len(heads)
         if self._nbytes + nbytes > GATHERED_BYTES_MAX:
-            self.has_gap, self._sorted, self._later, self._nbytes = True, NO_RECORDS, [], 0
+            self.has_gap, self._nbytes = True, 0
+            self._index(NO_RECORDS)
         self._later.append(records)
         self._nbytes += nbytes
 
@@ -250,19 +260,20 @@ class Gatherer:
 
     def uids(self) -> list[int]:
         """Returns the spaces of all records so far, ascending."""
-        self._sorted, self._later = in_order(joined([self._sorted, *self._later])), []
-        found: list[int] = np.unique(self._sorted.heads[:, UID]).tolist()
+        self._index(joined([self._records, *self._later]))
+        found: list[int] = np.unique(self._uids).tolist()
         return found
 
     def of(self, first_uid: int, last_uid: int) -> Records:
         """Returns the records of these spaces, in order."""
-        start, stop = self._sorted.heads[:, UID].searchsorted([first_uid, last_uid + 1]).tolist()
-        found = self._sorted.take(slice(start, stop))
+        start, stop = self._uids.searchsorted([first_uid, last_uid + 1]).tolist()
+        found = self._records.take(self._order[start:stop])
         if not self._later:
             return found
-        (later,) = self._later = [joined(self._later)]
-        uids = later.heads[:, UID]
-        return in_order(joined([found, later.take((first_uid <= uids) & (uids <= last_uid))]))
+        parts = [one.take((first_uid <= one.heads[:, UID]) & (one.heads[:, UID] <= last_uid)) for one in self._later]
+        if len(self._later) > LATER_MAX:
+            self._later = [joined(self._later)]
+        return in_order(joined([found, *parts]))
 
 
 # ------------------------------------------------------------ undoing

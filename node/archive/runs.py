@@ -13,7 +13,7 @@ from __future__ import annotations
 import sqlite3
 from bisect import bisect_left
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate, islice, pairwise
 from typing import Any, Final, NamedTuple, TypeVar
@@ -333,8 +333,11 @@ class Runs(Database):
         return {author: Authored(*own) for author, own in sums.items()}, [*filter(None, map(Run.read, ends))]
 
     def newest(self, uid: int) -> Newest | None:
-        row = self.ask("SELECT lvc, made_ms, author, streak, crc FROM space WHERE uid = ?", (uid,)).fetchone()
-        return Newest(*row[:-1]) if row is not None and row[-1] == _crc((uid, *row[:-1])) else None
+        return self._newest_of([uid]).get(uid)
+
+    def _newest_of(self, uids: Collection[int]) -> dict[int, Newest]:
+        rows = self.among("SELECT uid, lvc, made_ms, author, streak, crc FROM space WHERE uid", uids)
+        return {row[0]: Newest._make(row[1:-1]) for row in rows if row[-1] == _crc(row[:-1])}
 
     def block_of(self, run: Run) -> tuple[Block, int]:
         """Returns the block of a run, and the run's number there. Raises DamagedBlock."""
@@ -365,10 +368,11 @@ class Runs(Database):
         uids, lvcs = records.heads[:, UID], records.heads[:, LVC]
         jumps = np.flatnonzero((np.diff(uids, prepend=-1) != 0) | (np.diff(lvcs, prepend=-1) != 1))
         drafts, gaps, newest = list[_Draft](), list[Gap](), dict[int, Newest]()
+        stored = self._newest_of(copies)
         for uid, lvc, (start, stop) in zip(
             uids[jumps].tolist(), lvcs[jumps].tolist(), pairwise([*jumps.tolist(), len(uids)]), strict=True
         ):
-            known, copied = newest.get(uid) or self.newest(uid), copies.get(uid)
+            known, copied = newest.get(uid) or stored.get(uid), copies.get(uid)
             if copied is None:
                 continue
             skipped = 0 if known is None else max(0, known.lvc + 1 - lvc)  # a replay of the journal repeats them
@@ -397,7 +401,7 @@ class Runs(Database):
 
     def meet(self, versions: Mapping[int, int], watched_ms: int) -> list[Gap]:
         """Notes that these spaces have had these versions since that time, unless the file knows them."""
-        known = {uid: self.newest(uid) for uid in versions}
+        known = dict.fromkeys(versions) | self._newest_of(versions)
         missed = {uid: one for uid, one in known.items() if one is None or one.lvc < versions[uid]}
         missed = {uid: one for uid, one in missed.items() if one is None or not is_same_state(one.lvc, versions[uid])}
         self._set_newest({uid: Newest(versions[uid], watched_ms) for uid in missed})
@@ -529,7 +533,7 @@ class Runs(Database):
 
     def thin(self, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
         cut, lost_ms = batch.cut, 0
-        quiet = {uid for uid, fate in fates.items() if fate is Fate.LIVING and self._is_quiet(uid, cut)}
+        quiet = self._quiet_ones([uid for uid, fate in fates.items() if fate is Fate.LIVING], cut)
         spared, thinned = list[_Draft](), list[_Draft]()
         previous: dict[int, Run | None] = {}  # by uid: the run that the next one may join
         joined_runs: dict[tuple[int, int], Run] = {}
@@ -566,9 +570,9 @@ class Runs(Database):
         self._write(thinned, spared=False)
         return lost_ms
 
-    def _is_quiet(self, uid: int, cut: Cut) -> bool:
-        asked = f"SELECT 1 FROM space WHERE uid = ? AND {SHARE_OF[cut.level]} <= ?"
-        return bool(cut.quiet_bytes and self.ask(asked, (uid, cut.quiet_bytes)).fetchone())
+    def _quiet_ones(self, uids: Sequence[int], cut: Cut) -> set[int]:
+        rows = self.among(f"SELECT uid, {SHARE_OF[cut.level]} FROM space WHERE uid", uids if cut.quiet_bytes else ())
+        return {uid for uid, nbytes in rows if type(nbytes) is int and nbytes <= cut.quiet_bytes}
 
     def _take_out(self, key: int, level: int) -> list[tuple[Run, int]]:
         """Deletes a block and its runs. Returns these, with their numbers."""

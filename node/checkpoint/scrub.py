@@ -232,17 +232,21 @@ def row_steps(checkpointer: Checkpointer, report: ScrubReport, damaged: Callable
     before = set(checkpointer.storage.ledger.leaf_refs)
     ledger = checkpointer.storage.ledger
     seen: set[int] = set()
+    found: list[_Rows] = []
+
+    def finish(rows: _Rows) -> None:
+        checkpointer.end_read()  # before the pause between two steps, or no checkpoint would begin for a whole pass
+        found.append(rows)
+
     for table in TABLES:
         key: bytes | None = None
         while True:
             while not checkpointer.begin_read():
                 yield None
-            found: list[_Rows] = []
-            yield ScrubStep(partial(_read_rows, checkpointer, table, key), found.append, checkpointer.end_read)
-            checkpointer.end_read()
+            yield ScrubStep(partial(_read_rows, checkpointer, table, key), finish, checkpointer.end_read)
             if not found:
                 return
-            rows = found[0]
+            rows = found.pop()
             report.rows += rows.many
             report.row_bytes += rows.nbytes
             seen |= rows.leaves

@@ -60,6 +60,7 @@ ROLLBACKS: Final = 5  # each space remembers its newest rollbacks, and an undo w
 HEIRS: Final = 6  # a space that a rollback restores gets the owner of the space that has its name
 LAST_CHANGE: Final = 6  # each space knows when it changed last, also without undo records
 DELETED_FIRST: Final = 6  # long deleted spaces lose their undo records first; others an eighth of theirs at once
+ENTRY_END: Final = 6  # the common bound of undo records is kept at the end of an entry, not after each change
 HOLES: Final = 6  # nodes store blobs of undo records without the evicted ones
 RETURNED: Final = 6  # a rollback to a time is too late if one of its spaces was restored while it was being prepared
 ALIKE: Final = 6  # reverted pages and the author of an automatic snapshot don't depend on what a node has in memory

@@ -247,8 +247,7 @@ class Few(Leaf):
         self.owner = owner
 
     def __del__(self) -> None:
-        if self.slot_of:  # else another leaf has its references now
-            self.heap.released.append(SLOTS[len(self.slot_of)].pack(*self.slot_of))
+        self.heap.released.append(SLOTS[len(self.slot_of)].pack(*self.slot_of))
 
 
 SLOTS: Final = {few: Layout(f"<{few}I") for few in FEW}

@@ -87,6 +87,9 @@ class StateReader:
     # ------------------------------------------------------------ catalogue
 
     def space(self, name: str) -> SpaceRecord | Refusal:
+        known = self.registry.spaces.brief(self.registry.spaces.uids.get(name, 0))
+        if known and known.seen == self.registry.bulk.seq and not self.registry.updates.is_over(known.uid, name):
+            return self.at_a_glance(name)
         space = find(self.registry, name)
         return unknown_space(name) if space is None else self._as_seen(space.info(), space.epoch)
 

@@ -10,8 +10,8 @@ from lastgood.memento.small import BYTES_MAX
 from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.pages.digest import DIGEST_BYTES, absent_digests, leaf_digest, page_digest, root_digest
 from lastgood_server.node.pages.heap import Heap, RottenSlot
-from lastgood_server.node.pages.page_table import Leaves, slot_of
-from lastgood_server.node.state.packed import Brief, Row, unpack
+from lastgood_server.node.pages.page_table import slot_of
+from lastgood_server.node.state.packed import Row
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.tables.bulk import BulkOperation, BulkSnapshot
@@ -56,21 +56,18 @@ def read_small(registry: Registry, name: str) -> SmallSpace | None:
 def read_small_snapshot(registry: Registry, name: str, ref: str) -> tuple[SmallSpace, bytes] | None:
     """Reads a snapshot, given by id or `@label`, and returns it with its root. Returns None as `read_small` does."""
     spaces, bulk = registry.spaces, registry.bulk
-    space = registry.look_up(spaces.uids.get(name))
-    if space is None:
-        return None
-    root = None
-    pending = [one for one in bulk.since(space.seen) if one.covers(space)] if space.seen != bulk.seq else None
+    uid = spaces.uids.get(name, 0)
+    space, found, root = spaces.objects.get(uid), None, None
+    known = None if space is not None and space.seen == bulk.seq else registry.look_up(uid)
+    pending = known and [one for one in bulk.since(known.seen) if one.covers(known)]
     if pending:  # the space has not changed since the newest of them
-        is_meant = _takes(pending[-1], ref) and space.uid not in bulk.replacements
-        found = read_small(registry, name) if is_meant else None
-    elif (snapshot := _find(registry, space, ref)) is not None and snapshot.facts.size <= BYTES_MAX:
-        heap, facts, leaves, root = snapshot
-        content = _content(heap, slot_of(leaves, 0), facts.size)
-        found = None if content is None else SmallSpace(content, space.uid, facts.epoch, facts.lvc)
-    else:
-        return None
-    return None if found is None else (found, root or _root(found.content, spaces.page_size(space.uid)))
+        if _takes(pending[-1], ref) and uid not in bulk.replacements:
+            found = read_small(registry, name)
+    elif (snapshot := _find(registry, uid, ref)) is not None and snapshot.facts.size <= BYTES_MAX:
+        heap, facts, slot, root = snapshot
+        if (content := _content(heap, slot, facts.size)) is not None:
+            found = SmallSpace(content, uid, facts.epoch, facts.lvc)
+    return None if found is None else (found, root or _root(found.content, spaces.page_size(uid)))
 
 
 def _takes(operation: BulkOperation, ref: str) -> bool:
@@ -83,21 +80,19 @@ def _takes(operation: BulkOperation, ref: str) -> bool:
 class _Snapshot(NamedTuple):
     heap: Heap
     facts: SnapshotInfo
-    leaves: Leaves
+    slot: int  # of page 0
     root: bytes | None
 
 
-def _find(registry: Registry, space: Brief | SpaceState, ref: str) -> _Snapshot | None:
-    if isinstance(space, SpaceState):
+def _find(registry: Registry, uid: int, ref: str) -> _Snapshot | None:
+    space = registry.spaces.objects.get(uid)
+    if space is not None and space.left is None:
         found = space.find(ref)
-        return None if found is None else _Snapshot(space.heap, found.facts, found.leaves, found.root)
-    packed = registry.spaces.packed(space.uid)
-    if packed is not None:
-        for image in reversed(unpack(packed).snapshots):
-            facts = image.meta.facts
-            if facts.label == ref[1:] if ref.startswith("@") else str(facts.id) == ref:
-                return _Snapshot(packed.heap, facts, image.leaves, image.meta.root)
-    return None
+        return None if found is None else _Snapshot(space.heap, found.facts, slot_of(found.leaves, 0), found.root)
+    packed = registry.spaces.last_packed(uid)
+    if packed is None or (facts_and_slot := packed.snapshot(ref)) is None:
+        return None
+    return _Snapshot(packed.heap, *facts_and_slot, None)
 
 
 def _root(content: bytes, page_size: int) -> bytes:

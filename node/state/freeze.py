@@ -108,7 +108,7 @@ class Freezer:
         left to try before this freeze."""
         spaces = self.registry.spaces
         if self._tried is None:
-            self._tried = len(spaces.objects) - spaces.objects_max if self.registry.level >= PACKED else 0
+            self._tried = len(spaces.whole) - spaces.objects_max if self.registry.level >= PACKED else 0
         many = min(SPACES_TOGETHER, self._tried)
         for _ in range(many):
             spaces.pack_oldest()
@@ -118,8 +118,6 @@ class Freezer:
     def _wake(self, packed: Packed) -> SpaceState:
         space = unpack_partly(packed)
         self.registry.book.windows[space.uid] = space.window
-        if space.left is not None and space.left[1].retains:
-            self._open(space)
         return space
 
     def _open(self, space: SpaceState) -> None:
@@ -156,6 +154,9 @@ class Freezer:
         if registry.level >= PACKED:
             packed = self._packed(space, RECORDS_FEW)
             if packed is not None:
+                if registry.is_room(space):
+                    del space
+                    registry.spaces.put_away(uid, packed)
                 return packed
         return _space_image(space, before.window.first_lvc + before.window.count if type(before) is SpaceImage else 0)
 
@@ -168,8 +169,7 @@ class Freezer:
             return image
         known = None if uid in changes.stale else changes.made.get(uid) or image
         if known is None:
-            registry.spaces.opened(space)
-            return _space_image(space, 0)
+            return (space.left and self._packed(space, RECORDS_MAX)) or _space_image(space, 0)
         if isinstance(known, Packed):
             return known
         return SpaceImage(known.meta, known.leaves, known.snapshots, _window_image(space.window, 0))
@@ -251,6 +251,12 @@ class Freezer:
     def unaudited(self) -> int:
         """Upper bound of the spaces that changed since the last audit."""
         return len(self._unaudited) + len(self.registry.changed)
+
+    @property
+    def unsaved(self) -> int:
+        """Estimate of the spaces that changed since the last freeze."""
+        ahead = self._next.spaces
+        return max(len(ahead.made), len(ahead.stale), len(self.registry.changed))
 
     def take_changes(self) -> set[int]:
         """Returns the uids of spaces that changed since the last call, for the archive."""

@@ -20,7 +20,7 @@ import numpy.typing as npt
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from lastgood_server.node.log.results import BasicPolicy, PolicyRecord
+from lastgood_server.node.log.results import BasicPolicy, PolicyRecord, SnapshotInfo
 from lastgood_server.node.pages.digest import DIGEST_BYTES, absent_digests, domain, leaf_digest
 from lastgood_server.node.pages.heap import U8, U32, Heap
 from lastgood_server.node.pages.page_table import Leaf, Leaves, Small, few_entries
@@ -39,6 +39,7 @@ from lastgood_server.node.state.image import (
     extended,
 )
 from lastgood_server.node.state.roots import page_digests_in
+from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.tables.bulk import Absences
 from lastgood_server.node.tables.log_clock import Stamp
 from lastgood_server.node.undo.record import Context
@@ -51,7 +52,9 @@ STAMPED: Final = 2  # its lasting part ends with STAMP
 PACKED_VERSIONS: Final = bytes((PLAIN, STAMPED))
 
 LEAVES_MAX: Final = 64  # of the live state, snapshots and undo records together
-RECORDS_FEW: Final = 64  # so many undo records are written again with each change of the space
+# So many undo records are written again with each change of the space. That is still cheaper than rows of its own for
+# leaves, snapshots and new records.
+RECORDS_FEW: Final = 1_024
 RECORDS_MAX: Final = 4_096  # written once, when the space has become idle
 
 Table: TypeAlias = tuple[tuple[int, bytes], ...]  # leaf number, versions and marks of its first entries
@@ -219,7 +222,8 @@ class Packed(msgspec.Struct, eq=False, gc=False):
 
     @property
     def name(self) -> str:
-        return self.look()[0].name
+        at = lasting_at(self.row)
+        return self.raw[at + LASTING.size : at + LASTING.size + self.raw[at]].decode()
 
     def look(self) -> tuple[SpaceMeta, int]:
         """Returns the space's facts and the first LVC of its undo window. Takes a tenth of the time of unpacking it."""
@@ -227,16 +231,29 @@ class Packed(msgspec.Struct, eq=False, gc=False):
         name, policy, lasting = lasting_of(self.raw, row)
         return _meta_of(row, name, policy, _look(lasting)), row.first_lvc
 
-    def brief(self) -> Brief:
-        """Returns its facts without unpacking it, which would take twenty times as long."""
+    def brief(self, written: SpaceState | None = None) -> Brief:
+        """Returns its facts without unpacking it, which would take twenty times as long. `written`: the space after
+        further small writes."""
         row = self.row
         name, _, rest = lasting_of(self.raw, row)
-        lasting, last = _lasting(rest), stamp_of(self.raw, row)
+        lasting, now, last = _lasting(rest), written or row, written.changed if written else stamp_of(self.raw, row)
         return Brief(
-            name, row.uid, lasting.created_ms, row.epoch, row.lvc, row.size, row.log_seq, lasting.gone, row.seen,
+            name, row.uid, lasting.created_ms, row.epoch, now.lvc, now.size, now.log_seq, lasting.gone, row.seen,
             lasting.taken, lasting.away, {one.facts.id: one for one in lasting.snapshots}, lasting.rollbacks,
             last and last[:2],
         )  # fmt: skip
+
+    def snapshot(self, ref: str) -> tuple[SnapshotInfo, int] | None:
+        """Returns the facts of the snapshot with that id or `@label`, and the slot of its page 0."""
+        raw, row = self.raw, self.row
+        lasting, found = _lasting(lasting_of(raw, row)[2]), None
+        at = lasting_at(row) + row.lasting_bytes
+        for meta, table in zip(lasting.snapshots, lasting.tables, strict=True):
+            if meta.facts.label == ref[1:] if ref.startswith("@") else str(meta.facts.id) == ref:
+                found = meta.facts, SLOT.unpack_from(raw, at)[0] if table and not table[0][0] else 0
+            for _, said in table:
+                at += len(said) // FACTS_A_SLOT
+        return found
 
     def is_plainly_at(self, lvc: int, seen: int) -> bool:
         """Tells whether the space is at that LVC and has followed bulk operation `seen`. May be false for one that has

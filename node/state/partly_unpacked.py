@@ -3,6 +3,7 @@ packed: they are neither read nor made anew."""
 
 from __future__ import annotations
 
+import ctypes
 from struct import Struct as Layout
 from typing import Final
 
@@ -29,6 +30,9 @@ _new = object.__new__
 _unpack_row, _pack_row = ROW.unpack_from, ROW.pack
 _ENTRIES_AT: Final = LEAF.size - 1  # in the head of a leaf
 _ENTRY_BYTES: Final = ENTRY.size
+# Hides an object from the garbage collector; it is still freed with its last reference. The parts of a space form no
+# cycle, and to visit those of 50,000 spaces would stop the node for longer than an election timeout.
+_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
 
 
 def has_entries(space: SpaceState, writes: list[tuple[int, memoryview]]) -> bool:
@@ -55,6 +59,7 @@ def unpack_partly(packed: Packed) -> SpaceState:
     space.last_snapshot, space.baseline = row.last_snapshot, row.baseline
     space.dirty_pages, space.baseline_dirty_pages = row.dirty_pages, row.baseline_dirty_pages
     table = space.table = Table(heap)
+    parts: list[object] = [space, table, table.leaves]
     at = ROW.size
     slots_at = at + LEAF.size * row.leaves + FACTS_BYTES * row.live
     records_at = slots_at + SLOT_BYTES * row.live
@@ -69,6 +74,7 @@ def unpack_partly(packed: Packed) -> SpaceState:
             if slot:
                 ref_of[slot] += 1
         table.leaves[number] = leaf
+        parts += leaf, slots, leaf.version_of, leaf.mark_of
         at += LEAF.size + FACTS_BYTES * few
         slots_at += SLOT_BYTES * few
     lasting_at = records_at + _ENTRY_BYTES * row.records
@@ -81,16 +87,18 @@ def unpack_partly(packed: Packed) -> SpaceState:
         space.changed = index, wall_ms
     space.left = packed, row, lasting
     space.owner = 0  # one that has an owner is not packed
+    for part in (*parts, space.window):
+        _untrack(part)
     return space
 
 
-def repack(space: SpaceState, left: Left, *, for_good: bool = False) -> Packed:
-    """Packs a partly unpacked space again after small writes. `left`: the parts that stayed packed.
-
-    `for_good`: the object is no longer used, so its references to slots go to the row.
-    """
-    _, row, lasting = left
+def repack(space: SpaceState, left: Left) -> Packed:
+    """Returns the present row of a partly unpacked space. `left`: the parts that stayed packed."""
+    packed, row, lasting = left
     heap, window = space.heap, space.window
+    if row.lvc == space.lvc and row.first_lvc == window.first_lvc:
+        return packed
+    row.lvc, row.first_lvc = space.lvc, window.first_lvc
     ref_of = heap.ref_of
     leaves: dict[int, Few] = space.table.leaves  # type: ignore[assignment]
     said, slots = [], []
@@ -99,13 +107,10 @@ def repack(space: SpaceState, left: Left, *, for_good: bool = False) -> Packed:
         few = len(slot_of)
         said.append(_LEAVES[few].pack(number, few, *leaf.version_of, *leaf.mark_of))
         slots.append(SLOTS[few].pack(*slot_of))
-        if for_good:
-            leaf.slot_of = []
-            continue
         for slot in slot_of:
             if slot:
                 ref_of[slot] += 1
-    entries = window.stored_entries()
+    entries = memoryview(window.entries)[window.head * _ENTRY_BYTES :]
     version, stamp = (STAMPED, STAMP.pack(*space.changed, window.evicted)) if space.changed else (PLAIN, b"")
     before, after = lasting[: stamp_at(row)], lasting[row.lasting_bytes :]
     fixed = _pack_row(

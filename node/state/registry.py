@@ -35,7 +35,7 @@ from lastgood_server.node.state.image import (
     Gone,
     StageImage,
 )
-from lastgood_server.node.state.packed import Brief, Due, Packed
+from lastgood_server.node.state.packed import Brief, Due
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.state.space_cache import ByName, ByUid, Spaces
 from lastgood_server.node.tables.authors import AuthorBook
@@ -47,6 +47,7 @@ from lastgood_server.node.tables.lineage import Lineage, key_of
 from lastgood_server.node.tables.log_clock import LogClock
 from lastgood_server.node.tables.rows import Rows
 from lastgood_server.node.tables.updates import UpdateBook
+from lastgood_server.node.undo.record import SMALL_BYTES
 from lastgood_server.node.undo.window import Deletion, RecordLog, UndoBook, UndoWindow
 
 Writes = list[tuple[int, memoryview]]
@@ -427,15 +428,19 @@ class Registry:
     def look_up(self, uid: int | None) -> Brief | SpaceState | None:
         """Returns a space for reading its fields, without pending bulk operations applied. A packed one stays
         packed."""
-        packed = self.spaces.packed(uid)
-        if packed is not None:
-            return packed.brief()
-        return None if uid is None else self.by_uid.get(uid)
+        return None if uid is None else self.spaces.brief(uid) or self.by_uid.get(uid)
 
     def window_of(self, uid: int) -> UndoWindow:
         """Returns the undo window of an existing space, for reading it in this slice."""
-        packed = self.spaces.packed(uid)
-        return self.by_uid[uid].window if packed is None else packed.window()
+        packed = None if uid in self.spaces.objects else self.spaces.packed(uid)
+        return self.spaces.objects[uid].window if packed is None else packed.window()
+
+    def is_room(self, space: SpaceState) -> bool:
+        """Tells whether a whole object is better packed, because probably only small writes will follow. An open update
+        may have to roll it back in a hurry."""
+        if space.left is not None or not 0 < space.size <= SMALL_BYTES or space.window.retained:
+            return False
+        return space.state == "active" and not self.updates.is_over(space.uid, space.name)
 
     def update_over(self, space: SpaceState) -> int:
         """Returns the id of the open update that covers the space, 0 if there is none. A space that was made since the
@@ -507,8 +512,8 @@ class Registry:
         uid = int(what)
         space = self.spaces.objects.get(uid)
         if space is None or space.left is not None:
-            packed = self.spaces.images.get(uid) if space is None or space.left is None else space.left[0]
-            return isinstance(packed, Packed) and packed.is_special and timer in _timers_of(packed.due())
+            packed = self.spaces.last_packed(uid)
+            return packed is not None and packed.is_special and timer in _timers_of(packed.due())
         if kind == SPACE_GONE:
             return space.gone is not None and space.gone.now_ms + GONE_MS == due_ms
         return space.interval_due_ms == due_ms if kind == SNAPSHOT_INTERVAL else identity in space.snapshots

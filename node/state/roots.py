@@ -16,7 +16,7 @@ from typing import Final
 import numpy as np
 
 from lastgood.files.hidden_spaces import PREFIX
-from lastgood_server.node.pages.digest import DIGEST_BYTES, digests_of, leaf_digest, root_digest
+from lastgood_server.node.pages.digest import DIGEST_BYTES, digests_of, leaf_digest, page_digest, root_digest
 from lastgood_server.node.pages.heap import HASHED, U32, Heap
 from lastgood_server.node.pages.page_table import Leaf, Leaves
 from lastgood_server.node.state.space import SnapshotState, SpaceState
@@ -46,11 +46,14 @@ def _unhashed(heap: Heap, leaf: Leaf) -> list[int]:
 
 def page_digests_in(heap: Heap, slots: list[int]) -> bytes:
     """Returns the digests of the pages in these slots, one after the other. Computes and stores missing ones."""
-    flag_of, digest_of = heap.flag_of, heap.digest_of
-    unhashed = [slot for slot in slots if not flag_of[slot] & HASHED]
-    if unhashed:
-        _hash_pages(heap, unhashed)
-    return b"".join([digest_of[slot * DIGEST_BYTES : (slot + 1) * DIGEST_BYTES] for slot in slots])
+    flag_of, digest_of, size, found = heap.flag_of, heap.digest_of, heap.page_size, b""
+    for slot in slots:
+        at = slot * DIGEST_BYTES
+        if not flag_of[slot] & HASHED:
+            digest_of[at : at + DIGEST_BYTES] = page_digest(heap.view[slot * size : (slot + 1) * size])
+            flag_of[slot] |= HASHED
+        found += digest_of[at : at + DIGEST_BYTES]
+    return found
 
 
 def _hash_pages(heap: Heap, unhashed: list[int]) -> None:

@@ -1,6 +1,7 @@
 """All spaces of a node: recently used ones as objects, every other as its packed image (node/state/packed.py).
 
-Looking a space up gives the object in both cases. Decisions of apply never depend on which it was.
+An object is whole, or has only what small writes need (node/state/partly_unpacked.py). Looking a space up gives the
+whole object in each case. Decisions of apply never depend on which it was.
 """
 
 from __future__ import annotations
@@ -15,15 +16,16 @@ from itertools import chain
 from typing import Final
 
 from lastgood_server.node.log.results import PolicyRecord
-from lastgood_server.node.state.packed import RECORDS_MAX, AnyImage, Packed, Summary, lasting_at, policy_at
+from lastgood_server.node.state.packed import AnyImage, Brief, Packed, Summary, lasting_at, policy_at
 from lastgood_server.node.state.partly_unpacked import repack
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.window import Entry, Weight
 from lastgood_server.wal.checks import invariant
 
-# How many spaces stay objects. Rolling back an update of 10,000 takes three times as long if each must be unpacked
+# How many spaces stay whole. Rolling back an update of 10,000 takes three times as long if each must be unpacked
 # first. But each space adds up to sixteen objects to the pauses of the garbage collector.
 OBJECTS_MAX: Final = 12_288
+PARTLY_FACTOR: Final = 5  # so many times more stay partly unpacked: these take 3 KB, and the collector skips them
 TRIED_AT_ONCE: Final = 2  # spaces that may be packed for each that is used again
 UNPACKED_MAX: Final = 128  # before the collector has to look at them
 PIECE_NAMES: Final = 1_024
@@ -36,7 +38,9 @@ class Spaces:
 
     def __init__(self) -> None:
         self.uids: dict[str, int] = {}
-        self.objects: OrderedDict[int, SpaceState] = OrderedDict()  # the longest unused first
+        self.objects: dict[int, SpaceState] = {}
+        self.whole = OrderedDict[int, None]()  # uids of the whole ones, oldest first
+        self._partly = OrderedDict[int, None]()  # and of the others
         self.images: dict[int, AnyImage] = {}
         self.replaced: list[AnyImage] = []  # since the last freeze; the durable checkpoint may need their pages
         self._newer = set[int]()  # uids of images that no freeze has seen: these can be freed when they are replaced
@@ -48,7 +52,6 @@ class Spaces:
         self._unpacked = 0  # since the collector looked
         self.unpack_partly: Callable[[Packed], SpaceState] = _nothing_is_packed
         self.open: Callable[[SpaceState], object] = lambda space: None  # unpacks what `unpack_partly` has left packed
-        self._written = set[int]()  # uids of spaces that went back into their rows after a write, lately
         self.pack: Callable[[SpaceState], Packed | None] = lambda space: None  # None: it has to stay an object
         self.let_go: Callable[[int], object] = lambda uid: None  # hears of each object that went
 
@@ -56,12 +59,12 @@ class Spaces:
         """Adds a new space, unless it is there already."""
         if not self.order or space.uid > self.order[-1]:
             self.order.append(space.uid)
-        self.objects[space.uid] = space
+        self.objects[space.uid], self.whole[space.uid] = space, None
         self._pack_some()
 
     def remove(self, space: SpaceState) -> None:
         """Removes a space for good. The checkpoint may still need its pages."""
-        del self.objects[space.uid]
+        del self.objects[space.uid], self.whole[space.uid]
         self.replace(space.uid, None)
         self._gone += 1
         if self._gone > GONE_FEW + len(self.order) // 2:
@@ -140,9 +143,21 @@ class Spaces:
         return name.uid if type(name) is Deleted else self.uids.get(name)
 
     def packed(self, uid: int | None) -> Packed | None:
-        """Returns the present state of a space that has no object."""
-        image = None if uid is None or uid in self.objects else self.images.get(uid)
+        """Returns the present state of a space that has no whole object."""
+        if (space := self.objects.get(uid or 0)) is not None:
+            return None if space.left is None else repack(space, space.left)
+        image = self.images.get(uid or 0)
         return image if isinstance(image, Packed) else None
+
+    def last_packed(self, uid: int) -> Packed | None:
+        """Like `packed`, but small writes may have followed. A new row would make the next write copy its page."""
+        space = self.objects.get(uid)
+        return self.packed(uid) if space is None else space.left and space.left[0]
+
+    def brief(self, uid: int) -> Brief | None:
+        """Returns the facts of a space that has no whole object."""
+        packed = self.last_packed(uid)
+        return None if packed is None else packed.brief(self.objects.get(uid))
 
     def page_size(self, uid: int) -> int:
         """Returns the page size of a space, which stays packed; 0 if there is no such space."""
@@ -151,7 +166,7 @@ class Spaces:
 
     def policy(self, uid: int) -> PolicyRecord:
         """Returns the policy of an existing space, which stays packed."""
-        packed = self.packed(uid)
+        packed = None if uid in self.objects else self.packed(uid)
         return self.objects[uid].policy if packed is None else policy_at(packed.raw, lasting_at(packed.row))
 
     def use(self, uid: int) -> SpaceState | None:
@@ -161,8 +176,10 @@ class Spaces:
         if not isinstance(image, Packed):
             return None
         space = self.objects[uid] = self.unpack_partly(image)
+        self._partly[uid] = None
+        if space.left is not None and space.left[1].retains:  # to evict such a record needs the pages
+            self.opened(space)
         self._pack_some()
-        self._collect()
         return space
 
     def _collect(self) -> None:
@@ -178,8 +195,10 @@ class Spaces:
         """Adds the missing parts to a space's object."""
         if space is not None and space.left is not None:
             self.open(space)
+            self.whole[space.uid] = self._partly.pop(space.uid)
             if space.gone is None:
                 self.packed_snapshots -= len(space.snapshots)
+            self._collect()
         return space
 
     def find(self, name: str) -> SpaceState | None:
@@ -187,43 +206,50 @@ class Spaces:
         uid = self.uids.get(name)
         return None if uid is None else self.objects.get(uid) or self.use(uid)
 
-    def put_back(self, space: SpaceState) -> None:
-        """Packs a partly unpacked space again after a small write, unless that was done a short time ago."""
-        uid, written = space.uid, self._written
-        if uid in written or space.left is None or len(space.window) > RECORDS_MAX:
-            return
-        written.add(uid)
-        if len(written) > self.objects_max:
-            written.clear()
-        self.replace(uid, repack(space, space.left, for_good=True))
-        del self.objects[uid]
-        self.let_go(uid)
+    @property
+    def has_many_whole(self) -> bool:
+        return len(self.whole) > self.objects_max // 8
+
+    def whole_one(self, uid: int) -> SpaceState | None:
+        """Returns the whole object of a space."""
+        space = self.objects.get(uid) or self.use(uid)
+        if space is not None and space.left is not None:
+            self.opened(space)
+            self._pack_some()
+        return space
 
     def _pack_some(self) -> None:
-        """Packs the longest unused spaces, so that there are not too many objects. Spaces in use stay objects."""
-        for _ in range(TRIED_AT_ONCE):
-            if len(self.objects) <= self.objects_max or not self.pack_oldest():
-                return
+        """Packs the oldest objects, so that there are not too many. Spaces in use stay objects."""
+        for uids, most in ((self.whole, self.objects_max), (self._partly, PARTLY_FACTOR * self.objects_max)):
+            for _ in range(min(TRIED_AT_ONCE, len(uids) - most)):
+                self.put_away(next(iter(uids)))
 
     def pack_oldest(self) -> bool:
-        """Tries to pack the longest unused space. Returns whether there was one."""
+        """Tries to pack the oldest object, a whole one first. Returns whether there was one."""
         if not self.objects:
             return False
-        uid, space = self.objects.popitem(last=False)
-        image = self.pack(space)
-        if image is not None:
-            self.replace(uid, image)
-            counted = image.row.snapshots if space.left is None and space.gone is None else 0
-            there = weakref.ref(space)
-            del space
-            still = there()
-            if still is None:
-                self.packed_snapshots += counted
-                self.let_go(uid)
-                return True
-            space = still  # still referenced: its user would continue with a stale object
-        self.objects[uid] = space
+        self.put_away(next(iter(self.whole or self._partly)))
         return True
+
+    def put_away(self, uid: int, image: Packed | None = None) -> None:
+        """Replaces an object by its packed image, which the caller may have made. One that is too large, or to which
+        anybody still refers, stays and counts as the newest."""
+        space = self.objects[uid]
+        image = image or self.pack(space)
+        uids = self.whole if space.left is None else self._partly
+        uids.move_to_end(uid)
+        if image is None:
+            return
+        self.replace(uid, image)
+        counted = len(space.snapshots) if space.left is None and space.gone is None else 0
+        there = weakref.ref(space)
+        del space, self.objects[uid]
+        if (still := there()) is not None:  # its user would continue with a stale object
+            self.objects[uid] = still
+            return
+        del uids[uid]
+        self.packed_snapshots += counted
+        self.let_go(uid)
 
 
 def _nothing_is_packed(packed: Packed) -> SpaceState:
@@ -236,10 +262,9 @@ class ByUid(Mapping[int, SpaceState]):
 
     def __init__(self, spaces: Spaces) -> None:
         self._spaces = spaces
-        self._object = spaces.objects.get
 
     def get(self, uid: int, default: None = None) -> SpaceState | None:  # type: ignore[override]
-        return self._spaces.opened(self._object(uid) or self._spaces.use(uid))
+        return self._spaces.whole_one(uid)
 
     def __getitem__(self, uid: int) -> SpaceState:
         space = self.get(uid)
@@ -280,7 +305,6 @@ class ByName(Mapping[str, SpaceState]):
     def __init__(self, spaces: Spaces) -> None:
         self._spaces = spaces
         self._uid = spaces.uids.get
-        self._object = spaces.objects.get
 
     def get(self, name: str, default: None = None) -> SpaceState | None:  # type: ignore[override]
         uid = self._uid(name)
@@ -288,7 +312,7 @@ class ByName(Mapping[str, SpaceState]):
             if type(name) is not Deleted:
                 return None
             uid = name.uid
-        return self._spaces.opened(self._object(uid) or self._spaces.use(uid))
+        return self._spaces.whole_one(uid)
 
     def __getitem__(self, name: str) -> SpaceState:
         space = self.get(name)

@@ -8,13 +8,11 @@ disk.
 
 from __future__ import annotations
 
-import heapq
-from array import array
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import groupby, takewhile
+from itertools import takewhile
 from operator import itemgetter
 from struct import Struct as Layout
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
@@ -23,13 +21,14 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from lastgood_server.node.log.levels import DELETED_FIRST, FAIR, FIRST, HOLES, LAST_CHANGE
+from lastgood_server.node.log.levels import DELETED_FIRST, ENTRY_END, FAIR, FIRST, HOLES, LAST_CHANGE
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.pages.page_table import Leaves, read_leaves
 from lastgood_server.node.tables.log_clock import EVER, Stamp, Then
 from lastgood_server.node.tables.rows import Rows
+from lastgood_server.node.undo.eviction import EvictionQueue
 from lastgood_server.node.undo.record import (
     HEAD,
     HOLE,
@@ -217,9 +216,6 @@ EVICTED_MAX: Final = 8_192  # records of other spaces that one transaction evict
 SLICE_RECORDS: Final = 1_024  # dropped between two looks at the clock
 RANKED_MIN: Final = 64  # spaces whose ranks are looked up together when the common bound is near
 RANKED_AHEAD: Final = 4  # the same for pages that records retain, with each such record
-# The common bound takes an eighth of a window with so many records. Of shorter ones it takes one record, usually of the
-# space that is being written: taking two or three would unpack other spaces more often, not less.
-LONG_RECORDS: Final = 32
 DELETED_MAX: Final = 1_024  # deleted spaces that one eviction looks at; if that frees too little, others lose records
 SKIPPED_MAX: Final = 64  # spaces without older records than those of this operation; if more, the next one evicts
 
@@ -286,6 +282,7 @@ class UndoBook:
         self._level = FIRST.level  # of the cluster
         self._queue = EvictionQueue()
         self._retained_queue = EvictionQueue()
+        self._newest_key = 0  # of the last record that the present entry has added
         self._blob_no = 1  # of the entry that is being applied
         self._parts: list[bytes] = []
         self._part_bytes = 0
@@ -339,8 +336,8 @@ class UndoBook:
     ) -> None:
         """Adds a record without evicting any. `length`: if more parts of it follow.
 
-        Call `keep_bounds` afterwards. One call is enough for several records, as long as neither sum of the book is
-        above the common bound: it evicts the same as a call after each record.
+        Call `keep_bounds` afterwards. One call is enough for several records, as long as no common bound
+        `is_due`: it evicts the same as a call after each record.
         """
         length = length or len(record)
         if self._part_bytes and BLOB_BYTES < self._part_bytes + length <= CHUNK_BYTES:  # longer ones go in slices
@@ -374,8 +371,8 @@ class UndoBook:
     def keep_bounds(self, window: UndoWindow, key: int, bytes_max: int) -> None:
         """Evicts records that the bounds no longer allow, after a record of `key` was added."""
         self._queue.outdated.add(window.uid)
-        records_max = self.limits.undo_records_max
-        if window.bytes > bytes_max or len(window) > records_max:
+        self._newest_key, records_max = key, self.limits.undo_records_max
+        if window.bytes > bytes_max or len(window.entries) > (window.head + records_max) * _ENTRY_BYTES:
             # Usually each new record evicts one old record.
             for _ in range(FEW_RECORDS if len(window) < records_max + FEW_RECORDS else 0):
                 if len(window) == 1 or (window.bytes <= bytes_max and len(window) <= records_max):
@@ -385,10 +382,22 @@ class UndoBook:
                 self._evict(window, window.excess(bytes_max, records_max))
         if len(self._queue.outdated) >= RANKED_MIN and self._is_nearly_full():
             self._queue.update(self._rank, RANKED_MIN)
-        if self.bytes > self.limits.undo_bytes_total:
+        if self._level < ENTRY_END and self.bytes > self.limits.undo_bytes_total:
             self._evict_any(key, EVICTED_MAX)
         if self.retained_bytes > self.limits.undo_bytes_total:
             self._evict_retaining(key, EVICTED_MAX)
+
+    def is_due(self) -> bool:
+        """Tells whether `keep_bounds` would evict records of other spaces."""
+        most = self.limits.undo_bytes_total
+        return self.retained_bytes > most or (self._level < ENTRY_END and self.bytes > most)
+
+    def end_entry(self) -> Iterator[None]:
+        """Keeps the common bound after an entry that has added records, and appends these to the log. In slices."""
+        key, self._newest_key = self._newest_key, 0
+        if key and self._level >= ENTRY_END and self.bytes > self.limits.undo_bytes_total:
+            yield from self.evict_in_slices(key)
+        yield from self.flush_in_slices()
 
     def _is_nearly_full(self) -> bool:
         """True if the common bound will soon evict records."""
@@ -399,14 +408,14 @@ class UndoBook:
         if window.first_lvc in window.retained:
             self._evict(window, 1)
             return
-        key, number, _, length, counted, _, _ = _unpack_entry(window.entries, window.head * _ENTRY_BYTES)
+        key, _, _, _, counted, _, _ = entry = _unpack_entry(window.entries, window.head * _ENTRY_BYTES)
         if (since := self.meta.stamped_since) and key >> 12 > since[0]:
             window.evicted = key >> 12
         window.bytes -= counted
         self.bytes -= counted
         window.head += 1
         window.first_lvc += 1
-        self._release(number, length)
+        self._release((entry,))
         if window.head >= TRIM_RECORDS:
             window.trim_much()
 
@@ -426,7 +435,7 @@ class UndoBook:
         self.bytes -= counted
         window.head += records
         window.first_lvc += records
-        self._release_all(dropped)
+        self._release(dropped)
         window.trim_much()
 
     def raise_level(self, level: int, entry: Stamp) -> None:
@@ -447,7 +456,7 @@ class UndoBook:
         if window is None:
             weight = self.weigh(uid)  # packed spaces exist only from level FAIR on
             return None if weight is None or not weight.records else weight.retained_bytes - weight.bytes
-        if not len(window):
+        if len(window.entries) == window.head * _ENTRY_BYTES:
             return None
         return window.retained_bytes - window.bytes if self._level >= FAIR else window.entry(0).key
 
@@ -512,7 +521,7 @@ class UndoBook:
         self._retained_queue.outdated.update(skipped)
 
     def evict_in_slices(self, newest_key: int) -> Iterator[None]:
-        """Evicts old records of all spaces until the common bound holds, after a large transaction. In slices."""
+        """Evicts old records of all spaces until the common bound holds. In slices."""
         while self._evict_any(newest_key, SLICE_RECORDS):
             yield
 
@@ -527,20 +536,18 @@ class UndoBook:
             if uid is None:
                 break
             window = self._window(uid)
-            if window.entry(0).key == newest_key:
+            if _unpack_entry(window.entries, window.head * _ENTRY_BYTES)[0] == newest_key:
                 skipped.append(self._queue.skip_first())
                 continue
             if not records_max:
                 more = True
                 break
             # Many at once, because each eviction may unpack a space, which the next checkpoint has to write.
-            is_long = self._level >= DELETED_FIRST and len(window) >= LONG_RECORDS
-            records = min(len(window) // 8, SLICE_RECORDS, records_max) if is_long else 1
-            if records > FEW_RECORDS:
+            records = min(len(window) // 8 or 1, SLICE_RECORDS, records_max) if self._level >= DELETED_FIRST else 1
+            if records > 1:
                 self._evict(window, records)
             else:
-                for _ in range(records):
-                    self._drop_oldest(window)
+                self._drop_oldest(window)
             records_max -= records
             self._cut_uids.add(uid)
         self._queue.outdated.update(skipped)
@@ -554,26 +561,22 @@ class UndoBook:
         self._queue.outdated.discard(uid)
         self._retained_queue.outdated.discard(uid)
         for start in range(0, len(window), SLICE_RECORDS):
-            self._release_all(ENTRY.iter_unpack(window.stored_entries(start, min(start + SLICE_RECORDS, len(window)))))
+            self._release(ENTRY.iter_unpack(window.stored_entries(start, min(start + SLICE_RECORDS, len(window)))))
             yield
 
-    def _release_all(self, entries: Iterable[tuple[Any, ...]]) -> None:
-        """Releases these records in the undo log, those of one blob together."""
-        for number, gone in groupby(entries, itemgetter(1)):
-            self._release(number, sum(map(itemgetter(3), gone)))
-
-    def _release(self, blob_no: int, nbytes: int) -> None:
-        if blob_no == self._blob_no:
-            self._part_live -= nbytes
-            return
-        blob = self.blobs[blob_no]
-        if blob.live == nbytes:
-            del self.blobs[blob_no]
-            self.table.changed.add(blob_no)
-            self._release_pieces(blob)
-        else:
-            blob.live -= nbytes
-            self._dead_bytes[blob.position >> OFFSET_BITS] += nbytes
+    def _release(self, entries: Iterable[tuple[Any, ...]]) -> None:
+        """Releases these records in the undo log."""
+        blobs, dead_bytes = self.blobs, self._dead_bytes
+        for _, number, _, nbytes, _, _, _ in entries:
+            if number == self._blob_no:
+                self._part_live -= nbytes
+            elif (blob := blobs[number]).live == nbytes:
+                del blobs[number]
+                self.table.changed.add(number)
+                self._release_pieces(blob)
+            else:
+                blob.live -= nbytes
+                dead_bytes[blob.position >> OFFSET_BITS] += nbytes
 
     def _release_pieces(self, blob: Blob) -> None:
         self._count_dead(blob, -1)
@@ -975,109 +978,3 @@ class UndoCompactor:
             self._add_blob(number, book.blobs[number].pieces)
         numbers.extendleft(reversed(staying))
         return left
-
-
-# ------------------------------------------------------------------
-# Chooses the space whose undo records are dropped when all spaces together reach a bound.
-
-FEW: Final = 64  # outdated entries that are kept, besides as many as there are current ones
-MOVED_AT_ONCE: Final = 4
-
-Rank = Callable[[int], int | None]  # uid -> rank; None if the space has no records to evict
-QueueEntry = tuple[int, int, int]  # rank or a lower one, uid, number of the entry
-
-
-class EvictionQueue:
-    """Uids by rank, lowest rank first, then lowest uid. The order depends only on the ranks, so a node that has just
-    restored its state evicts the same as all others.
-
-    A rank may rise at any time. If it may have fallen, or the uid is new, the caller adds the uid to `outdated`, which
-    is cheap. `first` looks these ranks up, or `update` earlier. No call takes long, even with a million uids.
-    """
-
-    def __init__(self) -> None:
-        self.outdated: set[int] = set()
-        self._current: dict[int, int] = {}  # uid -> number of its current entry; all others are outdated
-        self._heap: list[QueueEntry] = []
-        self._older: list[QueueEntry] = []  # a heap too, whose current entries move to the other one, some at a time
-        self._number = 0
-        self._drop_restored()
-
-    def restore(self, uids: npt.NDArray[np.uint64], ranks: npt.NDArray[np.int64]) -> None:
-        """Loads all ranks of a restored state."""
-        order = np.lexsort((uids, ranks))
-        self._restored_uids = array("Q", uids[order].tobytes())
-        self._restored_ranks = array("q", ranks[order].tobytes())
-
-    def update(self, rank: Rank, many: int) -> None:
-        """Looks up the ranks of up to `many` outdated uids."""
-        for _ in range(min(many, len(self.outdated))):
-            uid = self.outdated.pop()
-            self._enqueue(uid, rank(uid))
-        if not self.outdated:
-            self.outdated.clear()  # shrinks it: `pop` searches all the room that a set has ever had
-
-    def first(self, rank: Rank) -> int | None:
-        """Returns the uid whose records are evicted next, None if there are no records."""
-        self.update(rank, len(self.outdated))
-        while (lowest := self._lowest()) is not None:
-            queued_rank, uid, _ = lowest
-            now = rank(uid)
-            if now == queued_rank:
-                return uid
-            self._enqueue(uid, now)
-        return None
-
-    def skip_first(self) -> int:
-        """Removes and returns the first uid, because its records can't be evicted now. The caller adds it to `outdated`
-        later."""
-        lowest = self._lowest()
-        uid = lowest[1] if lowest is not None else 0
-        self._enqueue(uid, None)
-        return uid
-
-    def restart(self, uids: Iterable[int]) -> None:
-        """Begins again, because all ranks have changed. `uids`: those that may have records."""
-        self._current, self._heap, self._older = {}, [], []
-        self._drop_restored()
-        self.outdated.update(uids)
-
-    def _drop_restored(self) -> None:
-        """Forgets the ranks of a restored state."""
-        # Uids of a restored state, in order. Filing a million of them would take longer than the rest of a start.
-        self._restored_uids, self._restored_ranks = array("Q"), array("q")
-        self._restored_at = 0  # places before this one are done
-        self._refiled: set[int] = set()  # uids whose place among the restored ones is outdated
-
-    def _lowest(self) -> QueueEntry | None:
-        """Returns the lowest current entry."""
-        current = self._current
-        for heap in (self._heap, self._older):
-            while heap and current.get(heap[0][1]) != heap[0][2]:
-                heapq.heappop(heap)
-        lowest = [heap[0] for heap in (self._heap, self._older) if heap]
-        at, uids = self._restored_at, self._restored_uids
-        while at < len(uids) and uids[at] in self._refiled:
-            at += 1
-        self._restored_at = at
-        if at < len(uids):
-            lowest.append((self._restored_ranks[at], uids[at], 0))
-        elif at:
-            self._drop_restored()
-        return min(lowest, default=None)
-
-    def _enqueue(self, uid: int, rank: int | None) -> None:
-        if self._restored_uids:
-            self._refiled.add(uid)
-        if rank is None:
-            self._current.pop(uid, None)
-            return
-        self._number += 1
-        self._current[uid] = self._number
-        heapq.heappush(self._heap, (rank, uid, self._number))
-        for _ in range(min(MOVED_AT_ONCE, len(self._older))):
-            entry = self._older.pop()  # without its last element a heap is still a heap
-            if self._current.get(entry[1]) == entry[2]:
-                heapq.heappush(self._heap, entry)
-        if not self._older and len(self._heap) > 2 * len(self._current) + FEW:
-            self._older, self._heap = self._heap, []

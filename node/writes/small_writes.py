@@ -41,6 +41,7 @@ from lastgood_server.node.writes.transact import (
 
 Entry: TypeAlias = list[LogOperation]
 SMALL_WRITES_MAX: Final = 8
+SLICE_OPERATIONS: Final = 64  # applied before the event loop may do other work
 _pack_head, _pack_page, _pack_range, _pack_author = HEAD.pack, PAGE.pack, RANGE.pack, AUTHOR.pack
 
 
@@ -50,7 +51,8 @@ def is_small(space: SpaceState, tx: Tx, limits: StateLimits, level: int) -> bool
     writes = tx.writes
     size = tx.size
     if (
-        not 0 < len(writes) <= SMALL_WRITES_MAX
+        len(writes) > SMALL_WRITES_MAX
+        or (not writes and size != space.size)  # the save of an unchanged state has none
         or len(writes) > limits.tx_ranges_max
         or (tx.etag is not None and tx.etag != (space.uid, space.epoch, space.lvc))
         or (tx.epoch is None and lacks_condition(space, tx))
@@ -84,17 +86,12 @@ def commit_small(
     Stops after one that makes a snapshot due, and returns its space then.
     """
     idempotency, limits, now_ms, book = registry.idempotency, registry.limits, registry.now_ms, registry.book
-    level, authors, spaces, bytes_total = (
-        registry.level,
-        registry.authors.of_entry,
-        registry.spaces,
-        limits.undo_bytes_total,
-    )
+    level, authors, spaces = registry.level, registry.authors.of_entry, registry.spaces
     first = len(outcomes)
     name = None
     key = 0  # of the newest record of `space`, as long as its bounds are not kept
     try:
-        for position in range(first, len(operations)):
+        for position in range(first, min(first + SLICE_OPERATIONS, len(operations))):
             tx = operations[position]
             if type(tx) is not Tx or tx.stage is not None:
                 break
@@ -104,8 +101,8 @@ def commit_small(
                     if key:
                         book.keep_bounds(space.window, key, space.policy.undo_bytes)
                         key = 0
-                    other = spaces.objects.get(spaces.uids.get(tx.space, 0)) if space.left is None else None
-                    if other is None or other.left is not None or other.seen != registry.bulk.seq:
+                    other = spaces.find(tx.space)
+                    if other is None or other.seen != registry.bulk.seq:
                         break
                     space = other
                 if ident is not None and (decided := idempotency.decided(ident, now_ms)) is not None:
@@ -119,7 +116,7 @@ def commit_small(
             if not key:
                 registry.changed.add(space.uid)
             key = at_moment.index << 12 | position
-            if book.bytes > bytes_total or book.retained_bytes > bytes_total:
+            if book.is_due():
                 book.keep_bounds(space.window, key, space.policy.undo_bytes)
             if ident is not None:
                 idempotency.store(ident, done, now_ms)

@@ -163,7 +163,7 @@ class RandomLog:
         return self.maybe(ops.WithCaller("ops", self.key())) or self.ident()
 
     def space(self, name: str) -> SpaceState | None:
-        return self.registry.look_up(self.registry.spaces.uids.get(name, 0))
+        return self.registry.by_name.get(name)
 
     def snapshot(self, name: str) -> str:
         newest = getattr(self.space(name), "snapshot_seq", 3)
@@ -199,9 +199,16 @@ class RandomLog:
 
     def replacement(self, space: SpaceState) -> ops.Replacement:
         rng, size = self.rng, self.rng.randrange(1, self.rng.choice((200, 30_000)))
-        pages = tuple(page for page in range(-(-size // space.page_size)) if page == 0 or rng.random() < 0.5)
+        pages = tuple(
+            page
+            for page in range(-(-size // self.registry.spaces.page_size(space.uid)))
+            if page == 0 or rng.random() < 0.5
+        )
         content = (
-            rng.randbytes(min(size - page * space.page_size, 80)).ljust(space.page_size, b"\0") for page in pages
+            rng.randbytes(min(size - page * self.registry.spaces.page_size(space.uid), 80)).ljust(
+                self.registry.spaces.page_size(space.uid), b"\0"
+            )
+            for page in pages
         )
         undone = self.maybe(rng.randint(1, 9), 0.7)
         return ops.Replacement(

@@ -63,11 +63,12 @@ def next_author(patches: Patches) -> None:
 @planted("archive", CALM, nodes=1, sizes={**FILLED, "span_ms": SPANS_MS[1]})
 def dead_rooms_stay(patches: Patches) -> None:
     """A full archive spares deleted spaces, and living ones lose their past."""
-    is_quiet, thin = Runs._is_quiet, Runs.thin
+    quiet_ones, thin = Runs._quiet_ones, Runs.thin
 
     def sparing_the_dead(self: Runs, batch: Batch, fates: Mapping[int, Fate], now_ms: int) -> int:
         with Patches() as briefly:
-            briefly.set(Runs, "_is_quiet", lambda _, uid, cut: fates[uid] is Fate.DELETED and is_quiet(self, uid, cut))
+            dead = [uid for uid, fate in fates.items() if fate is Fate.DELETED]
+            briefly.set(Runs, "_quiet_ones", lambda _, uids, cut: quiet_ones(self, dead, cut))
             return thin(self, batch, dict.fromkeys(fates, Fate.LIVING), now_ms)
 
     patches.set(Runs, "thin", sparing_the_dead)

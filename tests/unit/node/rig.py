@@ -67,7 +67,8 @@ class Rig:
         return root
 
     def check_references(self) -> None:
-        """Every slot is referred to exactly as often as living leaves say, and no free slot is referred to."""
+        """Every slot is referred to exactly as often as living leaves say, and no free slot is referred to. For nodes
+        without packed spaces."""
         import gc
 
         import numpy as np

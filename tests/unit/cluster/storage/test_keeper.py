@@ -10,8 +10,9 @@ import pytest
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
 from lastgood_server.cluster.storage.node_storage import CHANGED_MAX, CheckpointKeeper
+from lastgood_server.node.checkpoint.scrub import ScrubReport, row_steps
 from lastgood_server.node.checkpoint.store import NoRoom
-from lastgood_server.node.log.commands import CreateSpaceOp, Tx
+from lastgood_server.node.log.commands import CreateSpaceOp, Tick, Tx
 from tests.unit.node.durable import DurableNode
 
 SPACES = 400
@@ -47,12 +48,24 @@ async def test_the_whole_state_after_a_full_disk_is_imaged_ahead_too(tmp_path, m
 
 def test_a_checkpoint_is_due_when_many_spaces_have_changed() -> None:
     """However few bytes that were: after a crash each of them is looked up again."""
-    registry = SimpleNamespace(changed=set(range(CHANGED_MAX - 1)))
-    machine = SimpleNamespace(registry=registry, busy=False, applied_index=9, applied_bytes=9)
+    machine = SimpleNamespace(unsaved=CHANGED_MAX - 1, busy=False, applied_index=9, applied_bytes=9)
     replica = SimpleNamespace(installing=False, is_open=True)
     config = SimpleNamespace(checkpoint_bytes=1 << 20, checkpoint_interval_ms=30_000)
     keeper = CheckpointKeeper(config, machine, replica, SimpleNamespace(), lambda: 0.0)
     keeper.checkpointer = SimpleNamespace(running=False, base=None, anew=False)
     assert not keeper._is_due()
-    registry.changed.add(CHANGED_MAX)
+    machine.unsaved += 1
     assert keeper._is_due()
+
+
+def test_a_checkpoint_can_begin_while_the_scrub_pauses(tmp_path) -> None:
+    here, report = DurableNode(str(tmp_path / "n"), []), ScrubReport()
+    here.apply(CreateSpaceOp("room"), Tx("room", [(0, memoryview(b"x"))]), now_ms=1)
+    here.checkpoint()
+    for step in row_steps(here.checkpointer, report, report.damages.append):
+        here.apply(Tick(), now_ms=1)
+        assert not here.checkpointer.start()
+        step.finish(step.look())
+        assert here.checkpointer.start()
+        here.work()
+    assert report.rows and not report.damages

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from random import Random
 
 import pytest
@@ -20,7 +21,8 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import PACKED, Build
+from lastgood_server.node.log.levels import PACKED, THIS, Build
+from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.long_reads import few_back
 from lastgood_server.node.reads.pinned import pin_live
 from lastgood_server.node.state.audit import Auditor
@@ -123,7 +125,7 @@ def test_too_many_objects_are_packed_before_a_checkpoint(tmp_path):
     node = DurableNode(str(tmp_path / "n"), log)
     names = [f"s{number:03}" for number in range(200)]
     node.apply(*map(CreateSpaceOp, names), now_ms=1)
-    node.apply(*[Tx(name, [(0, b"x")]) for name in names], now_ms=1)
+    node.apply(*[Tx(name, [(5_000, b"x")]) for name in names], now_ms=1)
     spaces = node.machine.registry.spaces
     spaces.objects_max = 10
     while node.machine.prepare_freeze():
@@ -165,6 +167,23 @@ def test_the_collector_looks_at_what_is_young_while_spaces_come_and_go(tmp_path,
     monkeypatch.setattr("gc.collect", looks.append)
     node.apply(*[Tx(name, [(0, b"x")]) for name in names], now_ms=1)
     assert set(looks) == {1}
+
+
+def test_busy_rooms_stay_in_their_rows_and_out_of_the_collector(tmp_path):
+    node, names = DurableNode(str(tmp_path / "n"), [], limits=StateLimits()), [f"s{number}" for number in range(30)]
+    node.apply(RaiseLevel(THIS), now_ms=1)
+    node.apply(*map(CreateSpaceOp, names), now_ms=1)
+    machine, spaces = node.machine, node.machine.registry.spaces
+    for turn in range(1, 131):
+        node.apply(*[Tx(name, [(0, bytes([turn]))]) for name in names], now_ms=turn)
+        machine.take_changes()  # as the archive does
+        assert machine.unsaved == len(names)
+        assert machine.space("s7").lvc == machine.registry.look_up(spaces.uids["s8"]).lvc == turn
+        if turn % 40 == 0:
+            node.checkpoint()
+    assert len(spaces.objects) == len(names) and not spaces.whole
+    assert not any(gc.is_tracked(part) for one in spaces.objects.values() for part in (one, one.table, one.window))
+    assert [len(list(node.storage.store.rows(table))) for table in (SPACE, LEAF, WINDOW)] == [len(names), 0, 0]
 
 
 def test_the_past_of_a_space_is_read_without_unpacking_it_also_after_a_rollback(tmp_path):

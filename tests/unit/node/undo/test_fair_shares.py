@@ -17,7 +17,7 @@ from lastgood_server.node.log.commands import (
 )
 from lastgood_server.node.log.levels import FAIR, Build
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.undo import window
+from lastgood_server.node.undo import eviction
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 
@@ -62,7 +62,7 @@ def test_what_rollbacks_hold_is_shared_in_the_same_way():
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restarted_node_lets_the_same_go(tmp_path, monkeypatch, seed):
-    monkeypatch.setattr(window, "FEW", 2)
+    monkeypatch.setattr(eviction, "FEW", 2)
     rng = random.Random(seed)
     log: list[bytes] = []
     lasting = DurableNode(str(tmp_path / "lasting"), log, build=THIRD)

@@ -10,8 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.undo.eviction import FEW, GROUPS, NEIGHBOURS, EvictionQueue
 from lastgood_server.node.undo.record import HEAD
-from lastgood_server.node.undo.window import ENTRY, FEW, TRIM_RECORDS, EvictionQueue, UndoBook, UndoWindow
+from lastgood_server.node.undo.window import ENTRY, TRIM_RECORDS, UndoBook, UndoWindow
 
 
 @given(
@@ -61,9 +62,12 @@ def test_dead_entries_do_not_pile_up(living):
     assert window.newest_lvc == index
 
 
+UIDS = st.sampled_from([first + n for first in (0, NEIGHBOURS, NEIGHBOURS * GROUPS, 1 << 62) for n in range(3)])
+
+
 @given(
-    restored=st.dictionaries(st.integers(0, 9), st.integers(-20, 20)),
-    steps=st.lists(st.tuples(st.integers(0, 9), st.integers(-20, 20) | st.none(), st.booleans()), max_size=200),
+    restored=st.dictionaries(UIDS, st.integers(-20, 20)),
+    steps=st.lists(st.tuples(UIDS, st.integers(-20, 20) | st.none(), st.booleans()), max_size=200),
 )
 def test_who_pays_is_the_one_of_the_lowest_rank(restored, steps):
     ranks: dict[int, int | None] = dict(restored)

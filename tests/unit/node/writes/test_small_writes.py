@@ -29,10 +29,10 @@ PAGE = 4096
 def some_tx(rng: Random, space, ident: Seat | None = None) -> Tx:
     """What `is_small` is asked for, and what is nearly that."""
     writes = []
-    for _ in range(rng.choice([1, 1, 2, 2, 3, 8, 9])):
+    for _ in range(rng.choice([0, 1, 1, 2, 2, 3, 8, 9])):
         offset = rng.choice([0, 0, 1, PAGE - 3, PAGE, rng.randrange(40 * PAGE), 255 * PAGE, 256 * PAGE])
         writes.append((offset, memoryview(rng.randbytes(rng.choice([1, 2, 3, 90, PAGE])))))
-    end = max(offset + len(block) for offset, block in writes)
+    end = max((offset + len(block) for offset, block in writes), default=0)
     shorter = max(0, space.size - rng.randrange(1, 400))
     return Tx(
         space.name,
