@@ -143,6 +143,7 @@ class HttpConnection(RequestHandler):
         "_heard",
         "_held",
         "_held_since",
+        "_is_counted",
         "_later",
         "_owed",
         "_stuck",
@@ -160,6 +161,7 @@ class HttpConnection(RequestHandler):
         self._held_since: float | None = None
         self._later: bytes | None = None  # from `begin` to `finish`: what the client has sent meanwhile
         self._owed: int | None = 0  # bytes up to the next request, once idle; None if only aiohttp's parser knows
+        self._is_counted = True  # `_owed` follows from the lengths of requests, so it also holds before it is idle
         self._head_since: float | None = None  # since when a request head is incomplete
         self._frames: Frames | None = None  # set once the connection is a WebSocket
         self.resumed: Callable[[], None] = lambda: None  # called when the client has read enough, see `writing_paused`
@@ -223,8 +225,11 @@ class HttpConnection(RequestHandler):
             self._head_since = self._loop.time()
         if not data:
             return
-        owed = self._length_of(data) if self._owed == 0 and was_idle and heads == 1 else self._owed
-        if owed and owed >= len(data):
+        # A quick client sends its next request before aiohttp has finished with the last one.
+        begins = self._owed == 0 and (was_idle or self._is_counted) and heads == 1
+        owed = (self._length_of(data) if begins else self._owed) or 0
+        self._is_counted = owed >= len(data)
+        if self._is_counted:
             self._owed = owed - len(data)
         else:  # no unfinished head ends with an empty line, and an unfinished body keeps the connection from being idle
             self._owed = 0 if data.endswith(b"\r\n\r\n") else None
@@ -244,7 +249,7 @@ class HttpConnection(RequestHandler):
         self._later = b""
         self._stay()
 
-    def finish(self, head: bytes, body: bytes, *, closing: bool) -> None:
+    def finish(self, head: bytes, body: bytes, closing: bool) -> None:
         """Sends the answer to that request, and continues with the next one or closes."""
         later, self._later = self._later, None
         transport = self.transport

@@ -48,6 +48,7 @@ from lastgood_server.cluster.api import render
 from lastgood_server.cluster.api.access import Access, Caller, agent_of, program_of, with_author
 from lastgood_server.cluster.api.checks import CHECKS, check_put_state
 from lastgood_server.cluster.api.connections import (
+    LARGE_BYTES,
     ONLY_WAITS,
     ConnectionLimits,
     ConnectionServer,
@@ -273,7 +274,7 @@ class Api:
         """Begins a request within the callback of its connection, unless `handle` has to get it, which is also the only
         one to refuse a request."""
         parsed = self._shortcut.parse(connection.ends, data)
-        if isinstance(parsed, Taking):
+        if not isinstance(parsed, tuple):
             return parsed
         asked, sender = parsed
         if not self._is_usual(asked, sender) or not self._budget.take(len(data)):
@@ -327,14 +328,18 @@ class Api:
     def _end_shortcut(self, taken: _Taken, answer: Answer) -> None:
         self._open -= 1
         self._budget.give_back(taken.held)
-        if self._draining:
-            self._quiet.set()
         if answer.replayed:
             self._metrics.add("replays")
         answer = self._within_bounds(answer)
         self._metrics.count_request(taken.asked.operation.id, answer.status, perf_counter() - taken.began_s)
         closing = self._leaving or taken.sender.closes
-        taken.connection.finish(*render.head_and_body(answer, closing=closing), closing=closing)
+        head, body = render.head_and_body(answer, closing=closing)
+        if len(body) < LARGE_BYTES and not self._leaving:  # together, because each system call cools the caches
+            self._outbox.add(partial(taken.connection.finish, head, body, closing))
+        else:
+            taken.connection.finish(head, body, closing)
+        if self._draining:
+            self._quiet.set()
 
     def _within_bounds(self, answer: Answer) -> Answer:
         """Returns the answer, or a refusal if it is a long one and slow clients have not read earlier ones."""

@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl, urlencode
 import msgspec
 from aiohttp import web
 
-from lastgood.answers import Read
+from lastgood.answers import Read, Written
 from lastgood_server.cluster.answer import (
     MEDIA_TYPE,
     RETRY_AFTER_S,
@@ -35,6 +35,10 @@ SERVER: Final = "lastgood"
 # Without this, caches may keep an answer for minutes (RFC 9111, 4.2.2), but reads are linearizable.
 ON_ALL: Final = {"Server": SERVER, "Cache-Control": "no-cache"}
 HASHED_BYTES_MAX: Final = 64 * 1024
+_SAVED: Final = (  # head of the usual answer to a save
+    b'%bX-Lastgood-LVC: %d\r\nX-Lastgood-Epoch: %d\r\nX-Lastgood-Index: %d\r\nETag: "%d-%d-%d"\r\n'
+    b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n"
+)
 
 _log = get_log("cluster.api.http")
 _encode: Final = msgspec.json.Encoder().encode
@@ -84,7 +88,11 @@ def respond(answer: Answer, path: str = "", raw_query: str = "") -> web.Response
 def head_and_body(answer: Answer, *, closing: bool) -> tuple[bytes, bytes]:
     """Makes the response that `respond` would make for the load or save of a state. `closing`: it is the last one on
     its connection."""
-    headers, body = base_headers(answer), answer.body
+    about, body = answer.about, answer.body
+    if type(body) is Written and about and about.uid is not None and not (closing or answer.headers or answer.replayed):
+        body, first = _encode(body), _first_lines(answer.status, int(time()))
+        return _SAVED % (first, about.lvc, about.epoch, about.index, about.uid, about.epoch, about.lvc, len(body)), body
+    headers = base_headers(answer)
     if body is None:
         body = b""
     elif not isinstance(body, bytes):

@@ -45,6 +45,7 @@ _SPLIT: Final = re.compile(
     rb"\r\n(?:((?i:content-length)(?=: [0-9]{1,6}\r)|(?i:if-(?:none-)?match)(?=: (?:W/)?\"[0-9a-z-]{1,72}\"\r)"
     rb"|(?i:idempotency-key)): ([!-~]{1,128})|" + UNREAD + rb": [ -~]*)(?=\r\n)"
 ).split
+_LENGTH: Final = b"\r\nContent-Length: "
 _CHUNK: Final = re.compile(rb"([0-9A-Fa-f]{1,5})\r\n").match
 
 Ends: TypeAlias = tuple[str, str]  # addresses of the client and of this node
@@ -93,7 +94,14 @@ class Shortcut:
         method, space, tx_id, query = line.groups()
         head = data[line.end() : stop]
         given: dict[bytes, bytes] = {}
-        if (sender := self._senders.get((ends, method, head))) is None:
+        before, found, rest = head.partition(_LENGTH)  # often the only line that varies
+        length, _, after = rest.partition(b"\r\n")
+        sender = self._senders.get((ends, method, b"%b\r\n%b" % (before, after) if found else head))
+        if found and sender is not None:
+            if sender.chunked or not length.isdigit() or len(length) > 6:
+                return Taking.DECLINED
+            given[b"content-length"] = length
+        elif sender is None:
             parts = _SPLIT(head)
             names = parts[1::3]
             given = {name.lower(): value for name, value in zip(names, parts[2::3], strict=True) if name}
@@ -107,7 +115,7 @@ class Shortcut:
             body = _chunked_body(data, stop + 2)
         else:
             body = _body(data, stop + 2, int(given.pop(b"content-length", 0)))
-        if isinstance(body, Taking):
+        if not isinstance(body, bytes):
             return body
         asked: GetState | PutState
         if method == b"PUT":

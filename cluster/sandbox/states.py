@@ -388,13 +388,13 @@ def show_at_once(content: bytes | Sequence[memoryview], path: str) -> bytes | No
 def replace_at_once(content: bytes, json: bytes, page_size: int, *, whole: bool) -> Change | None:
     """Does what `Replace` does, for a space that is empty, holds JSON, or a small state with only the types of JSON."""
     placed = None
-    if small.payload_of(content) is not None:
+    if small.payload_of(content, crc32) is not None:
         if not small.is_text(content) and not _has_json_types(content):
             return None
     elif content and ((placed := _placed_text(content)) is None or not is_value(placed.memento)):
         return None
     if placed is None and len(json) <= small.PAYLOAD_BYTES_MAX:
-        new = small.content_of_text(json)
+        new = small.content_of_text(json, crc32)
         return len(new), small.writes(new, None if whole else content)
     text = pack_text(json)
     after, writes = place(text, page_size, None if whole else placed, kept_note(text, placed))
@@ -403,8 +403,9 @@ def replace_at_once(content: bytes, json: bytes, page_size: int, *, whole: bool)
 
 def _has_json_types(content: bytes) -> bool:
     try:
-        return exact.text_of(small.value_of(content)) is not None
-    except (ValueError, TypeError, RecursionError):
+        value = small.value_of(content)
+        return bool(msgspec.json.decode(msgspec.json.encode(value)) == value)
+    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError):
         return False
 
 
@@ -412,7 +413,7 @@ def _text_in(content: bytes | Sequence[memoryview]) -> bytes | None:
     """Returns the text of a state that is JSON. Raises MementoError."""
     if not isinstance(content, bytes):
         return whole_payload(read_pages(content, crc32)) if small.is_text(content[0]) else None
-    return (small.payload_of(content) or _text_in([memoryview(content)])) if small.is_text(content) else None
+    return (small.payload_of(content, crc32) or _text_in([memoryview(content)])) if small.is_text(content) else None
 
 
 def _placed_text(content: bytes) -> Placed | None:

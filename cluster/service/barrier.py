@@ -58,6 +58,10 @@ class Barrier:
             asyncio.get_running_loop().call_soon(self._start_round)
         self._next_round.append((work, reply))
 
+    def is_free(self) -> bool:
+        """Tells whether no read waits, and no entry is half applied."""
+        return not (self._ready or self._host.machine.busy)
+
     async def passed(self, consistency: str) -> Answer | None:
         """Waits until the state may be read. Returns None then, or the reason why it may not be read."""
         return await called_back(lambda end: self.run(consistency, lambda: end(None), end))

@@ -19,6 +19,7 @@ from lastgood_server.node.apply.disk_reserve import takes_room
 from lastgood_server.node.log.commands import BulkSnapshotOp, LogOperation
 
 Reply = Callable[[Any], None]
+BUSY_OPERATIONS: Final = 8  # with fewer in a batch, latency counts more than the cost of an entry
 PACE_WEIGHT: Final = 0.25  # weight of the newest batch in the average duration
 OPERATION_BYTES: Final = 160  # upper estimate of the bytes that msgpack and names add to the data of one operation
 
@@ -62,6 +63,7 @@ class Batcher:
         self._queue: deque[tuple[LogOperation, Reply, int]] = deque()
         self._ticks: deque[tuple[int, float]] = deque()  # number of the tick's first operation, and when the tick began
         self._added = self._taken = 0  # operations so far
+        self._last_operations = self._last_bytes = 0  # of the newest batch
         self._late = False  # the oldest operation has waited too long
         self._paced_at_ms: float | None = None  # when a batch was taken that left operations in the queue
         self._batch_ms: float | None = None  # average time between such batches; None = not yet known in this burst
@@ -124,10 +126,14 @@ class Batcher:
         self._added += 1
 
     def take(self, now_ms: float) -> Batch | None:
-        """Returns the next batch, with at least one operation, however large. None if nothing waits or too many are on
-        their way."""
+        """Returns the next batch, with at least one operation, however large. None if nothing waits, too many are on
+        their way, or a larger one is."""
         limits = self.limits
         if not self._queue or self.in_flight >= limits.in_flight_max:
+            return None
+        # An entry costs all nodes as much as several small writes. So a few wait for the end of a fuller batch.
+        is_smaller = len(self._queue) < self._last_operations and self.queued_bytes < self._last_bytes
+        if self.in_flight and is_smaller and self._last_operations >= BUSY_OPERATIONS:
             return None
         operations: list[LogOperation] = []
         replies: list[Reply] = []
@@ -148,6 +154,7 @@ class Batcher:
             if alone:
                 break
         self.queued_bytes -= total
+        self._last_operations, self._last_bytes = len(operations), total
         self._taken += len(operations)
         self.in_flight += 1
         if queue or self._paced_at_ms is not None:

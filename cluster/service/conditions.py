@@ -90,7 +90,7 @@ def _plain_values(value: Any) -> Any:
 
 
 def live_etag(
-    args: requests.PutData | requests.PostTx | requests.DeleteSpace, registry: Registry
+    args: requests.PutData | requests.PostTx | requests.PutState | requests.DeleteSpace, registry: Registry
 ) -> tuple[int, int, int] | None:
     """Returns the If-Match condition as (uid, epoch, lvc), which apply checks. Among several tags it prefers the one of
     the present state. Returns None without a condition, and for `*`, because the space must exist anyway."""
@@ -125,17 +125,11 @@ def tx_of_put(args: requests.PutData, registry: Registry) -> ops.Tx:
 
 def tx_of_post(args: requests.PostTx, registry: Registry) -> ops.Tx:
     condition = args.if_ or requests.If()
-    tx = ops.Tx(
-        space=args.space,
-        writes=[(write.offset, memoryview(write.data)) for write in args.writes],
-        ident=authored(args),
-        epoch=args.epoch if condition.epoch is None else condition.epoch,
-        lvc=condition.lvc,
-        etag=live_etag(args, registry),
-        pages=None if condition.pages is None else {int(page): lvc for page, lvc in condition.pages.items()},
-        size=args.size,
-        tx_id=args.tx_id,
-    )
+    writes = [(write.offset, memoryview(write.data)) for write in args.writes]
+    epoch = args.epoch if condition.epoch is None else condition.epoch
+    pages = None if condition.pages is None else {int(page): lvc for page, lvc in condition.pages.items()}
+    etag = live_etag(args, registry)
+    tx = ops.Tx(args.space, writes, authored(args), epoch, condition.lvc, etag, pages, args.size, args.tx_id)
     return _owned(tx, args.owner)
 
 

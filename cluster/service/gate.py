@@ -13,6 +13,7 @@ from typing import Any, Final
 from lastgood_server.cluster.answer import Answer, Reply, problem
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.node.log.levels import AUTHORS
 
 # Operations that read nothing of the state outside apply. Any other one waits, also one that is added later.
 UNPLANNED: Final = frozenset({"putData", "postTx", "stagePart", "reportHolders", "reportWriters", "moveLeader"})
@@ -33,6 +34,18 @@ class Gate:
         if self._open_term == replica.term or not replica.accepting_writes:
             return False
         return bool(self._waiting) or op not in UNPLANNED or getattr(args, "if_match", None) is not None
+
+    def is_clear(self) -> bool:
+        """Tells whether a write may go straight into this node's pipeline: none of the reasons applies for which the
+        service holds one back, passes it on, refuses it, or removes its author."""
+        host = self._host
+        if self._open_term != host.replica.term or not host.replica.accepting_writes:
+            return False
+        return (
+            host.succession.halts_for is None
+            and host.machine.registry.level >= AUTHORS
+            and not host.pipeline.overloaded
+        )
 
     def wait(self, again: Callable[[], object], reply: Reply) -> None:
         """Calls `again` when the state is current, or replies with the reason why it is not."""

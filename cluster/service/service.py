@@ -102,7 +102,9 @@ class NodeService:
             **_handlers(self._writes, one_space, many, keys, self._holding, MemberChanges(host)),
             **_handlers(Leasing(host, barrier)),
         }
-        self._states = States(host, barrier, self._gate, self._reads, self.dispatch, self._start)
+        self._states = States(
+            host, barrier, self._gate, self._reads, self.dispatch, self._writes.submit_tx, self._start
+        )
         self._samples = Samples(host)
         changes = ChangeReads(host, self._reads, self._searches)
         self._local = _handlers(
@@ -132,6 +134,9 @@ class NodeService:
 
     def _dispatch(self, op: str, args: Any, reply: Reply, forwarded: bool) -> asyncio.Future[Any] | None:
         try:
+            if op == "postTx" and self._gate.is_clear():
+                self._post_tx(args, reply)
+                return None
             if op in self._dry_runs and args.dry_run:
                 return self._start(op, self._dry_run(op, args, reply), reply)
             local = self._local.get(op)
@@ -357,7 +362,9 @@ def _handlers(*parts: object) -> dict[str, Handler]:
 
 def _total_bytes(args: requests.PostTx) -> int:
     """Size of all writes. Raises ProblemError above the limits of a transaction."""
-    total = sum(len(write.data) for write in args.writes)
+    total = 0
+    for write in args.writes:
+        total += len(write.data)
     if total > TX_BYTES_MAX:
         raise ProblemError("too_large", f"the transaction has {total} bytes, at most {TX_BYTES_MAX}")
     if len(args.writes) > TX_RANGES_MAX:

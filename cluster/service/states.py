@@ -25,6 +25,7 @@ from lastgood_server.cluster.sandbox import sql
 from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.sandbox.new_json import checked_at_once
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
+from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import is_snapshot, unwrap
 from lastgood_server.cluster.service.decoding import Decoders
@@ -35,6 +36,7 @@ from lastgood_server.cluster.service.ranges import ANY, if_none_match_holds, liv
 from lastgood_server.cluster.service.reads import Reads, result_of
 from lastgood_server.cluster.service.repeats import Repeats
 from lastgood_server.node.archive.step import Back
+from lastgood_server.node.log.commands import Authored, Key, Tx
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads.long_reads import STEPS_MAX
 from lastgood_server.node.reads.pinned import PinnedVersion, pin_live
@@ -59,7 +61,8 @@ Writes = list[tuple[int, bytes]]
 
 class States:
     """One method for each operation, named like it. `dispatch`: the service's, because states are written by ordinary
-    transactions. `start`: runs the work of an operation in a task, and replies with its error."""
+    transactions. `submit`: see `Writes.submit_tx`.
+    `start`: runs the work of an operation in a task, and replies with its error."""
 
     def __init__(
         self,
@@ -68,10 +71,11 @@ class States:
         gate: Gate,
         reads: Reads,
         dispatch: Dispatch,
+        submit: Callable[[Tx, int, Reply], None],
         start: Callable[[str, Work, Reply], object],
     ) -> None:
         self._host, self._barrier, self._gate, self._reads = host, barrier, gate, reads
-        self._dispatch, self._start = dispatch, start
+        self._dispatch, self._submit, self._start = dispatch, submit, start
         self._decoders = Decoders()
         self._repeats = Repeats(host, barrier, reads, self._holds)
         self._sql = [Sandbox(memory_bytes_max=MEMORY_BYTES_MAX, module=sql.__name__) for _ in range(PROCESSES)]
@@ -164,7 +168,35 @@ class States:
     def _put_checked(self, args: requests.PutState, reply: Reply) -> None:
         if args.tx_id is not None and args.if_match is not None:
             reply = partial(self._unless_repeated, args, reply)
-        self._put_when_readable(args, reply)
+        if not self._put_usual(args, reply):
+            self._put_when_readable(args, reply)
+
+    def _put_usual(self, args: requests.PutState, reply: Reply) -> bool:
+        """Makes the transaction of a small state on the leader, as `_write` and the service would. Returns whether it
+        did."""
+        if len(args.data) > small.PAYLOAD_BYTES_MAX or args.owner is not UNSET:
+            return False
+        registry = self._host.machine.registry
+        if not (self._barrier.is_free() and self._gate.is_clear()) or (old := read_small(registry, args.space)) is None:
+            return False
+        whole = self._writes_whole(args, 1, old.uid)
+        change = sandbox.replace_at_once(old.content, args.data, registry.spaces.page_size(old.uid), whole=whole)
+        if change is None or change[0] > self._host.config.batch_bytes_max or args.author is UNSET:
+            return False
+        key = None
+        if args.idempotency_key is not None:
+            if (digest := self._repeats.digest_of(args)) is UNSET:
+                return False
+            key = Key(args.idempotency_key, digest)
+        writes = [(offset, memoryview(data)) for offset, data in change[1]]
+        tx = Tx(args.space, writes, Authored(args.author, key), args.epoch, None, None, None, change[0], args.tx_id)
+        if args.if_match is not None:
+            tx.etag = conditions.live_etag(args, registry)
+        if not whole:
+            tx.lvc, tx.epoch = old.lvc, old.epoch if args.epoch is None else args.epoch
+            reply = partial(self._again_if_overtaken, args, reply, 1)
+        self._submit(tx, change[0], reply)
+        return True
 
     def _unless_repeated(self, args: requests.PutState, reply: Reply, answer: Answer) -> None:
         if answer.status in REFUSES_REPEATS and is_problem(answer.body) and "epoch" not in answer.body:

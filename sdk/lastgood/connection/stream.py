@@ -22,7 +22,7 @@ import aiohttp
 import msgspec
 
 from lastgood import linux
-from lastgood.answers import ClusterStatus
+from lastgood.answers import ClusterStatus, Leadership
 from lastgood.api.operation import HOLDER
 from lastgood.codes import CODES
 from lastgood.connection.calls import UNREADABLE, Call, Calls, Decode, Frame, Limits
@@ -32,7 +32,7 @@ from lastgood.connection.tracing import traced
 from lastgood.connection.websocket import Frames
 from lastgood.errors import BadRequest, TooLarge, Unavailable, from_problem
 from lastgood.process.forks import FORKED, own
-from lastgood.requests import GetCluster, Request
+from lastgood.requests import GetCluster, GetLeader, Request
 
 _MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # the server keeps to 4 MiB; only a bound on what we would buffer
 _CLOSING_TICKS: Final = 50
@@ -129,9 +129,9 @@ class _Connection(asyncio.Protocol):
 
 class Link:
     """One WebSocket to a node. `heard` is the time of the last message. `node`: its id, empty for older releases.
-    `term`: of the last leader that it is known to have heard of."""
+    `term`: of the last leader that it is known to have heard of. `leads`: that was itself."""
 
-    __slots__ = ("closed", "heard", "listener", "node", "number", "opened", "reader", "term", "url", "ws")
+    __slots__ = ("closed", "heard", "leads", "listener", "node", "number", "opened", "reader", "term", "url", "ws")
 
     def __init__(self, number: int, url: str, ws: Socket, now: float) -> None:
         self.number = number
@@ -139,7 +139,7 @@ class Link:
         self.ws = ws
         self.node, self.term = ws.node or ("", 0)
         self.opened = self.heard = now
-        self.closed = False
+        self.closed = self.leads = False
         self.reader: asyncio.Task[None] | None = None
         self.listener: asyncio.TimerHandle | None = None
 
@@ -638,8 +638,19 @@ class Stream:
             return
         self._asking_leader = True
         self._prefer_after = now + self._timing.leader_check_s
-        answer = self.ask(GetCluster(), timeout_s=2.0)
-        answer.add_done_callback(partial(self._leader_known, self._link))
+        if self._link is not None and self._link.leads:  # the whole status costs a node as much as several saves
+            self.ask(GetLeader(), timeout_s=2.0).add_done_callback(partial(self._still_leads, self._link))
+        else:
+            self.ask(GetCluster(), timeout_s=2.0).add_done_callback(partial(self._leader_known, self._link))
+
+    def _still_leads(self, asked: Link, answer: asyncio.Future[Leadership]) -> None:
+        self._asking_leader = False
+        found = None if answer.cancelled() or answer.exception() is not None else answer.result()
+        if found is None or (found.leader, found.term) != (asked.node, asked.term):
+            asked.leads = False
+            if asked is self._link and not self._closed:
+                self._prefer_after = 0.0
+                self._ask_leader()
 
     def _leader_known(self, asked: Link | None, answer: asyncio.Future[ClusterStatus]) -> None:
         self._asking_leader = False
@@ -648,6 +659,7 @@ class Stream:
         cluster = answer.result()
         if asked is self._link and cluster.leader is not None:
             self._link.term = max(self._link.term, cluster.term)
+            self._link.leads = cluster.leader == self._link.node and bool(cluster.identity)
         if self._cluster == "?" and cluster.identity:  # the node was not open yet when this client connected
             self._cluster = self._allegiance.told = cluster.identity
         leader = next((node.http for node in cluster.nodes if node.id == cluster.leader), None)

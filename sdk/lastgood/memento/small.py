@@ -54,9 +54,9 @@ def content_of(value: Any) -> bytes | None:
     return _header(payload, _MSGPACK) + payload
 
 
-def content_of_text(json: bytes) -> bytes:
+def content_of_text(json: bytes, crc32: Callable[..., int] = crc32) -> bytes:
     """Returns the content of a space that holds checked JSON of at most PAYLOAD_BYTES_MAX."""
-    return _header(json, _JSON) + json
+    return _header(json, _JSON, crc32) + json
 
 
 def payload_of(content: bytes, crc32: Callable[..., int] = crc32) -> bytes | None:
@@ -92,12 +92,26 @@ def writes(new: bytes, old: bytes | None) -> list[tuple[int, bytes]]:
         return [(0, new)]
     if new == old:
         return []
-    changed = _number(new[PAYLOAD_AT:], "little") ^ _number(old[PAYLOAD_AT:], "little")
-    stop = PAYLOAD_AT + (changed.bit_length() + 7) // 8 if len(new) == len(old) else len(new)
-    start = PAYLOAD_AT + ((changed & -changed).bit_length() - 1) // 8
-    if start <= PAYLOAD_AT + GAP_BYTES_MAX or start >= stop:
-        return [(0, new[:stop])]
-    return [(0, new[:PAYLOAD_AT]), (start, new[start:stop])]
+    stop = _end_of_change(new, old) if len(new) == len(old) else len(new)
+    near = PAYLOAD_AT + GAP_BYTES_MAX + 1
+    if stop > near and old.startswith(new[PAYLOAD_AT:near], PAYLOAD_AT):
+        changed = _number(new[near:stop], "little") ^ _number(old[near:stop], "little")
+        if changed:
+            start = near + ((changed & -changed).bit_length() - 1) // 8
+            return [(0, new[:PAYLOAD_AT]), (start, new[start:stop])]
+    return [(0, new[:stop])]
+
+
+def _end_of_change(new: bytes, old: bytes) -> int:
+    """Returns the offset behind the last byte that differs, at least that of the payload."""
+    start, stop = PAYLOAD_AT, len(new)
+    while stop - start > 128:  # bytes are compared far faster than they become a number
+        middle = (start + stop) // 2
+        if new[middle:stop] == old[middle:stop]:
+            stop = middle
+        else:
+            start = middle
+    return start + ((_number(new[start:stop], "little") ^ _number(old[start:stop], "little")).bit_length() + 7) // 8
 
 
 def _header(payload: bytes, kind: int, crc32: Callable[..., int] = crc32) -> bytes:

@@ -44,6 +44,19 @@ def test_what_waits_goes_together_up_to_the_bounds() -> None:
     assert batcher.queued_bytes == 0
 
 
+@pytest.mark.parametrize(
+    ("first", "sizes", "waits"), [(20, [1] * 19, True), (20, [1] * 20, False), (20, [9_000], False), (7, [1], False)]
+)
+def test_few_small_writes_wait_behind_many(first, sizes, waits) -> None:
+    batcher = Batcher(BatchLimits(10**6, 100, 10**9, 10**6, 2))
+    fill(batcher, [1] * first)
+    batcher.take(0)
+    fill(batcher, sizes)
+    assert (batcher.take(0) is None) == waits
+    batcher.finished()
+    assert (batcher.take(0) is not None) == waits
+
+
 def test_no_more_in_flight_than_allowed() -> None:
     batcher = Batcher(SMALL)
     fill(batcher, [900, 900, 900])
