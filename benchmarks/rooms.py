@@ -1,12 +1,12 @@
 """The main job: 64 clients save and load the states of many rooms, by the SDK and by HTTP, and etcd puts and gets the
-same bytes in the same run, where it is on the PATH."""
+same bytes in the same run, where it is on the PATH. Both are aged first, until the undo log is full."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from random import choice, randrange
@@ -20,7 +20,16 @@ import lastgood
 from benchmarks import grpc_load, http_load
 from benchmarks.etcd import PUT, RANGE
 from benchmarks.etcd_nodes import EtcdNodes, missing
-from benchmarks.harness import Report, leader_of, local_cluster, machine, options, processor_s_with_children, timed
+from benchmarks.harness import (
+    Report,
+    leader_of,
+    local_cluster,
+    machine,
+    options,
+    processor_s_with_children,
+    quantile,
+    timed,
+)
 from lastgood.files import in_parallel
 from lastgood_server.tools.local import LocalCluster
 
@@ -29,6 +38,7 @@ PLAYER_BYTES = 84  # as JSON
 STATES = 100  # different ones
 SAVES = ("sdk_save_1_connection", "sdk_save_64_connections", "http_save")
 LOADS = ("sdk_load_1_connection", "sdk_load_64_connections", "http_load", "http_load_of_a_snapshot")
+AGE_BYTES = 400_000 * 1_024
 ETCD_BYTES_MAX = 1_500_000  # the most that etcd takes by default
 # The versions of large states would soon fill etcd's default quota.
 ETCD_OPTIONS = ("--quota-backend-bytes", str(8 << 30))
@@ -76,6 +86,10 @@ class Rooms:
                     await room.save(self.states[0])
 
             await in_parallel(range(self.count), CLIENTS, one)
+        await self.take_snapshot()
+
+    async def take_snapshot(self) -> None:
+        async with lastgood.connect(self.cluster.endpoints) as store:
             await store.snapshot_many(prefix="room-", label="good")
 
     async def measure(self, report: Report, name: str, seconds: float) -> Measured:
@@ -159,7 +173,20 @@ def _tell(report: Report, measured: dict[str, list[Measured]]) -> None:
         report.add(f"{name}_processor_time_of_the_client", [run.client_us for run in runs], "us")
         theirs = measured.get("etcd_put" if name in SAVES else "etcd_get")
         if theirs and not name.startswith("etcd"):
-            report.add(f"{name}_to_etcd", [one.rate / other.rate for one, other in zip(runs, theirs, strict=True)], "x")
+            pairs = [*zip(runs, theirs, strict=True)]
+            report.add(f"{name}_to_etcd", [one.rate / other.rate for one, other in pairs], "x")
+            report.add(f"{name}_processor_time_to_etcd", [one.nodes_us / other.nodes_us for one, other in pairs], "x")
+            tails = [quantile(one.times, 0.99) / quantile(other.times, 0.99) for one, other in pairs]
+            report.add(f"{name}_p99_to_etcd", tails, "x")
+
+
+def _age(saves: int, turn: Callable[[float], Coroutine[Any, Any, Measured]]) -> None:
+    """Saves at least so often."""
+    seconds = 1.0
+    while saves > 0:
+        done = uvloop.run(turn(seconds))
+        saves -= len(done.times)
+        seconds = 0.5 + min(60, saves / done.rate)
 
 
 def _parse(arguments: list[str]) -> argparse.Namespace:
@@ -167,8 +194,10 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--rooms", type=int, default=5_000, help="(default %(default)s)")
     parser.add_argument("--state-bytes", type=int, default=1_024, help="as JSON (default %(default)s)")
     parser.add_argument("--seconds", type=float, default=5, help="for each kind of load (default %(default)s)")
-    parser.add_argument("--save-seconds", type=float, default=60, help="for each kind of save (default %(default)s)")
-    parser.add_argument("--put-seconds", type=float, default=10, help="for the puts of etcd (default %(default)s)")
+    parser.add_argument("--save-seconds", type=float, default=21, help="for each kind of save (default %(default)s)")
+    parser.add_argument("--put-seconds", type=float, default=21, help="for the puts of etcd (default %(default)s)")
+    parser.add_argument("--age", type=int, help=f"saves beforehand (default: {AGE_BYTES:,} bytes of states)")
+    parser.add_argument("--snapshots", action="store_true", help="of all rooms before each kind of save")
     parser.add_argument("--only", action="append", choices=(*SAVES, *LOADS, "etcd"), help="(default: all)")
     given = parser.parse_args(arguments)
     if given.rooms < CLIENTS:
@@ -185,16 +214,23 @@ def main(arguments: list[str]) -> int:
     with local_cluster(given.folder) as cluster, ExitStack() as others:
         rooms, etcd = Rooms(cluster, given.rooms, given.state_bytes), None
         report.note(f"{given.rooms} rooms of {len(rooms.texts[0])} bytes, {CLIENTS} clients")
-        uvloop.run(rooms.fill(by_http=not any(name.startswith("sdk") for name in names)))
+        by_http = not any(name.startswith("sdk") for name in names)
+        age = AGE_BYTES // given.state_bytes if given.age is None else given.age
+        uvloop.run(rooms.fill(by_http=by_http))
         lacking = missing() or ("states too large for etcd" if given.state_bytes > ETCD_BYTES_MAX else "")
         if "etcd" in names and lacking:
             report.note(f"{lacking}: nothing to compare with")
         elif "etcd" in names:
             etcd = others.enter_context(EtcdNodes(given.folder, options=ETCD_OPTIONS))
             uvloop.run(rooms.fill_etcd(etcd))
+            _age(age, partial(rooms.measure_etcd, report, etcd, "etcd_put"))
+        _age(age, partial(rooms.measure, report, "http_save" if by_http else SAVES[0]))
+        report.note(f"aged by {age} saves")
         for _ in range(given.runs):
             for name in (*SAVES, *LOADS):
                 if name in names:
+                    if given.snapshots and name in SAVES:
+                        uvloop.run(rooms.take_snapshot())
                     seconds = given.save_seconds if name in SAVES else given.seconds
                     measured.setdefault(name, []).append(uvloop.run(rooms.measure(report, name, seconds)))
             # Last, when our nodes have done what follows their saves.
