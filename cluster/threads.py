@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
 SLICE_S: Final = 0.004
+JOINED_BYTES_MAX: Final = 2 << 20  # on the event loop; more than a state of the simulation has
 Post = Callable[[Callable[[], object]], object]  # runs a function elsewhere: on the loop's thread, or in a pool
 
 
@@ -120,6 +121,12 @@ async def in_thread(submit: Post, post: Post, work: Callable[[], T]) -> T:
 
     done: Future[T] = await called_back(lambda end: submit(partial(run, end)))
     return done.result()
+
+
+async def joined(pieces: list[bytes]) -> bytes:
+    """Joins pieces. Many megabytes are joined in a thread, which releases the GIL for that."""
+    is_short = sum(map(len, pieces)) <= JOINED_BYTES_MAX
+    return b"".join(pieces) if is_short else await asyncio.to_thread(b"".join, pieces)
 
 
 async def drained(

@@ -255,10 +255,10 @@ class HttpConnection(RequestHandler):
         transport = self.transport
         if transport is None or transport.is_closing():
             return
-        if closing:
-            self.end(head + body)
-            return
         _send(transport, head, body)
+        if closing:
+            self.end()
+            return
         self._stay()
         if later:
             transport.resume_reading()

@@ -461,9 +461,6 @@ class Api:
             else:
                 body = await read_body(request, body_limit(operation, msgpack=msgpack), self._budget, self._pace)
         try:
-            if len(body) > STREAM_MESSAGE_BYTES_MAX:
-                # Joining the body, and the steps below, take tens of ms each: heartbeats go in between.
-                await asyncio.sleep(0)
             # Editors on Windows save JSON with a byte-order mark.
             given = body if operation.body == "raw" else body.removeprefix(BOM_UTF8)
             if operation.as_it_came:

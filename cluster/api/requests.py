@@ -34,6 +34,7 @@ from lastgood.api.operation import (
 from lastgood.requests import Request
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.service.pace import ByteBudget
+from lastgood_server.cluster.threads import joined
 from lastgood_server.cluster.units import check_names
 
 _INTEGER: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,39})")
@@ -479,6 +480,7 @@ async def read_body(request: web.BaseRequest, limit: int, budget: BodyBudget, pa
                 raise ProblemError("bad_request", detail, close=True)
         if declared is not None and total != declared:
             raise ProblemError("bad_request", f"the body has {total} bytes, Content-Length says {declared}")
+        return await joined(chunks)
     except TimeoutError:
         budget.give_back(total)
         raise ProblemError(
@@ -490,7 +492,6 @@ async def read_body(request: web.BaseRequest, limit: int, budget: BodyBudget, pa
     except BaseException:
         budget.give_back(total)
         raise
-    return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
 
 async def _answer_expect(request: web.BaseRequest) -> None:

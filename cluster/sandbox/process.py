@@ -19,8 +19,10 @@ from struct import Struct
 from typing import IO, Any, Final, Literal
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 LENGTH: Final = Struct(">I")
+INLINE_BYTES_MAX: Final = 256 << 10
 MEMORY_BYTES_MAX: Final = 2 << 30
 SECONDS_MAX: Final = 10.0  # for one task
 GC_OBJECTS: Final = 100_000  # states have no cycles, and the collector would look at them again and again
@@ -55,6 +57,9 @@ class Answered(msgspec.Struct, array_like=True):
         if self.code != "ok":
             raise StateRefusal(self.code, self.body.decode())
         return self.body
+
+
+_answers: Final = msgspec.msgpack.Decoder(tuple[Answered, list[Literal["body"]]])
 
 
 class Sandbox:
@@ -101,7 +106,7 @@ class Sandbox:
             try:
                 process = self._process or await self._started()
                 late = loop.call_later(self._seconds_max, process.kill)
-                answered = await asyncio.to_thread(_ask, process, msgspec.msgpack.encode(task), fetch)
+                answered = await asyncio.to_thread(_ask, process, task, fetch)
             except BaseException as error:  # also if cancelled: the answer would be taken for that of the next task
                 self.close()
                 if not isinstance(error, OSError | EOFError):
@@ -133,18 +138,31 @@ class Sandbox:
             process.communicate()
 
 
-def _ask(process: subprocess.Popen[bytes], task: bytes, fetch: Callable[[bytes], bytes]) -> Answered:
+def _ask(process: subprocess.Popen[bytes], task: msgspec.Struct, fetch: Callable[[bytes], bytes]) -> Answered:
     """Sends a task and returns its answer. Raises OSError or EOFError if the process ends first, and errors of
     `fetch`."""
     into, out = process.stdin, process.stdout
     if into is None or out is None:
         raise EOFError
-    _send(into, task)
+    _send_struct(into, task)
     while True:
-        answered = msgspec.msgpack.decode(_receive(out), type=Answered)
+        answered: Answered = _receive_struct(out, _answers)
         if answered.code != "wanted":
             return answered
         _send(into, fetch(answered.body))
+
+
+def _send_struct(into: IO[bytes], struct: msgspec.Struct) -> None:
+    """Sends long fields as messages of their own: to encode or decode them would hold the GIL for a whole copy."""
+    long = {name: one for name, one in asdict(struct).items() if type(one) is bytes and len(one) > INLINE_BYTES_MAX}
+    _send(into, msgspec.msgpack.encode((replace(struct, **dict.fromkeys(long, b"")), [*long])))
+    for one in long.values():
+        _send(into, one)
+
+
+def _receive_struct(out: IO[bytes], decoder: msgspec.msgpack.Decoder[Any]) -> Any:
+    struct, long = decoder.decode(_receive(out))
+    return replace(struct, **{name: _receive(out) for name in long})
 
 
 def _send(into: IO[bytes], message: bytes) -> None:
@@ -168,7 +186,7 @@ def _exactly(out: IO[bytes], size: int) -> bytes:
 
 def ask_parent(offset: int, length: int) -> bytes:
     """Asks the parent for bytes of the database. Runs in the sandboxed process."""
-    _send(sys.stdout.buffer, msgspec.msgpack.encode(Answered("wanted", msgspec.msgpack.encode((offset, length)))))
+    _send_struct(sys.stdout.buffer, Answered("wanted", msgspec.msgpack.encode((offset, length))))
     return _receive(sys.stdin.buffer)
 
 
@@ -195,11 +213,11 @@ def main(memory_bytes_max: int, tasks: Any, work: Callable[[Any], bytes]) -> Non
         resource.setrlimit(limit, (most, most))
     gc.freeze()
     gc.set_threshold(GC_OBJECTS)
-    decoder = msgspec.msgpack.Decoder(tasks)
+    decoder = msgspec.msgpack.Decoder(tuple[tasks, list[str]])
     _send(sys.stdout.buffer, b"")
     while True:
         try:
-            answered = attempt(work, decoder.decode(_receive(sys.stdin.buffer)))
+            answered = attempt(work, _receive_struct(sys.stdin.buffer, decoder))
         except (EOFError, MemoryError):
             return
-        _send(sys.stdout.buffer, msgspec.msgpack.encode(answered))
+        _send_struct(sys.stdout.buffer, answered)

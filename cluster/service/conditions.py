@@ -39,6 +39,7 @@ from lastgood_server.node.tables.bulk import BulkSnapshot
 
 Made = TypeVar("Made", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
+_MARK: Final = b"\xc1" * 16  # in no text or number of msgpack
 # Apply sees an older state only as the hidden space that the leader wrote it to, or as a snapshot of that space.
 _OLDER_STATE: Final = re.compile(rf"\('{RESTORED}\w+', '\d+'\)|'{RESTORED}\w{{24}}'")
 
@@ -71,7 +72,13 @@ def fingerprint(args: requests.Seated) -> bytes:
     members = {**_plain_values(args), "idempotency_key": None}
     for name in ("by", "author"):
         members.pop(name, None)
-    return blake3(_encode((args.operation.id, members))).digest(16)
+    data = members.get("data", b"")
+    if len(data) < 1 << 16:
+        return blake3(_encode((args.operation.id, members))).digest(16)
+    # The same bytes, without a copy of the data, for which the encoder would hold the GIL.
+    head = b"\xc6" + len(data).to_bytes(4, "big")
+    before, _, after = _encode((args.operation.id, members | {"data": msgspec.Raw(_MARK)})).partition(_MARK)
+    return blake3(before + head).update(data).update(after).digest(16)
 
 
 def _plain_values(value: Any) -> Any:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from io import BytesIO
 from typing import Any, Final, TypeAlias, TypeVar
 
 from msgspec import UNSET, UnsetType
@@ -23,7 +22,7 @@ from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.members import member_of
 from lastgood_server.cluster.service.ranges import Span, live_etag, parse_page_ranges, plan_read, snapshot_etag
 from lastgood_server.cluster.service.timeline import with_time
-from lastgood_server.cluster.threads import called_back, drained
+from lastgood_server.cluster.threads import called_back, drained, joined
 from lastgood_server.node.archive.deltas import changed_pages
 from lastgood_server.node.archive.runs import Authored, add_authors
 from lastgood_server.node.archive.step import Back
@@ -447,11 +446,11 @@ class Reads:
         """Loads all bytes of a pinned version. The caller holds as many of `memory`, or of a search's."""
         if pinned.size <= PIECE_BYTES:  # the usual case, and there may be a hundred thousand
             return await self.piece(pinned, 0, pinned.size)
-        whole = BytesIO()  # which hands its bytes over without a copy
+        pieces = []
         async for piece in self.pieces(pinned, 0, pinned.size):
-            whole.write(piece)
+            pieces.append(piece)
             await asyncio.sleep(0)
-        return whole.getvalue()
+        return await joined(pieces)
 
     async def pieces(self, pinned: PinnedVersion, start: int, stop: int) -> AsyncIterator[bytes]:
         """Yields the bytes of a pinned version in pieces. Waits for the repair of rotten pages. If one is not repaired

@@ -6,11 +6,13 @@ or is refused, and apply alone can't tell that both are the same request.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import asdict
 
 from lastgood.answers import Written
 from lastgood.requests import PutState
@@ -27,6 +29,22 @@ from lastgood_server.node.rollback.catch_up import find
 
 # A UUID or 32 hex digits, which no other client chooses too. Not the nil UUID: that is one that was never drawn.
 _UNIQUE: Final = re.compile(r"(?![0-]+\Z)[0-9a-f]{8}(-?)(?:[0-9a-f]{4}\1){3}[0-9a-f]{12}", re.IGNORECASE)
+HASHED_BYTES_MAX: Final = 1 << 20  # on the event loop
+
+
+class _Digested(PutState, kw_only=True):
+    digest: bytes
+
+
+async def with_digest(args: PutState) -> PutState:
+    """Lets a thread compute the digest of a long save that has a key."""
+    if args.idempotency_key is None or len(args.data) <= HASHED_BYTES_MAX:
+        return args
+    return _Digested(**asdict(args), digest=await asyncio.to_thread(fingerprint, args))
+
+
+def _digest(args: PutState) -> bytes:
+    return args.digest if isinstance(args, _Digested) else fingerprint(args)
 
 
 class Repeats:
@@ -44,7 +62,7 @@ class Repeats:
         may be gone by now, or hold a state that refuses this JSON."""
         registry = self._host.machine.registry
         row = None if args.idempotency_key is None else registry.idempotency.keys.get(args.idempotency_key)
-        if row is None or row.fingerprint != fingerprint(args):
+        if row is None or row.fingerprint != _digest(args):
             return False
         if isinstance(done := row.result, TxDone):
             written = Written(done.lvc, done.epoch, done.log_seq, done.tx_id)
@@ -61,7 +79,7 @@ class Repeats:
         registry = self._host.machine.registry
         if args.idempotency_key is None or registry.level < SAVE_KEYS:
             return UNSET
-        digest, row = fingerprint(args), registry.idempotency.keys.get(args.idempotency_key)
+        digest, row = _digest(args), registry.idempotency.keys.get(args.idempotency_key)
         return digest if row is None or row.fingerprint == digest else UNSET
 
     # ------------------------------------------------------------ by If-Match and tx_id (RFC 9110, 13.1.1)

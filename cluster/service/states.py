@@ -34,7 +34,7 @@ from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.pace import Places
 from lastgood_server.cluster.service.ranges import ANY, if_none_match_holds, live_etag, snapshot_etag
 from lastgood_server.cluster.service.reads import Reads, result_of
-from lastgood_server.cluster.service.repeats import Repeats
+from lastgood_server.cluster.service.repeats import Repeats, with_digest
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.log.commands import Authored, Key, Tx
 from lastgood_server.node.log.results import Refusal
@@ -57,6 +57,9 @@ OPEN_MAX: Final = 16  # running and waiting queries; each pins a version of its 
 
 Work = Coroutine[Any, Any, None]
 Writes = list[tuple[int, bytes]]
+
+# Views in place of bytes, because there may be tens of megabytes.
+_change_in: Final[Callable[[bytes], Any]] = msgspec.msgpack.Decoder(tuple[int, list[tuple[int, memoryview]]]).decode
 
 
 class States:
@@ -163,7 +166,7 @@ class States:
 
     async def _check_and_put(self, args: requests.PutState, reply: Reply) -> None:
         text = await self._decode([], partial(sandbox.CheckJson, args.data), len(args.data))
-        self._put_checked(msgspec.structs.replace(args, data=text or args.data), reply)
+        self._put_checked(await with_digest(msgspec.structs.replace(args, data=text or args.data)), reply)
 
     def _put_checked(self, args: requests.PutState, reply: Reply) -> None:
         if args.tx_id is not None and args.if_match is not None:
@@ -246,7 +249,7 @@ class States:
         self, args: requests.PutState, reply: Reply, attempt: int, old: PinnedVersion, *, whole: bool
     ) -> None:
         task = partial(sandbox.Replace, json=args.data, page_size=old.heap.page_size, whole=whole)
-        size, writes = msgspec.msgpack.decode(await self._decode([old], task, len(args.data)))
+        size, writes = _change_in(await self._decode([old], task, len(args.data)))
         self._write(args, reply, attempt, None if whole else old, size, writes)
 
     def _writes_whole(self, args: requests.PutState, attempt: int, uid: int) -> bool:
