@@ -210,12 +210,14 @@ def entries_of(columns: Sequence[bytes]) -> bytes:
 
 BLOB_BYTES: Final = 16 << 10  # size of a blob of small records, which are written and read together
 CHUNK_BYTES: Final = 4 << 20  # longest piece of a blob that the undo log is given at once
+SLICE_BYTES: Final = 5 << 18  # of a new blob, between two looks at the clock; enough for the records of a full batch
 JOINED_BYTES: Final = 4 << 20  # of records that are read together
 TRIM_RECORDS: Final = 64  # evicted entries that may stay in a window, or one for 7 others
 EVICTED_MAX: Final = 8_192  # records of other spaces that one transaction evicts at once
 SLICE_RECORDS: Final = 1_024  # dropped between two looks at the clock
 RANKED_MIN: Final = 64  # spaces whose ranks are looked up together when the common bound is near
 RANKED_AHEAD: Final = 4  # the same for pages that records retain, with each such record
+SPARE_SHARE: Final = 4_096  # one part in so many of the common bound is freed too, so that most entries evict nothing
 DELETED_MAX: Final = 1_024  # deleted spaces that one eviction looks at; if that frees too little, others lose records
 SKIPPED_MAX: Final = 64  # spaces without older records than those of this operation; if more, the next one evicts
 
@@ -396,7 +398,7 @@ class UndoBook:
         """Keeps the common bound after an entry that has added records, and appends these to the log. In slices."""
         key, self._newest_key = self._newest_key, 0
         if key and self._level >= ENTRY_END and self.bytes > self.limits.undo_bytes_total:
-            yield from self.evict_in_slices(key)
+            yield from self.evict_in_slices(key, self.limits.undo_bytes_total // SPARE_SHARE)
         yield from self.flush_in_slices()
 
     def _is_nearly_full(self) -> bool:
@@ -475,7 +477,7 @@ class UndoBook:
             self.use(uid)
         return self.windows[uid]
 
-    def _evict_deleted(self, records_max: int, *, retaining: bool) -> int:
+    def _evict_deleted(self, records_max: int, bytes_max: int, *, retaining: bool) -> int:
         """Empties the windows of long deleted spaces, oldest deletion first, until one of the common bounds holds.
         `retaining`: that of retained pages. Returns how many of `records_max` records may still be evicted."""
         done = self.meta.unretained if retaining else self.meta.emptied
@@ -483,7 +485,7 @@ class UndoBook:
             return records_max
         rank = self._retained_rank if retaining else self._rank
         for _ in range(DELETED_MAX):
-            is_over = (self.retained_bytes if retaining else self.bytes) > self.limits.undo_bytes_total
+            is_over = (self.retained_bytes if retaining else self.bytes) > bytes_max
             deletion = self.long_deleted(done) if is_over and records_max else None
             if deletion is None:
                 break
@@ -504,7 +506,7 @@ class UndoBook:
         """Drops undo records that retain pages, and those before them in their windows, until the retained pages fit
         into `undo_bytes_total`. Drops at most `records_max`, and none of `newest_key`."""
         skipped: list[int] = []
-        records_max = self._evict_deleted(records_max, retaining=True)
+        records_max = self._evict_deleted(records_max, self.limits.undo_bytes_total, retaining=True)
         while self.retained_bytes > self.limits.undo_bytes_total and records_max > 0 and len(skipped) < SKIPPED_MAX:
             uid = self._retained_queue.first(self._retained_rank)
             if uid is None:
@@ -520,18 +522,18 @@ class UndoBook:
             self._cut_uids.add(uid)
         self._retained_queue.outdated.update(skipped)
 
-    def evict_in_slices(self, newest_key: int) -> Iterator[None]:
-        """Evicts old records of all spaces until the common bound holds. In slices."""
-        while self._evict_any(newest_key, SLICE_RECORDS):
+    def evict_in_slices(self, newest_key: int, spare_bytes: int = 0) -> Iterator[None]:
+        """Evicts old records of all spaces until the common bound holds, with so much to spare. In slices."""
+        while self._evict_any(newest_key, SLICE_RECORDS, spare_bytes):
             yield
 
-    def _evict_any(self, newest_key: int, records_max: int) -> bool:
+    def _evict_any(self, newest_key: int, records_max: int, spare_bytes: int = 0) -> bool:
         """Evicts up to `records_max` old records until the common bound is kept, but none of `newest_key`. Returns True
         if more must be evicted."""
         skipped: list[int] = []
-        more = False
-        records_max = self._evict_deleted(records_max, retaining=False)
-        while self.bytes > self.limits.undo_bytes_total and len(skipped) < SKIPPED_MAX:
+        more, bytes_max = False, self.limits.undo_bytes_total - spare_bytes
+        records_max = self._evict_deleted(records_max, bytes_max, retaining=False)
+        while self.bytes > bytes_max and len(skipped) < SKIPPED_MAX:
             uid = self._queue.first(self._rank)
             if uid is None:
                 break
@@ -873,17 +875,18 @@ def _result(slices: Generator[None, None, memoryview]) -> memoryview:
 
 
 def _chunks(parts: list[bytes], total: int) -> Iterator[bytes]:
-    """Joins all parts and yields them in pieces of CHUNK_BYTES."""
-    if total <= CHUNK_BYTES:
+    """Joins all parts and yields them at once, or in pieces of SLICE_BYTES."""
+    most = min(SLICE_BYTES, CHUNK_BYTES)
+    if total <= most:
         yield b"".join(parts)
         return
     chunk: list[bytes | memoryview] = []
     size = 0
     for part in parts:
         rest = memoryview(part)
-        while size + len(rest) >= CHUNK_BYTES:
-            chunk.append(rest[: CHUNK_BYTES - size])
-            rest = rest[CHUNK_BYTES - size :]
+        while size + len(rest) >= most:
+            chunk.append(rest[: most - size])
+            rest = rest[most - size :]
             yield b"".join(chunk)
             chunk, size = [], 0
         chunk.append(rest)

@@ -218,7 +218,7 @@ class RandomLog:
     def room(self, made: list[ops.Replacement]) -> dict[int, int]:
         pages = Counter[int]()
         for one in made:
-            pages[self.registry.look_up(one.uid).page_size] += len(one.pages)
+            pages[self.registry.spaces.page_size(one.uid)] += len(one.pages)
         return dict(pages)
 
     # ------------------------------------------------------------ operations

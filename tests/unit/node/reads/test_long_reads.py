@@ -25,7 +25,7 @@ from lastgood_server.node.pages.page_table import BATCH_LEAVES
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.state.registry import SNAPSHOT_INTERVAL
 from lastgood_server.node.undo import window
-from lastgood_server.node.undo.window import CHUNK_BYTES
+from lastgood_server.node.undo.window import CHUNK_BYTES, SLICE_BYTES
 from tests.unit.node.rig import Rig
 
 WRITES = 300
@@ -269,7 +269,7 @@ def test_a_long_staged_commit_hands_its_record_over_in_pieces() -> None:
 
     made.machine.registry.book.log.append = append  # type: ignore[method-assign]
     made.apply_raw(encode_command([Tx("a", [], stage="s", stage_parts=3)], stamp_ms=2000, wall_ms=0), job_steps)
-    assert len(appends) == 4
+    assert len(appends) == LARGE // SLICE_BYTES + 1
     assert len(set(appends)) > 1, "all in one step"
     assert made.bytes_of("a") == block
     made.one(RollbackOp("a", to_lvc=1))

@@ -52,6 +52,7 @@ def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
     """Alone and with others in an entry, some of them twice; undo windows reach each of their bounds."""
     rng, small, seq = Random(seed), 0, 0
     short, long = (DurableNode(str(tmp_path / name), []) for name in ("short", "long"))
+    short.machine.registry.spaces.objects_max = seed % 3
     for node in (short, long):
         if seed % 2:
             node.machine.registry.set_limits(StateLimits(undo_records_max=30, undo_bytes_total=200_000))
@@ -63,14 +64,14 @@ def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
     for number in range(200):
         operations = []
         for _ in range(rng.choice([1, 1, 2, 9])):
-            registry = short.machine.registry
+            registry = long.machine.registry
             space = registry.by_name[rng.choice(["room", "room", "room", "hall"])]
             seq += rng.choice([0, 1, 1, 1, 1])
             ident = Seat(1, max(1, seq), max(1, seq - 20)) if rng.random() < 0.8 else None
             operations.append(some_tx(rng, space, ident))
             small += is_small(space, operations[-1], registry.limits, registry.level)
         if rng.random() < 0.05:
-            space = short.machine.registry.by_name["room"]
+            space = long.machine.registry.by_name["room"]
             other = rng.choice([TakeSnapshotsOp(["room"]), RollbackOp("room", to_lvc=max(0, space.lvc - 3))])
             operations.insert(rng.randrange(len(operations) + 1), other)
         results = [short.apply(*operations, now_ms=number)]
@@ -78,6 +79,7 @@ def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
             patches.setattr(lastgood_server.node.writes.small_writes, "is_small", lambda *asked: False)
             results.append(long.apply(*operations, now_ms=number))
         assert results[0] == results[1]
+        short.machine.registry.spaces.pack_oldest()
     assert everything(short) == everything(long)
     assert small > 50
 
@@ -134,3 +136,10 @@ def test_a_power_cut_leaves_what_shorter_states_were_before(tmp_path, seed):
             node.close()
             node = DurableNode("/n", log, **options)
     assert [node.machine.read("room", 0, None, at_lvc=lvc).data for lvc in range(len(states))] == states
+
+
+def test_a_long_entry_of_small_writes_lets_the_loop_run(tmp_path):
+    node, outcomes = DurableNode(str(tmp_path), []), []
+    node.apply(CreateSpaceOp("room"), now_ms=0)
+    writes = [Tx("room", [(0, memoryview(b"x"))]) for _ in range(200)]
+    assert [len(outcomes) for _ in node.machine.applier.run(writes, outcomes)] == [64, 128, 192]
