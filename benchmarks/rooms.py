@@ -5,11 +5,15 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
+import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
+from pathlib import Path
 from random import choice, randrange
+from tempfile import NamedTemporaryFile
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -198,6 +202,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--put-seconds", type=float, default=21, help="for the puts of etcd (default %(default)s)")
     parser.add_argument("--age", type=int, help=f"saves beforehand (default: {AGE_BYTES:,} bytes of states)")
     parser.add_argument("--snapshots", action="store_true", help="of all rooms before each kind of save")
+    parser.add_argument("--turns", action="store_true", help="find the longest turn of a loop, and garbage collection")
     parser.add_argument("--only", action="append", choices=(*SAVES, *LOADS, "etcd"), help="(default: all)")
     given = parser.parse_args(arguments)
     if given.rooms < CLIENTS:
@@ -211,7 +216,10 @@ def main(arguments: list[str]) -> int:
     machine(report)
     names = given.only or (*SAVES, *LOADS, "etcd")
     measured: dict[str, list[Measured]] = {}
-    with local_cluster(given.folder) as cluster, ExitStack() as others:
+    with ExitStack() as others:
+        turns = others.enter_context(NamedTemporaryFile("r"))
+        watched = {"PYTHONPATH": str(Path(__file__).with_name("watched")), "TURNS": turns.name}
+        cluster = others.enter_context(local_cluster(given.folder, env=watched if given.turns else None))
         rooms, etcd = Rooms(cluster, given.rooms, given.state_bytes), None
         report.note(f"{given.rooms} rooms of {len(rooms.texts[0])} bytes, {CLIENTS} clients")
         by_http = not any(name.startswith("sdk") for name in names)
@@ -226,6 +234,8 @@ def main(arguments: list[str]) -> int:
             _age(age, partial(rooms.measure_etcd, report, etcd, "etcd_put"))
         _age(age, partial(rooms.measure, report, "http_save" if by_http else SAVES[0]))
         report.note(f"aged by {age} saves")
+        for pid in filter(None, map(cluster.pid_of, cluster.ids)) if given.turns else ():
+            os.kill(pid, signal.SIGUSR2)
         for _ in range(given.runs):
             for name in (*SAVES, *LOADS):
                 if name in names:
@@ -237,6 +247,8 @@ def main(arguments: list[str]) -> int:
             for name, seconds in (("etcd_get", given.seconds), ("etcd_put", given.put_seconds)):
                 if etcd is not None:
                     measured.setdefault(name, []).append(uvloop.run(rooms.measure_etcd(report, etcd, name, seconds)))
+        for kind, took_s in dict(sorted((kind, float(took_s)) for kind, took_s in map(str.split, turns))).items():
+            report.add(f"longest_{kind}", [1000 * took_s], "ms")
     _tell(report, measured)
     report.save(given.results, rooms=given.rooms, state_bytes=given.state_bytes, save_seconds=given.save_seconds)
     return 0
