@@ -250,6 +250,15 @@ async def test_a_body_is_never_taken_for_a_request(monkeypatch):
         assert Line.parsed == 1
 
 
+async def test_a_client_that_was_quicker_than_aiohttp_takes_it_again(monkeypatch):
+    async with known() as line:
+        with monkeypatch.context() as patches:
+            patches.setattr(connections.HttpConnection, "_is_idle", lambda self: False)
+            assert (await line.ask(put()))[0] == 200
+        assert [(await line.ask(put()))[0] for _ in range(5)] == [200] * 5
+        assert Line.parsed == 1
+
+
 async def test_answers_keep_the_order_of_their_requests():
     async with known() as line:
         service = line.service
