@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 from isal.isal_zlib import crc32
 
 from lastgood_server.node.log.commands import Ident, LogOperation, Tx
-from lastgood_server.node.log.levels import TAILS
+from lastgood_server.node.log.levels import ALIKE, TAILS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Outcome, TxDone
 from lastgood_server.node.pages.heap import VERIFIED
@@ -52,7 +52,7 @@ def is_small(space: SpaceState, tx: Tx, limits: StateLimits, level: int) -> bool
     size = tx.size
     if (
         len(writes) > SMALL_WRITES_MAX
-        or (not writes and size != space.size)  # the save of an unchanged state has none
+        or (not writes and (size != space.size or level < ALIKE))  # the save of an unchanged state has none
         or len(writes) > limits.tx_ranges_max
         or (tx.etag is not None and tx.etag != (space.uid, space.epoch, space.lvc))
         or (tx.epoch is None and lacks_condition(space, tx))
@@ -110,8 +110,10 @@ def commit_small(
                     outcomes.append(decided)
                     continue
             name = tx.space
-            if not is_small(space, tx, limits, level) or (space.left is not None and not has_entries(space, tx.writes)):
+            if not is_small(space, tx, limits, level):
                 break
+            if space.left is not None and not has_entries(space, tx.writes):
+                spaces.whole_one(space.uid)  # not the plain way: below level ALIKE that makes other events
             done = _commit(space, tx, authors[position] if authors else 0, book, at_moment, position)
             if not key:
                 registry.changed.add(space.uid)

@@ -7,8 +7,10 @@ from random import Random
 import pytest
 
 import lastgood_server.node.writes.small_writes
+from lastgood.api.operation import Author
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.node.log.commands import (
+    Authored,
     CreateSpaceOp,
     OpenSessionOp,
     RaiseLevel,
@@ -143,3 +145,18 @@ def test_a_long_entry_of_small_writes_lets_the_loop_run(tmp_path):
     node.apply(CreateSpaceOp("room"), now_ms=0)
     writes = [Tx("room", [(0, memoryview(b"x"))]) for _ in range(200)]
     assert [len(outcomes) for _ in node.machine.applier.run(writes, outcomes)] == [64, 128, 192]
+
+
+@pytest.mark.parametrize("is_packed", [False, True])
+@pytest.mark.parametrize(("offsets", "program"), [([], "game"), ([256 * PAGE], None)])
+def test_an_automatic_snapshot_at_level_5_has_the_author_of_that_release(tmp_path, is_packed, offsets, program):
+    node = DurableNode(str(tmp_path), [])
+    node.apply(RaiseLevel(THIS._replace(level=5)), now_ms=0)
+    node.apply(CreateSpaceOp("room", policy={"lvc_delta": 1}), Tx("room", [(0, b"abc")]), now_ms=0)
+    node.apply(TakeSnapshotsOp(["room"]), now_ms=0)
+    if is_packed:
+        node.checkpoint()
+    writes, by = [(offset, b"x") for offset in offsets], Authored(Author(None, "game", "here"), None)
+    node.apply(Tx("room", writes, by, size=None if writes else 3), now_ms=0)
+    body = node.machine.events(0)[-1].body
+    assert (body["reason"], body.get("program")) == ("lvc_delta", program)
