@@ -25,7 +25,7 @@ from lastgood_server.wal.checks import invariant
 # How many spaces stay whole. Rolling back an update of 10,000 takes three times as long if each must be unpacked
 # first. But each space adds up to sixteen objects to the pauses of the garbage collector.
 OBJECTS_MAX: Final = 12_288
-PARTLY_FACTOR: Final = 5  # so many times more stay partly unpacked: these take 3 KB, and the collector skips them
+PARTLY_FACTOR: Final = 5  # so many times more stay partly unpacked: these are smaller, and the collector skips them
 TRIED_AT_ONCE: Final = 2  # spaces that may be packed for each that is used again
 UNPACKED_MAX: Final = 128  # before the collector has to look at them
 PIECE_NAMES: Final = 1_024
