@@ -44,6 +44,7 @@ from lastgood_server.node.reads import long_reads as slices
 from lastgood_server.node.reads import queries as reads
 from lastgood_server.node.reads.changed_since import Since, counter_at, since
 from lastgood_server.node.reads.long_reads import STEPS_MAX, back_by_undo
+from lastgood_server.node.reads.many_snapshots import Labelled, pin_labelled
 from lastgood_server.node.reads.past_states import PastStates, past_states
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.reads.queries import Glance, Order, StateReader
@@ -484,6 +485,12 @@ class StateMachine(StateReader):
     def pin_slices(self, names: Iterable[str]) -> Iterator[list[PinnedVersion] | None]:
         """Pins the present states of these spaces, without deleted ones."""
         return self._of_present(lambda registry: slices.pin_many(registry, names))
+
+    def labelled_slices(
+        self, uids: Sequence[int], label: str, index: int | None
+    ) -> Iterator[list[Labelled | None] | None]:
+        """Pins a snapshot of each of these spaces: see `pin_labelled`."""
+        return self._of_present(lambda registry: pin_labelled(registry, uids, label, index))
 
     def diff_slices(self, name: str, a: str, b: str) -> Iterator[Diff | Refusal | None]:
         return self._of_present(lambda registry: slices.difference(registry, name, a, b))

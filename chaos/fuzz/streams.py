@@ -5,8 +5,8 @@ from __future__ import annotations
 import struct
 
 from lastgood_server.cluster.transfer.frames import PageCodec
+from lastgood_server.tools.backups.documents import Backup, Doom, Intent, decode_document, moment_of, seal_document
 from lastgood_server.tools.backups.make import decode_table
-from lastgood_server.tools.backups.repository import Backup, Doom, Intent, decode_document, moment_of, seal_document
 from lastgood_server.tools.streams.format import (
     END_FRAME,
     HEAD_FRAME,

@@ -370,6 +370,19 @@ class Reads:
                 found = [await archivist.signed(pinned.uid, step)]
         return found
 
+    async def read_snapshots(self, args: requests.ReadSnapshots, reply: Reply) -> None:
+        if (refused := await self._barrier.passed(args.consistency)) is not None:
+            raise ProblemError.of(refused)
+        uids, found = [int(uid) for uid in args.uids.split(",")], list[answers.SmallSnapshot | None]()
+        for one in await self.sliced(partial(self._host.machine.labelled_slices, uids, args.label, args.index)):
+            if one is None:
+                found.append(None)
+                continue
+            snapshot = conditions.answer_of(answers.Snapshot, one.info, root=one.root and one.root.hex())
+            data = one.pinned and await self.content(one.pinned)
+            found.append(answers.SmallSnapshot(snapshot, data, one.epoch, one.holders))
+        reply(Answer(200, found))
+
     def get_digests(self, args: requests.GetDigests, reply: Reply) -> None:
         def send(pinned: PinnedVersion, root: bytes) -> None:
             reply(self._read_answer(pinned, pinned.digest_rows(args.from_, args.limit), 0, snapshot_etag(root)))

@@ -19,9 +19,10 @@ import pytest
 import lastgood
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups.begin import Begun, begin
+from lastgood_server.tools.backups.documents import moment_of, prefix_of, seal_document
 from lastgood_server.tools.backups.make import make
 from lastgood_server.tools.backups.objects import FolderObjects
-from lastgood_server.tools.backups.repository import Repository, moment_of, prefix_of, seal_document
+from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.local import LocalCluster
 from tests.system.filling import fill
 from tests.system.users import User
@@ -424,7 +425,7 @@ def test_several_spaces_are_backed_up_as_they_are_at_one_moment(
         user.run("backup", "run", place, "m1", "m2")
         user.run("backup", "run", place, "m1", "m2")
         # The next one dies when one of them is ready: what was begun with it is gone on with.
-        monkeypatch.setattr("lastgood_server.tools.cli.backup.AT_ONCE", 1)
+        monkeypatch.setattr("lastgood_server.tools.cli.backup_run.AT_ONCE", 1)
         bucket.dies_after_puts = len(bucket.puts) + 6  # two intents, four of the first backup's and the second one's
         user.run("backup", "run", place, "m1", "m2", "--retry-s", "0.2", code=1)
         bucket.dies_after_puts = None
@@ -527,7 +528,7 @@ def test_a_space_whose_deletion_was_undone_keeps_its_backups(user: User, monkeyp
     user.run("space", "delete", "undone-1")
     user.run(*run)
     user.run("space", "restore", "undone-1")
-    monkeypatch.setattr("lastgood_server.tools.cli.backup.now_utc", lambda: datetime.now(UTC) + timedelta(days=2))
+    monkeypatch.setattr("lastgood_server.tools.cli.backup_run.now_utc", lambda: datetime.now(UTC) + timedelta(days=2))
     assert "is no more" not in user.run(*run)
     assert len(backups_of(user, "undone-1")) == 4
 

@@ -15,9 +15,10 @@ from typing import NamedTuple
 import pytest
 
 import lastgood
+from lastgood_server.tools.backups.documents import Run, decode_document
 from lastgood_server.tools.backups.make import Chain
 from lastgood_server.tools.backups.parts import open_parts
-from lastgood_server.tools.backups.repository import Repository, Run, decode_document
+from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.streams.sinks import Pages
 from tests.system.recovering import recover
@@ -25,7 +26,7 @@ from tests.system.users import User
 from tests.unit.tools.streams.stored import Memory
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
-ROOMS = ("room-a", "room-b")
+ROOMS = ("room-a", "room-b", "room-c")
 SCOPES = (("--prefix", ""), ("--prefix", ""), ("--prefix", "room-"), ("room-a",))
 
 
@@ -81,9 +82,9 @@ class History:
         self.now = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=5)
         self.saved: dict[str, Saved] = {}  # by the name of the run's object
         self.is_damaged = False
-        monkeypatch.setattr("lastgood_server.tools.cli.backup.now_utc", lambda: self.now)
+        monkeypatch.setattr("lastgood_server.tools.cli.backup_run.now_utc", lambda: self.now)
         monkeypatch.setattr(
-            "lastgood_server.tools.cli.backup.open_objects",
+            "lastgood_server.tools.cli.backup_report.open_objects",
             lambda *_: Memory(self.objects, random.Random(0), self.requests),
         )
 
@@ -100,7 +101,7 @@ class History:
                 del self.objects[name]
             self.is_damaged = True
         with site.connect() as store:
-            for name in rng.sample(ROOMS, rng.choice([0, 1, 2, 2])):
+            for name in rng.sample(ROOMS, rng.choice([0, 1, 2, 3])):
                 store.space(name).write(0, rng.randbytes(8))
             if site is self.sites[0] and rng.random() < 0.5:  # the other cluster has no keys
                 store.kv.put("db/url", rng.randbytes(8))
@@ -108,13 +109,15 @@ class History:
 
     def full_backups(self) -> list[str]:
         documents = {name: raw for name, raw in sorted(self.objects.items()) if name.endswith("backup.json")}
-        return [name for name, raw in documents.items() if json.loads(raw.splitlines()[0])["base"] is None][-3:]
+        return [name for name, raw in documents.items() if json.loads(raw.splitlines()[0])["base"] is None][-3:] + [
+            name for name in sorted(self.objects) if name.endswith(".pack")
+        ][-3:]
 
     def back_up(self, site: Site) -> None:
         scope, is_killed = self.rng.choice(SCOPES), self.rng.random() < 0.3
         self.now += timedelta(minutes=1)
         saved, before = Saved(*site.state(), self.now), self.runs()
-        self.requests = self.rng.randrange(90) if is_killed else 1 << 30
+        self.requests = self.rng.randrange(self.rng.choice([30, 120])) if is_killed else 1 << 30
         done = site.user.invoke("backup", "run", "repo", *scope, "--keep-last", 2, "--full-every", 2)
         self.requests = 1 << 30
         print(self.now, self.sites.index(site), scope, "killed" * is_killed, done.output)
@@ -135,6 +138,9 @@ class History:
 
         async def read(space: str, identity: str) -> bytes | None:
             repository = Repository(Memory(self.objects, random.Random(0)))
+            async for items in (await repository.packs(run.space)).read({space: identity}, {}):
+                for _, content in items:
+                    return content.data
             if not await repository.is_there(space, identity):
                 return None
             found = {one.id: one for one in await repository.backups(space)}
@@ -167,11 +173,15 @@ class History:
             assert self.spare.state() == saved[:2], f"spaces and keys of {name}"
 
 
-@pytest.mark.parametrize("seed", [0, 4])
-def test_every_run_restores_whole_and_right(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("seed", "packed_from"), [(0, 16), (4, 2), (5, 1)])
+def test_every_run_restores_whole_and_right(
+    seed: int, packed_from: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lastgood_server.tools.backups.packing.CHANGED_MIN", packed_from)
     with ExitStack() as stack:
         clusters = [stack.enter_context(LocalCluster.create(tmp_path / name, nodes=1).up()) for name in "abc"]
         history = History([Site(cluster, tmp_path) for cluster in clusters], random.Random(seed), monkeypatch)
         for _ in range(20):
             history.step()
             history.check()
+        assert any(name.endswith(".pack") for name in history.objects) == (packed_from <= len(ROOMS))

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import hashlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -14,34 +14,29 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec import UNSET
 
 import lastgood
 from lastgood.connection.calls import if_there
 from lastgood.files import in_parallel
-from lastgood_server.tools.backups.objects import StorageFailed
-from lastgood_server.tools.backups.repository import (
+from lastgood_server.tools.backups.cut import AT_ONCE, LABEL, Cutter
+from lastgood_server.tools.backups.documents import (
     VERSION,
     Backup,
     Intent,
     NoBackup,
     Origin,
     Owner,
-    Repository,
     SpaceInRun,
     backup_id,
     moment_of,
     rfc3339,
 )
+from lastgood_server.tools.backups.objects import StorageFailed
+from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.streams.format import DamagedStream
 from lastgood_server.tools.streams.outgoing import beside, root_of
 
-LABEL: Final = "backup"
-NAMED_MAX: Final = 10_000  # spaces in one request
-AT_ONCE: Final = 16
-"""Spaces processed at a time."""
 NONE_KNOWN: Final[Mapping[str, SpaceInRun]] = {}
-SNAPSHOT_TTL_S: Final = 7 * 24 * 3600.0
 BEGINNING: Final = timedelta(hours=1)
 WORKING_S: Final = 3600.0
 """Interval at which a client confirms that it still works on a backup. After `repository.STALE` without that it
@@ -93,13 +88,14 @@ async def begin(
     full_every: int,
     latest: Mapping[str, SpaceInRun] = NONE_KNOWN,
     same: Mapping[str, Same] = NONE_SAME,
+    cutter: Cutter | None = None,
     now: Now = now_utc,
 ) -> dict[str, Begun | Made | Exception]:
     """Takes snapshots of all spaces at one moment, and begins a backup of each.
 
     A backup builds on the newest one, unless that would make a chain of more than `full_every`. `latest`: the newest
     backups, if known, to avoid searching long histories. Spaces that are still the `same` at that moment need no
-    backup.
+    backup. `cutter`: if other spaces belong to the moment too.
 
     If an earlier run was interrupted, this continues it: `Made` are the backups that it had finished. A space that
     fails does not stop the others.
@@ -131,7 +127,9 @@ async def begin(
             if backup.origin == origin and backup.created in moments:
                 outcomes[name] = Made(backup, True)
                 fresh.pop(name, None)
-    cut, holder = await _cut(store, fresh, outcomes), holder_of(repository)
+    cutter = cutter or Cutter(store)
+    cut, holder = await cutter.cut(fresh), holder_of(repository)
+    outcomes.update(cutter.failed)
     needless = [one for one in cut if _holds(same.get(one.space), one, latest, full_every)]
     outcomes.update({one.space: Made(same[one.space].backup, False, True) for one in needless})
     cut = [one for one in cut if one.space not in outcomes]
@@ -158,6 +156,14 @@ async def begin(
     return {name: outcomes[name] for name in dict.fromkeys(spaces)}
 
 
+async def begin_full(
+    repository: Repository, handle: lastgood.Space, snapshot: lastgood.Snapshot, owner: Owner
+) -> Begun:
+    """Begins a full backup of a snapshot that exists."""
+    await pin(handle, snapshot, holder_of(repository))
+    return Begun(handle, snapshot, await _begin_full(repository, snapshot, now_utc), None, False, owner)
+
+
 def _holds(same: Same | None, snapshot: lastgood.Snapshot, latest: Mapping[str, SpaceInRun], full_every: int) -> bool:
     """Tells whether the last backup has the state of the snapshot, and no full backup is due."""
     if same is None or latest[snapshot.space].depth > full_every:
@@ -166,68 +172,11 @@ def _holds(same: Same | None, snapshot: lastgood.Snapshot, latest: Mapping[str, 
     return (same.backup.uid, same.backup.lvc, same.backup.root) == (snapshot.uid, snapshot.lvc, snapshot.root)
 
 
-async def _cut(
-    store: lastgood.Store, fresh: dict[str, lastgood.Space], outcomes: dict[str, Begun | Made | Exception]
-) -> list[lastgood.Snapshot]:
-    """Takes snapshots of these spaces at one moment. A space that is being deleted does not stop the others, and
-    neither does a cluster of a fleet that is down."""
-    if (fleet := await store.fleet()) is not None and fleet.down:
-        homes = {one: {name: it for name, it in fresh.items() if it.store is one} for one in fleet.members.values()}
-        return [snapshot for one, some in homes.items() for snapshot in await _cut(one, some, outcomes)]
-    while fresh:
-        below = _beginning(fresh) if len(fresh) > NAMED_MAX else None
-        names = list(fresh) if below is None else None
-        try:
-            cut = await store.snapshot_many(names, prefix=below, label=LABEL, ttl_s=SNAPSHOT_TTL_S)
-            return list(cut.snapshots) if cut.spaces is UNSET else await _named(store, cut, fresh, outcomes)
-        except lastgood.NotFound as error:
-            there = {info.name async for info in store.spaces()}
-            gone = fresh.keys() - there
-            outcomes.update(dict.fromkeys(gone or fresh, error))
-            for name in gone or list(fresh):
-                del fresh[name]
-        except lastgood.LastgoodError as error:
-            outcomes.update(dict.fromkeys(fresh, error))
-            return []
-    return []
-
-
-def _beginning(names: Iterable[str]) -> str:
-    """Returns the longest common prefix of the names."""
-    first, last = min(names), max(names)
-    same = (at for at, (a, b) in enumerate(zip(first, last, strict=False)) if a != b)
-    return first[: next(same, len(first))]
-
-
-async def _named(
-    store: lastgood.Store,
-    cut: lastgood.Cut,
-    fresh: dict[str, lastgood.Space],
-    outcomes: dict[str, Begun | Made | Exception],
-) -> list[lastgood.Snapshot]:
-    """Finds the snapshots of a request over more spaces than its answer lists."""
-    found: list[lastgood.Snapshot] = []
-
-    async def look(name: str) -> None:
-        try:
-            newest = await fresh[name].get_snapshot(f"@{LABEL}")
-            # Another backup may have begun since. The index of a fleet's cut is that of no cluster.
-            if newest.index != cut.index and fresh[name].store is store:
-                newest = await anext(one async for one in fresh[name].snapshots() if one.index == cut.index)
-        except (lastgood.LastgoodError, StopAsyncIteration) as error:
-            outcomes[name] = error
-        else:
-            found.append(newest)
-
-    await in_parallel(list(fresh), AT_ONCE, look)
-    return found
-
-
 async def _go_on(repository: Repository, handle: lastgood.Space, owner: Owner, now: Now) -> Begun | None:
     """Returns the backup of this space that an earlier attempt has begun, if it can be finished."""
     found = await _begun(repository, handle, now())
     holder = holder_of(repository)
-    await _let_go(repository, handle, holder, now())
+    await let_go_abandoned(repository, handle, holder, now())
     if found is None:
         return None
     intent, snapshot, base = found
@@ -235,7 +184,7 @@ async def _go_on(repository: Repository, handle: lastgood.Space, owner: Owner, n
     return Begun(handle, snapshot, intent, base, True, owner)
 
 
-async def _let_go(repository: Repository, handle: lastgood.Space, holder: str, now: datetime) -> None:
+async def let_go_abandoned(repository: Repository, handle: lastgood.Space, holder: str, now: datetime) -> None:
     """Removes snapshots of attempts that were abandoned: no intent names them, and they are not new."""
     intents = await repository.intents(handle.name)
     async for snapshot in handle.snapshots():
@@ -289,7 +238,7 @@ async def pin(handle: lastgood.Space, snapshot: lastgood.Snapshot, holder: str) 
 async def let_go(handle: lastgood.Space, snapshot: lastgood.Snapshot, holder: str) -> None:
     """Unpins and deletes the snapshot, which the backup no longer needs."""
     await _in_any_epoch(handle, lambda: handle.unpin(snapshot, holder))
-    await _in_any_epoch(handle, lambda: handle.delete_snapshot(snapshot))
+    await if_there(_in_any_epoch(handle, lambda: handle.delete_snapshot(snapshot)))  # it may have expired
 
 
 async def _in_any_epoch(handle: lastgood.Space, ask: Callable[[], Awaitable[object]]) -> None:

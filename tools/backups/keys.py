@@ -22,21 +22,19 @@ from lastgood.api.keys import KEY_STEPS_MAX
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP
 from lastgood.connection.calls import if_there
 from lastgood.requests import KeyStep
-from lastgood_server.tools.backups.repository import (
+from lastgood_server.tools.backups.documents import (
     VERSION,
-    Dated,
-    Keep,
     NoBackup,
     Owner,
-    Repository,
     Run,
     decode_document,
     ended_by,
-    kept,
     moment_of,
     next_id,
     seal_document,
 )
+from lastgood_server.tools.backups.repository import Repository
+from lastgood_server.tools.backups.retention import Dated, Keep, kept
 from lastgood_server.tools.streams.format import DamagedStream
 
 FOLDER: Final = "keys/"

@@ -21,18 +21,11 @@ from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digests
 from lastgood_server.node.pages.heap import runs_of
 from lastgood_server.node.reads.pinned import DIGEST_ROW
 from lastgood_server.tools.backups.begin import Begun, Made, Now, holder_of, let_go, now_utc, without_base, working
+from lastgood_server.tools.backups.documents import VERSION, Backup, life_of, prefix_of, rfc3339, table_name
 from lastgood_server.tools.backups.objects import NoObject, Objects, ObjectTooLarge
 from lastgood_server.tools.backups.parts import PartsSource, open_parts, put_stream
 from lastgood_server.tools.backups.progress import told
-from lastgood_server.tools.backups.repository import (
-    VERSION,
-    Backup,
-    Repository,
-    life_of,
-    prefix_of,
-    rfc3339,
-    table_name,
-)
+from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream, StreamHead
 from lastgood_server.tools.streams.incoming import Received, receive
 from lastgood_server.tools.streams.outgoing import (

@@ -9,6 +9,7 @@ import asyncio
 import hashlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 import lastgood
@@ -31,6 +32,15 @@ class Moving(Protocol):
     def bytes_in_all(self) -> int: ...
     @property
     def moved(self) -> Moved: ...
+
+
+@dataclass(frozen=True)
+class Counted:
+    """Many small spaces that are reported as one stream."""
+
+    identity: bytes
+    bytes_in_all: int
+    moved: Moved = field(default_factory=Moved)
 
 
 class Teller:
@@ -128,13 +138,16 @@ class CombinedProgress:
     def __init__(self, shown: Progress) -> None:
         self._shown = shown
         self._parts: dict[str, tuple[int, int]] = {}
+        self._done_bytes = self._total_bytes = 0
 
     def part(self, name: str) -> Progress:
         """Returns the function to which one of the streams reports."""
 
         def report(done_bytes: int, total_bytes: int) -> None:
+            done, total = self._parts.get(name, (0, 0))
             self._parts[name] = (done_bytes, total_bytes)
-            done, total = zip(*self._parts.values(), strict=True)
-            self._shown(sum(done), sum(total))
+            self._done_bytes += done_bytes - done
+            self._total_bytes += total_bytes - total
+            self._shown(self._done_bytes, self._total_bytes)
 
         return report

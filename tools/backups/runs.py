@@ -6,10 +6,12 @@ What a run names stays for as long as the run does: a run is stored after its ba
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import astuple
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -18,23 +20,20 @@ import lastgood
 from lastgood.connection.calls import if_there
 from lastgood.files import in_parallel
 from lastgood_server.tools.backups import keys
-from lastgood_server.tools.backups.begin import AT_ONCE, Same
-from lastgood_server.tools.backups.repository import (
+from lastgood_server.tools.backups.begin import Same
+from lastgood_server.tools.backups.cut import AT_ONCE
+from lastgood_server.tools.backups.documents import (
     VERSION,
     Backup,
-    Dated,
     Gone,
-    Keep,
     NoBackup,
     Owner,
-    Repository,
+    Packed,
     Run,
     SpaceInRun,
-    closure,
     ended_by,
     facts_of,
     is_id,
-    kept,
     moment_of,
     next_id,
     owner_among,
@@ -42,9 +41,12 @@ from lastgood_server.tools.backups.repository import (
     runs_name,
     seal_document,
 )
+from lastgood_server.tools.backups.packs import Choice
+from lastgood_server.tools.backups.repository import BackupList, Repository
+from lastgood_server.tools.backups.retention import Dated, Keep, closure, kept
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 
-RUNS_AT_ONCE: Final = 8
+RUNS_AT_ONCE: Final = 2
 
 
 class Scope(NamedTuple):
@@ -84,12 +86,16 @@ async def last_run(repository: Repository, scope: Scope) -> Run | None:
     return None
 
 
+async def begun(repository: Repository) -> set[str]:
+    """Returns the spaces that have an unfinished backup."""
+    return {one.name.split("/")[1] async for one in repository.objects.find("intents/")}
+
+
 async def unchanged(
     repository: Repository, run: Run | None, infos: Mapping[str, lastgood.SpaceInfo]
 ) -> dict[str, Same]:
     """Returns the spaces whose last backup has a whole chain and, by `infos`, still has their present state."""
     held = run.spaces if run is not None else {}
-    begun = {one.name.split("/")[1] async for one in repository.objects.find("intents/")}
     same: dict[str, Same] = {}
 
     async def look(name: str) -> None:
@@ -97,7 +103,7 @@ async def unchanged(
             same[name] = Same(infos[name], (await repository.whole_lineage(name, held[name].backup))[-1])
 
     alike = [name for name, info in infos.items() if name in held and held[name].facts == facts_of(info)]
-    await in_parallel([name for name in alike if name not in begun], AT_ONCE, look)
+    await in_parallel([name for name in alike if held[name].depth], AT_ONCE, look)
     return same
 
 
@@ -107,20 +113,38 @@ async def deleted_spaces(
     """Lists spaces that this cluster no longer has, including those whose name now belongs to another space."""
     if last is None:
         return []
-    found = []
-    for one in last.gone:
-        present = backups.get(one.space)
-        before = await repository.look_up(one.space, one.backup) if present is not None else None
-        if present is None or (before is not None and before.origin != present.origin):  # else it was restored
-            found.append(one)
-    for name, held in last.spaces.items():
-        present = backups.get(name)
-        if present is not None and (present.id == held.backup or present.base is not None):
-            continue  # the same space: the first backup of another one has no base
-        before = await repository.look_up(name, held.backup) if present is not None else None
-        if present is None or (before is not None and before.origin != present.origin):
-            found.append(Gone(name, held.backup, rfc3339(now)))
-    return found
+    packs = await repository.packs(last.space)
+
+    async def of_others(packed: Mapping[str, str], ids: Mapping[str, str]) -> set[str]:
+        """Returns those spaces whose present backup is of another space than this one. `packed`: may be in packs."""
+        differs = {one.space: one.origin != backups[one.space].origin async for one in packs.find(packed)}
+
+        async def look(name: str) -> None:
+            before = await repository.look_up(name, ids[name])
+            differs[name] = before is not None and before.origin != backups[name].origin
+
+        await in_parallel(ids.keys() - differs.keys(), AT_ONCE, look)
+        return {name for name, is_other in differs.items() if is_other}
+
+    found, back = (
+        [one for one in last.gone if one.space not in backups],
+        [one for one in last.gone if one.space in backups],
+    )
+    while back:  # several spaces may have had one name
+        ids = {one.space: one.backup for one in back}
+        others = await of_others(ids, ids)  # the rest was restored
+        found += [one for one in back if ids[one.space] == one.backup and one.space in others]
+        back = [one for one in back if ids[one.space] != one.backup]
+    # The first backup of another space has no base.
+    full = [name for name, one in backups.items() if one.base is None and name in last.spaces]
+    held = {name: last.spaces[name] for name in full if last.spaces[name].backup != backups[name].id}
+    packed = {name: one.backup for name, one in held.items() if not one.depth}
+    others = await of_others(packed, {name: one.backup for name, one in held.items() if one.depth})
+    return found + [
+        Gone(name, one.backup, rfc3339(now))
+        for name, one in last.spaces.items()
+        if name in others or name not in backups
+    ]
 
 
 async def expire(
@@ -129,32 +153,60 @@ async def expire(
     """Deletes all but the last backup of spaces that were deleted at least `keep_s` ago, and removes them from the
     list. Returns the ids of the deleted backups by space."""
     old: dict[str, set[str]] = {}
-    for one in [one for one in gone if now - moment_of(one.since) >= timedelta(seconds=keep_s)]:
-        backups = await repository.backups(one.space)
+    due = {one for one in gone if now - moment_of(one.since) >= timedelta(seconds=keep_s)}
+    shelves = await repository.shelves({one.space for one in due}) if due else {}
+    for one in sorted(due):
+        backups = shelves[one.space].backups if one.space in shelves else []
         for last in [found for found in backups if found.id == one.backup]:
             own = [found.id for found in backups if found.origin == last.origin and found.may_be_of(owner)]
             stay = closure({last.id, *own[-1:]}, {found.id: found.base for found in backups})
             old.setdefault(one.space, set()).update(set(own) - stay)
-        gone.remove(one)
-    return await _delete(repository, old, now, owner) if old else {}
+    gone[:] = [one for one in gone if one not in due]
+    if not old:
+        return {}
+    deleted = await _delete(repository, old, shelves, now, owner)
+    for packs in await repository.all_packs():
+        places = {
+            index.pack: [place for place, one in enumerate(index.backups) if one.id in deleted.get(one.space, ())]
+            async for index in packs.indexes()
+        }
+        await packs.drop(places, now)
+    return deleted
 
 
 async def delete(repository: Repository, space: str, identity: str | None, now: datetime) -> list[str]:
     """Deletes one backup, or all of the only space with this name, and takes them out of the runs; also those that are
     gone already. Returns their ids. Raises what `Repository.deletable` raises."""
-    backups, damaged = await repository.shelf(space)
+    backups, damaged = shelf = await repository.whole_shelf(space)
     lost = await Named(repository).backups(space) - {one.id for one in backups} - damaged.keys()
+    # Backups that count as deleted may have bytes left: the rules leave them, and so does a killed delete.
+    all_packs = await repository.all_packs()
+    for packs in all_packs:
+        async for index in packs.indexes():
+            lost |= {one.id for place in index.dropped if (one := index.backups[place]).space == space}
+    lost -= {one.id for one in backups}
     if identity in lost or (identity is None and lost and not backups):
         old = lost if identity is None else {identity}
     else:
         old = await repository.deletable(space, identity, now) | (lost if identity is None else set())
-    return (await _delete(repository, {space: old}, now, None))[space]
+    deleted = (await _delete(repository, {space: old}, {space: shelf}, now, None))[space]
+    named = Named(repository)
+    for packs in all_packs:
+        await packs.erase(
+            lambda one: one.space == space and one.id in deleted, partial(named.choice, packs.folder), now
+        )
+    return deleted
 
 
 async def _delete(
-    repository: Repository, old: Mapping[str, set[str]], now: datetime, owner: Owner | None
+    repository: Repository,
+    old: Mapping[str, set[str]],
+    shelves: Mapping[str, BackupList],
+    now: datetime,
+    owner: Owner | None,
 ) -> dict[str, list[str]]:
-    """Takes these backups out of the runs, all or those of one cluster, and then deletes those that no run names."""
+    """Takes these backups out of the runs, all or those of one cluster. Returns those that no run names then, and
+    deletes them unless they are in packs."""
     async for _, run in all_runs(repository):
         if isinstance(run, Run) and (owner is None or owner.has(run.owner)):
             spaces = {name: held for name, held in run.spaces.items() if held.backup not in old.get(name, ())}
@@ -163,36 +215,60 @@ async def _delete(
                 await repository.objects.delete(run.name)
             elif deleted != run.deleted:
                 await _put(repository, msgspec.structs.replace(run, spaces=spaces, deleted=deleted))
-    needed = Named(repository).backups
-    return {name: sorted(await repository.delete_free(name, ids, now, needed)) for name, ids in old.items()}
+    named, found = Named(repository), {}
+    await named.read()
+    for name, ids in old.items():
+        packed = ids & {one.id for one in shelves[name].backups if isinstance(one, Packed)}
+        free = packed - named.known(name)
+        if ids - packed:
+            free |= await repository.delete_free(name, ids - packed, now, named.backups)
+            await repository.tidy(name, now)
+        found[name] = sorted(free)
+    return found
 
 
 class Named:
-    """Backups and keys that the runs of all clusters name. Each question looks for new runs, and reads only those."""
+    """Backups and keys that the runs of all clusters name. Each coroutine looks for new runs, and reads only those."""
 
     def __init__(self, repository: Repository) -> None:
         self._repository, self._reading = repository, asyncio.Lock()
         self._runs: dict[str, Run | None] = {}  # by name, without their spaces; None if it can't be read
-        self._backups: dict[str, set[str]] = {}
+        self._backups: dict[str, dict[str, list[str]]] = {}  # by folder and space; sets would take too much memory
 
-    async def _read(self) -> None:
+    async def read(self) -> None:
         """Raises NewerStream. A damaged run needs nothing, because it can't be restored."""
         names = await _run_names(self._repository)
         async with self._reading:
             async for name, run in _read(self._repository, [name for name in names if name not in self._runs]):
                 if isinstance(run, NewerStream):
                     raise run
-                self._runs[name] = msgspec.structs.replace(run, spaces={}) if isinstance(run, Run) else None
+                self._runs[name] = msgspec.structs.replace(run, spaces={}, gone=[]) if isinstance(run, Run) else None
+                spaces = self._backups.setdefault(name.split("/")[1], {})
                 for space, held in run.spaces.items() if isinstance(run, Run) else ():
-                    self._backups.setdefault(space, set()).add(held.backup)
+                    ids, identity = spaces.setdefault(space, []), sys.intern(held.backup)
+                    if not ids or ids[-1] is not identity:
+                        ids.append(identity)
+
+    def of(self, folder: str, space: str) -> Sequence[str]:
+        """Returns the backups of a space that the runs of one folder name."""
+        return self._backups.get(folder, {}).get(space, ())
+
+    def known(self, space: str) -> set[str]:
+        return {identity for spaces in self._backups.values() for identity in spaces.get(space, ())}
 
     async def backups(self, space: str) -> set[str]:
-        await self._read()
-        return self._backups.get(space, set())
+        await self.read()
+        return self.known(space)
+
+    async def choice(self, folder: str) -> Choice:
+        """Returns a function that tells whether a run names a backup in the packs of that folder."""
+        await self.read()
+        spaces = self._backups.get(folder, {})
+        return lambda one: one.id in spaces.get(one.space, ())
 
     async def runs(self) -> list[Run]:
         """Returns the runs without their spaces."""
-        await self._read()
+        await self.read()
         return [run for run in self._runs.values() if run is not None]
 
 
@@ -218,7 +294,7 @@ async def note_run(
         if name in before and before[name].backup == backup.id:
             spaces[name] = before[name]
         else:
-            depth = len(await repository.lineage(name, backup.id))
+            depth = 0 if isinstance(backup, Packed) else len(await repository.lineage(name, backup.id))
             spaces[name] = SpaceInRun(backup.id, depth, facts_of(msgspec.structs.replace(infos[name], lvc=backup.lvc)))
     run = Run(
         version=VERSION,
@@ -235,12 +311,13 @@ async def note_run(
     folder = f"runs/{scope.folder}/"
     await _put(repository, run)
 
-    async def confirm(name: str) -> None:  # only now: a client that begins to delete later finds the run
-        if not await repository.stays(name, spaces[name].backup, spaces[name].backup):
-            await repository.objects.delete(run.name)
-            raise NoBackup(f"{repository.objects.place}: {name}@{spaces[name].backup} was deleted meanwhile: run again")
-
-    await in_parallel([name for name, held in spaces.items() if held != before.get(name)], AT_ONCE, confirm)
+    new = {name: held for name, held in spaces.items() if held != before.get(name)}
+    if lost := await _lost(
+        repository, scope, new
+    ):  # asked only now: a client that begins to delete later finds the run
+        await repository.objects.delete(run.name)
+        which = f"{min(lost)}@{spaces[min(lost)].backup}"
+        raise NoBackup(f"{repository.objects.place}: {which} was deleted meanwhile: run again")
     there = [one.name.removeprefix(folder).removesuffix(".json") async for one in repository.objects.find(folder)]
     there = [one for one in there if is_id(one)]
     old = set(there) - kept([Dated(one, moment_of(one[:16]), None) for one in there], keep, run.id)
@@ -251,6 +328,23 @@ async def note_run(
             old.add(last.id)
     for one in sorted(old):
         await repository.objects.delete(f"{folder}{one}.json")
+
+
+async def _lost(repository: Repository, scope: Scope, spaces: Mapping[str, SpaceInRun]) -> set[str]:
+    """Returns the spaces whose backups are gone, or being deleted."""
+    lost = set(packed := {name: held.backup for name, held in spaces.items() if not held.depth})
+    if packed:
+        packs = await repository.packs(scope.folder)
+        await packs.refresh()
+        async for one in packs.find(packed):
+            lost.remove(one.space)
+
+    async def confirm(name: str) -> None:
+        if not await repository.stays(name, spaces[name].backup, spaces[name].backup):
+            lost.add(name)
+
+    await in_parallel([name for name in spaces if name not in packed], AT_ONCE, confirm)
+    return lost
 
 
 async def _put(repository: Repository, run: Run) -> None:
@@ -290,19 +384,28 @@ async def last_runs(repository: Repository) -> list[Run]:
 
 
 async def broken_runs(
-    repository: Repository, sound: Mapping[tuple[str, str], bool], damaged_keys: Set[str]
-) -> AsyncIterator[tuple[str, str]]:
-    """Yields the names of the runs that can't be restored, with the reason. `sound`: by space and id, whether a backup
-    was found to be. `damaged_keys`: prefixes of such backups."""
+    repository: Repository, sound: Mapping[str, Mapping[str, bool]], damaged_keys: Set[str]
+) -> AsyncIterator[tuple[str | None, str, str]]:
+    """Yields (None, name, reason) for each run that can't be restored, and (space, id, reason) for each of its backups
+    whose pack is gone. `sound`: by id and space, whether a backup was found to be.
+    `damaged_keys`: prefixes of such backups."""
     async for name, run in all_runs(repository):
         if not isinstance(run, Run):
-            yield name, str(run)
+            yield None, name, str(run)
             continue
-        bad = []
+        bad, packed, lost = list[str](), dict[str, str](), dict[str, DamagedStream]()
         for space, held in run.spaces.items():
-            known = sound.get((space, held.backup))
-            if not (await repository.is_there(space, held.backup) if known is None else known):  # None: made since
+            known = sound.get(held.backup, {}).get(space)  # None: made since, or gone
+            if known is None and not held.depth:
+                packed[space] = held.backup
+            elif not (await repository.is_there(space, held.backup) if known is None else known):
                 bad.append(f"{space}@{held.backup}")
+        if packed:
+            packs = await repository.packs(run.space)
+            await packs.refresh()
+            async for _ in packs.read(packed, lost):
+                pass
+        bad += [f"{space}@{packed[space]}" for space in sorted(lost)]
         problem = f"{len(bad)} of its {len(run.spaces)} backups are gone or damaged, as {bad[0]}" if bad else None
         try:
             saved = await keys.of_run(repository, run) if isinstance(run.keys, str) else None
@@ -311,7 +414,9 @@ async def broken_runs(
         except (NoBackup, DamagedStream) as error:
             problem = problem or str(error)
         if problem and [one async for one in repository.objects.find(name)]:  # else its rules have deleted it meanwhile
-            yield name, problem
+            for space in sorted(lost):
+                yield space, packed[space], str(lost[space])
+            yield None, name, problem
 
 
 async def whose_keys(repository: Repository, cluster: str | None, living: Owner) -> Owner:
@@ -381,10 +486,10 @@ async def _of_one_moment(repository: Repository, prefix: str) -> dict[str, str]:
         found.extend(await repository.backups(name))
 
     await in_parallel([one for one in await repository.spaces() if one.startswith(prefix)], AT_ONCE, look)
-    if not found:
+    if not found and (prefix or not await repository.all_packs()):
         which = f" of a space that begins with {prefix!r}" if prefix else ""
         raise NoBackup(f"{repository.objects.place} has no backup{which}")
-    if any(one.owner for one in found):  # their run failed, so they are not all
+    if not found or any(one.owner for one in found):  # their run failed, so they are not all
         raise NoBackup(f"{repository.objects.place} has no complete run over such spaces: restore each by its name")
     last = max(found, key=lambda one: moment_of(one.created)).created
     return {one.space: one.id for one in found if one.created == last}

@@ -25,7 +25,7 @@ from lastgood.requests import KeyStep
 from lastgood.routes.releases import move
 from lastgood.routes.rules import Rules
 from lastgood.routes.state import Draft
-from lastgood_server.tools.backups.repository import Owner
+from lastgood_server.tools.backups.documents import Owner
 from lastgood_server.tools.backups.runs import Scope
 from lastgood_server.tools.cli.client import REFUSED, Client, client_options, failure, wrong_usage
 from lastgood_server.tools.cli.output import Output, announced, json_text, notice, readable

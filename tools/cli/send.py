@@ -17,10 +17,10 @@ import click
 import lastgood
 from lastgood.files.hidden_spaces import HELD_S, delete_taken, hold, let_go, taken
 from lastgood_server.cluster.transfer.frames import CODEC_NAMES, PageCodec
+from lastgood_server.tools.backups.documents import NoBackup
 from lastgood_server.tools.backups.objects import FolderObjects, NoObject, Objects, ObjectTooLarge, StorageFailed
 from lastgood_server.tools.backups.parts import open_parts, put_stream
 from lastgood_server.tools.backups.progress import told
-from lastgood_server.tools.backups.repository import NoBackup
 from lastgood_server.tools.cli.client import Client, Failure, client_options, failure, read_token, wrong_usage
 from lastgood_server.tools.cli.output import moment, paced, size_text
 from lastgood_server.tools.cli.refs import SPACE, SPACE_AT, Duration

@@ -45,6 +45,8 @@ _HEAD: Final = blake3(derive_key_context="lastgood 2026 stream head v1")
 _COVERED: Final = FRAME.size - DIGEST_BYTES
 _NO_STREAM: Final = bytes(DIGEST_BYTES)
 
+StoredPolicy = dict[str, float | int | bool | None]
+
 
 class DamagedStream(Exception):
     """These bytes are not a stream, or not a complete one. Nothing of the frame was used."""
@@ -76,7 +78,7 @@ class StreamHead(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
     root: bytes
     base: bytes | None
     pages: int
-    policy: dict[str, float | int | bool | None]
+    policy: StoredPolicy
 
     @property
     def frame_pages(self) -> int:

@@ -21,7 +21,7 @@ from lastgood.connection.calls import if_there
 from lastgood.files import owned_info
 from lastgood.files.hidden_spaces import PREFIX, hidden_policy
 from lastgood_server.node.writes.catalogue import SPACE_BYTES_MAX
-from lastgood_server.tools.streams.format import PageFrame
+from lastgood_server.tools.streams.format import PageFrame, StreamHead
 from lastgood_server.tools.streams.outgoing import beside, root_of
 from lastgood_server.tools.streams.sinks import StateEnd, StreamSource
 from lastgood_server.wal.checks import invariant
@@ -73,9 +73,68 @@ def arriving_name(identity: bytes) -> str:
     return PREFIX + identity.hex()
 
 
+class Destination(NamedTuple):
+    """The space that a stream is to become."""
+
+    store: lastgood.Store
+    name: str
+    head: StreamHead
+    max_pages: int | None
+
+    async def publish(self, whole: lastgood.Snapshot, *, replace: bool) -> Received:
+        """Makes the received state the space `name`, in one step, with a snapshot that has the label of the one sent.
+
+        An existing space must have the state that the stream builds on, unless `replace` is given. Raises WouldReplace.
+        """
+        name, head = self.name, self.head
+        label = head.label or LABEL_DEFAULT
+        left = None
+        target, lvc, at = await self.target(replace=replace)
+        if target is None:
+            policy = msgspec.convert(head.policy, lastgood.Policy)
+            target = await self.store.space(
+                name, create=True, max_pages=self.max_pages, policy=policy, fork=whole, label=label
+            )
+            made = await target.get_snapshot(label)
+        else:
+            if at is not None and root_of(at) == head.root:
+                made = at
+            else:
+                reason = f"received {head.space}@{head.snapshot or f'lvc:{head.lvc}'}"
+                done = await target.adopt(whole, if_lvc=None if replace else lvc, reason=reason, label=label)
+                made = await target.get_snapshot((done.left_snapshot or 0) + 1)
+                made = msgspec.structs.replace(made, notice=done.notice)
+                left = done.left_snapshot
+        return Received(name, made, left)
+
+    async def target(self, *, replace: bool) -> tuple[lastgood.Space | None, int, lastgood.Snapshot | None]:
+        """Returns the space that the stream will change, its LVC, and a snapshot that equals its present state: the
+        stream's result or else its base. Raises WouldReplace, and StaleEpoch for a space that has an owner."""
+        target = await if_there(self.store.space(self.name))
+        if target is None:
+            return None, 0, None
+        lvc, at = await self._place_of(target)
+        if at is None and not replace:
+            base = self.head.base
+            builds = f"builds on the root {base.hex()}" if base is not None else "is a full one"
+            raise WouldReplace(
+                f"{self.name} exists and is something else; the stream {builds}: give --replace, or another name"
+            )
+        return target, lvc, at
+
+    async def _place_of(self, target: lastgood.Space) -> tuple[int, lastgood.Snapshot | None]:
+        info = await owned_info(target)
+        for root in (self.head.root, self.head.base):
+            async for known in target.snapshots():
+                if known.size == info.size and root_of(known) == root:
+                    if not (await target.diff(known)).bytes_changed:
+                        return info.lvc, known
+                    break  # other snapshots with this root are equal
+        return info.lvc, None
+
+
 class Incoming:
-    """Writes one stream to one cluster. Call `open`, then write frames from `position` on, then call `whole` and
-    `publish`."""
+    """Writes one stream to one cluster. Call `open`, then write frames from `position` on, then call `whole`."""
 
     def __init__(self, store: lastgood.Store, source: StreamSource, *, name: str | None = None) -> None:
         """`name`: name of the new space, where a base is also searched first. By default the name in the stream."""
@@ -83,7 +142,6 @@ class Incoming:
         self.head = source.head
         self.identity = source.identity
         self.frames = source.frames_in_all
-        self.max_pages = source.max_pages
         self.name = name or source.head.space
         self.position = 0  # number of frames written, without a gap
         self.sent = 0  # number of frames sent, without a gap
@@ -207,58 +265,6 @@ class Incoming:
             )
         return found
 
-    async def publish(self, whole: lastgood.Snapshot, *, replace: bool) -> Received:
-        """Makes the received state the space `name`, in one step, with a snapshot that has the label of the one sent.
-
-        An existing space must have the state that the stream builds on, unless `replace` is given. Raises WouldReplace.
-        """
-        name, head = self.name, self.head
-        label = head.label or LABEL_DEFAULT
-        left = None
-        target, lvc, at = await self.target(replace=replace)
-        if target is None:
-            policy = msgspec.convert(head.policy, lastgood.Policy)
-            target = await self.store.space(
-                name, create=True, max_pages=self.max_pages, policy=policy, fork=whole, label=label
-            )
-            made = await target.get_snapshot(label)
-        else:
-            if at is not None and root_of(at) == head.root:
-                made = at
-            else:
-                reason = f"received {head.space}@{head.snapshot or f'lvc:{head.lvc}'}"
-                done = await target.adopt(whole, if_lvc=None if replace else lvc, reason=reason, label=label)
-                made = await target.get_snapshot((done.left_snapshot or 0) + 1)
-                made = msgspec.structs.replace(made, notice=done.notice)
-                left = done.left_snapshot
-        await self.discard()
-        return Received(name, made, left)
-
-    async def target(self, *, replace: bool) -> tuple[lastgood.Space | None, int, lastgood.Snapshot | None]:
-        """Returns the space that the stream will change, its LVC, and a snapshot that equals its present state: the
-        stream's result or else its base. Raises WouldReplace, and StaleEpoch for a space that has an owner."""
-        target = await if_there(self.store.space(self.name))
-        if target is None:
-            return None, 0, None
-        lvc, at = await self._place_of(target)
-        if at is None and not replace:
-            base = self.head.base
-            builds = f"builds on the root {base.hex()}" if base is not None else "is a full one"
-            raise WouldReplace(
-                f"{self.name} exists and is something else; the stream {builds}: give --replace, or another name"
-            )
-        return target, lvc, at
-
-    async def _place_of(self, target: lastgood.Space) -> tuple[int, lastgood.Snapshot | None]:
-        info = await owned_info(target)
-        for root in (self.head.root, self.head.base):
-            async for known in target.snapshots():
-                if known.size == info.size and root_of(known) == root:
-                    if not (await target.diff(known)).bytes_changed:
-                        return info.lvc, known
-                    break  # other snapshots with this root are equal
-        return info.lvc, None
-
     async def discard(self) -> None:
         """Deletes the frames that have arrived."""
         await discard(self.store, self.identity)
@@ -374,11 +380,12 @@ async def _receive(
     incoming: Incoming, source: StreamSource, *, replace: bool, publish: bool, progress: Progress | None
 ) -> tuple[lastgood.Snapshot, Received | None]:
     store = incoming.store
+    destination = Destination(store, incoming.name, source.head, source.max_pages)
     if publish and (there := await standing(store, incoming.name, source.head.root)) is not None:
         await incoming.discard()  # an earlier attempt was killed right after its last step
         return there, Received(incoming.name, there, None)
     if publish:
-        await incoming.target(replace=replace)
+        await destination.target(replace=replace)
     first = await incoming.open()
     unit = source.head.page_size * source.head.frame_pages
     try:
@@ -401,7 +408,11 @@ async def _receive(
     except Exception as error:
         await incoming.pause()
         raise Interrupted(incoming.token, incoming.frames) from error
-    return found, await incoming.publish(found, replace=replace) if publish else None
+    if not publish:
+        return found, None
+    received = await destination.publish(found, replace=replace)
+    await incoming.discard()
+    return found, received
 
 
 class Interrupted(Exception):

@@ -29,7 +29,7 @@ from lastgood_server.node.pages.digest import (
 )
 from lastgood_server.node.pages.heap import runs_of
 from lastgood_server.node.reads.pinned import DIGEST_ROW
-from lastgood_server.tools.streams.format import PageFrame, StreamHead, encode_pages, stream_id
+from lastgood_server.tools.streams.format import PageFrame, StoredPolicy, StreamHead, encode_pages, stream_id
 from lastgood_server.wal.checks import invariant
 
 T = TypeVar("T")
@@ -103,6 +103,16 @@ def root_of(snapshot: lastgood.Snapshot) -> bytes:
     return bytes.fromhex(snapshot.root or "")
 
 
+def stored_policy(state: lastgood.PolicyState) -> StoredPolicy:
+    """Returns a policy as streams and backups have it."""
+    policy = msgspec.structs.asdict(state)
+    if policy["labelled"] == lastgood.PolicyState().labelled:
+        del policy["labelled"]  # so that clusters of the first release accept the stream
+    if not policy["conditional"]:
+        del policy["conditional"]  # the same for those before 0.5
+    return policy
+
+
 async def look_at(
     space: lastgood.Space, snapshot: lastgood.Snapshot, base: StreamBase | None, *, held: Held | None = None
 ) -> Outgoing:
@@ -119,11 +129,7 @@ async def look_at(
     )
     if root != root_of(snapshot):
         raise WrongPage(f"the digests of {space.name}@{snapshot.id} make the root {root.hex()}, not {snapshot.root}")
-    policy = msgspec.structs.asdict((await space.info()).policy)
-    if policy["labelled"] == lastgood.PolicyState().labelled:
-        del policy["labelled"]  # so that clusters of the first release accept the stream
-    if not policy["conditional"]:
-        del policy["conditional"]  # the same for those before 0.5
+    policy = stored_policy((await space.info()).policy)
     head = StreamHead(
         space=space.name,
         uid=snapshot.uid,

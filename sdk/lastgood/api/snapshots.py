@@ -19,6 +19,7 @@ from lastgood.api.operation import (
     Natural,
     Notice,
     Positive,
+    Question,
     Reason,
     Request,
     Role,
@@ -211,6 +212,37 @@ class ReadPages(SpaceQuestion, kw_only=True):
     ranges: Annotated[
         str, Meta(pattern=f"^[0-9]{{1,12}}(?:-[0-9]{{1,12}})?(?:,[0-9]{{1,12}}(?:-[0-9]{{1,12}})?){{0,255}}{END}")
     ]
+
+
+class SmallSnapshot(Struct, frozen=True):
+    """A snapshot with its bytes.
+
+    snapshot: The snapshot. Its root may be null if `data` is.
+    data: All of its bytes, null if they are more than 256 KiB.
+    epoch: Present epoch of the space, null if that was deleted.
+    holders: Who has pinned any snapshot of the space.
+    """
+
+    snapshot: Snapshot
+    data: bytes | None
+    epoch: int | None
+    holders: list[str]
+
+
+@operation("GET", "/v1/snapshots", Role.READ, list[SmallSnapshot | None], reach="closed")
+class ReadSnapshots(Question, kw_only=True):
+    """Returns a snapshot of each of many small spaces, with its bytes.
+
+    The answer has the order of `uids`, and null where there is no such snapshot. It ends early after 1 MiB.
+
+    uids: Up to 256 uids of this cluster's spaces, as `3,8,11`. They may be deleted ones.
+    label: The newest snapshot with this label is meant.
+    index: Only snapshots that were taken at this log index count.
+    """
+
+    uids: Annotated[str, Meta(pattern=f"^[0-9]{{1,19}}(?:,[0-9]{{1,19}}){{0,255}}{END}")]
+    label: Label
+    index: Natural | None = None
 
 
 class Diff(Struct, frozen=True):

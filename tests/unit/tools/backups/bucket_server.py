@@ -60,12 +60,14 @@ class BucketServer:
         self.faults: list[str] = []
         self.dies_after_puts: int | None = None
         self.page = 1000
+        self.requests = 0
         self.knows_conditions = True
         self.ahead = timedelta()  # its clock
         self.region: str | None = None  # the only one for which requests may be signed
         self.url = ""
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        self.requests += 1
         fault = self.faults.pop(0) if self.faults else None
         if self.dies_after_puts is not None and len(self.puts) >= self.dies_after_puts:
             fault = "gone"

@@ -13,15 +13,10 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.backups.begin import working
-from lastgood_server.tools.backups.objects import FolderObjects
-from lastgood_server.tools.backups.repository import (
-    PUT_MAX,
-    STALE,
+from lastgood_server.tools.backups.documents import (
     VERSION,
     Doom,
-    Keep,
     NoBackup,
-    Repository,
     SeveralSpaces,
     backup_id,
     life_of,
@@ -29,6 +24,9 @@ from lastgood_server.tools.backups.repository import (
     rfc3339,
     seal_document,
 )
+from lastgood_server.tools.backups.objects import FolderObjects
+from lastgood_server.tools.backups.repository import PUT_MAX, STALE, Repository
+from lastgood_server.tools.backups.retention import Keep
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 from tests.effort import first
 from tests.unit.tools.streams.stored import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from datetime import UTC, datetime, timedelta
 
-from lastgood_server.tools.backups.repository import Dated, Keep, closure, kept
+from lastgood_server.tools.backups.retention import Dated, Keep, closure, kept
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -8,11 +8,10 @@ import msgspec
 import pytest
 
 from lastgood_server.tools.backups import runs
-from lastgood_server.tools.backups.repository import (
+from lastgood_server.tools.backups.documents import (
     VERSION,
     NoBackup,
     Owner,
-    Repository,
     Run,
     SeveralSpaces,
     SpaceInRun,
@@ -20,6 +19,7 @@ from lastgood_server.tools.backups.repository import (
     runs_name,
     seal_document,
 )
+from lastgood_server.tools.backups.repository import Repository
 from tests.unit.tools.streams.stored import Memory, at
 
 NEW, ONE, TWO = Owner("new", "k0"), Owner("one", "k1"), Owner("two", "k2")

@@ -7,8 +7,10 @@ import random
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 
+from lastgood_server.tools.backups.documents import VERSION, Backup, Intent, Origin, rfc3339
 from lastgood_server.tools.backups.objects import AlreadyThere, Found, NoObject
-from lastgood_server.tools.backups.repository import VERSION, Backup, Intent, Keep, Origin, Repository, rfc3339
+from lastgood_server.tools.backups.repository import Repository
+from lastgood_server.tools.backups.retention import Keep
 
 NOW = datetime(2026, 3, 1, tzinfo=UTC)
 LAST = Keep(last=1)

@@ -1,0 +1,286 @@
+"""Backups of many small spaces, which share objects."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import pty
+import random
+import subprocess
+import zipfile
+from datetime import UTC, datetime, timedelta
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+import lastgood
+from lastgood.files import in_parallel
+from lastgood_server.tools.backups.cut import Cutter
+from lastgood_server.tools.backups.pack_format import decode_pack
+from lastgood_server.tools.local import LocalCluster
+from tests.system.users import User
+from tests.unit.tools.streams.stored import Memory
+
+pytestmark = pytest.mark.cluster
+NUMBERS = count()
+ALL = range(40)
+
+
+class Game:
+    """Rooms with a prefix of their own, and their repository."""
+
+    def __init__(self, user):
+        self.user, self.prefix, self.repo = user, f"game{next(NUMBERS)}-", user.folder / "repo"
+
+    def name(self, number):
+        return f"{self.prefix}{number}"
+
+    def each(self, numbers, work):
+        async def run():
+            async with lastgood.connect(self.user.endpoints, timeout_s=60) as store:
+
+                async def one(number):
+                    found[number] = await work(await store.space(self.name(number), create=True))
+
+                await in_parallel(numbers, 64, one)
+
+        found = {}
+        asyncio.run(run())
+        return found
+
+    def play(self, turn, numbers=ALL):
+        self.each(numbers, lambda room: room.save({"turn": turn, "secret": f"of {room.name}."}))
+
+    def turns(self, numbers=ALL):
+        found = self.each(numbers, lambda room: room.load(default={}))
+        return [found[number].get("turn") for number in numbers]
+
+    def back_up(self, *words):
+        said = self.user.run("backup", "run", "repo", "--prefix", self.prefix, "--json", *words)
+        return {one["space"]: one for line in said.splitlines() if '"went_on"' in line and (one := json.loads(line))}
+
+    def saved(self, *words):
+        return {name for name, one in self.back_up(*words).items() if not one["unchanged"]}
+
+    def backup(self, command, *words, code=0):
+        return self.user.run("backup", command, "repo", *words, code=code)
+
+    def lvcs(self, number):
+        return [one["lvc"] for one in self.user.json("backup", "list", "repo", self.name(number))]
+
+    def packs(self):
+        return sorted(self.repo.rglob("*.pack"))
+
+
+@pytest.fixture
+def game(running, tmp_path):
+    return Game(User(running, tmp_path))
+
+
+def test_rooms_share_objects_and_come_back(game):
+    game.play(1)
+    with lastgood.sync.connect(game.user.endpoints) as store:
+        store.space(game.name("empty"), create=True)
+        store.space(game.name("large"), create=True).write(200_000, b"large")
+        odd = store.space(game.name("odd"), create=True, page_size=16384, max_pages=9, policy={"conditional": True})
+        odd.write(100_000, b"after a hole")
+        assert len(game.saved()) == 43
+        assert [one.name for one in (game.repo / "spaces").iterdir()] == [game.name("large")]
+        assert [one for name in (7, "odd") for one in store.space(game.name(name)).snapshots()] == []
+        game.play(2, range(16))
+        assert game.saved() == set(map(game.name, range(16)))
+        game.play(3, range(15))
+        assert (len(game.saved()), game.saved(), len(game.packs())) == (15, set(), 2), "15 are too few for a pack"
+        assert "74 backups are good" in game.backup("verify")
+
+        first = game.user.json("backup", "list", "repo", game.name(3))[0]["id"]
+        game.backup("restore", f"{game.name(3)}@{first}", "--space", "old-copy")
+        assert store.space("old-copy").load()["turn"] == 1
+        game.each([*range(30), "empty", "large", "odd"], lambda room: room.delete())
+        game.play(4, [39])
+        assert game.backup("restore", "--all", "--drill").count("came back") == 43
+        assert f"{game.name(39)} exists and is something else" in game.backup("restore", "--all", code=1)
+        assert game.turns() == [3] * 15 + [2] + [1] * 23 + [4]
+        game.backup("restore", "--all", "--replace")
+        assert game.turns([39]) == [1]
+        info = (odd := store.space(game.name("odd"))).info()
+        assert (info.page_size, info.max_pages, info.policy.conditional) == (16384, 9, True)
+        assert (odd.read(), store.space(game.name("empty")).read()) == (bytes(100_000) + b"after a hole", b"")
+        assert list(store.spaces(".receive-")) == []
+
+
+def test_the_rules_count_backups_in_packs_and_outside(game):
+    for turn, rooms in enumerate([ALL, range(2), range(17), range(17), range(17), [0], [0]]):
+        game.play(turn, rooms)
+        game.back_up("--keep-last", 2)
+    assert [game.lvcs(number) for number in (0, 1, 16, 17)] == [[6, 7], [4, 5], [3, 4], [1]]
+    assert [one.name for one in (game.repo / "spaces").iterdir()] == [game.name(0)]
+    assert len(game.packs()) == 3
+    game.backup("verify")
+
+
+def test_resting_rooms_leave_no_growing_number_of_packs(game):
+    for turn in range(12):
+        game.play(turn, range(16 * turn, 16 * turn + 16))
+        game.back_up("--keep-last", 2)
+    assert len(game.packs()) < 8
+    assert game.backup("restore", "--all", "--drill").count("came back") == 192
+
+
+def test_after_a_delete_the_bytes_are_gone(game):
+    for turn, rooms in enumerate([ALL, [7], range(16), range(16), range(16)]):
+        game.play(turn, rooms)
+        game.back_up("--keep-last", 4)
+    game.backup("delete", game.name(7))
+    left = b"".join(content.data for pack in game.packs() for _, content in decode_pack(pack.read_bytes()))
+    assert (f"of {game.name(7)}.".encode() in left, f"of {game.name(8)}.".encode() in left) == (False, True)
+    assert not (game.repo / "spaces").exists()
+    game.backup("verify")
+    game.backup("list", game.name(7), code=1)
+    assert "was deleted on request" in game.backup("restore", "--all", "--drill")
+
+
+def test_of_deleted_rooms_the_last_backup_stays(game, monkeypatch):
+    for turn in range(3):
+        game.play(turn)
+        game.back_up()
+    game.each([0, 1], lambda room: room.delete())
+    game.play(3, range(1, 40))
+    game.back_up("--keep-deleted", "1d")
+    assert (game.lvcs(0), game.lvcs(1)) == ([1, 2, 3], [1, 2, 3, 1])
+    monkeypatch.setattr("lastgood_server.tools.cli.backup_run.now_utc", lambda: datetime.now(UTC) + timedelta(days=2))
+    game.back_up("--keep-deleted", "1d")
+    assert (game.lvcs(0), game.lvcs(1), game.lvcs(2)) == ([3], [3, 1], [1, 2, 3, 4])
+    game.backup("verify")
+
+
+@pytest.mark.parametrize("damage", ["first byte", "last byte", "missing", "missing with its index"])
+def test_a_damaged_pack_names_its_rooms_and_the_next_run_saves_them(game, damage):
+    for turn, rooms in enumerate([ALL, range(20)]):
+        game.play(turn, rooms)
+        game.back_up("--keep-last", 2)
+    pack, lost = game.packs()[-1], set(map(game.name, range(20)))
+    raw = bytearray(pack.read_bytes())
+    raw[0 if damage == "first byte" else -1] ^= 1
+    pack.write_bytes(raw)
+    for suffix in [".pack"] * ("missing" in damage) + [".index"] * ("index" in damage):
+        pack.with_suffix(suffix).unlink()
+    assert {one["space"] for one in game.user.json("backup", "verify", "repo", code=1) if not one["ok"]} == lost | {
+        None
+    }
+    game.backup("restore", game.name(3), "--drill", code=1)
+    assert "nothing was restored" in game.backup("restore", "--all", "--replace", code=1)
+    assert game.saved("--keep-last", 2) == lost
+    assert game.backup("restore", "--all", "--drill").count("came back") == 40
+    game.play(2, [39])
+    game.back_up("--keep-last", 2)
+    game.backup("verify")
+    assert not pack.exists()
+
+
+def test_a_damaged_index_costs_nothing_and_is_mended(game):
+    game.play(1)
+    game.back_up()
+    game.packs()[0].with_suffix(".index").write_bytes(b"rot")
+    assert "costs no backup" in game.backup("verify", code=1)
+    assert game.saved() == set()
+    game.backup("verify")
+
+
+def test_a_run_goes_on_after_a_kill_at_any_request(game, monkeypatch):
+    objects, requests, went_on = {}, 1_000, 0
+    monkeypatch.setattr("lastgood_server.tools.backups.packs.PACK_BYTES", 10_000)
+    monkeypatch.setattr(
+        "lastgood_server.tools.cli.backup_report.open_objects", lambda *_: Memory(objects, random.Random(0), requests)
+    )
+    for turn in range(100):
+        game.play(turn, range(34))
+        requests = turn
+        killed = game.user.invoke("backup", "run", "repo", "--prefix", game.prefix, "--keep-last", 2)
+        requests = 1_000
+        done = game.back_up("--keep-last", 2)
+        assert [one["lvc"] for one in done.values()] == [turn + 1] * 34
+        went_on += any(one["went_on"] for one in done.values())
+        game.backup("verify")
+        if not killed.exit_code:
+            break
+    assert (killed.exit_code, went_on > 0) == (0, True), "a run takes fewer than 100 requests"
+
+
+@pytest.mark.parametrize("rooms", [40, 1_100])
+def test_rooms_that_change_come_and_go_are_saved_as_of_the_moment(game, monkeypatch, rooms):
+    real = Cutter.cut
+
+    async def cut(self, spaces):
+        async with lastgood.connect(game.user.endpoints) as store:
+            one = [await store.space(game.name(number)) for number in range(5)]
+            await one[0].delete()
+            await one[1].save({"turn": 2, "grown": os.urandom(300_000)})
+            await (await store.space(game.name("new"), create=True)).save({"turn": 2})
+            found = await real(self, spaces)
+            await one[2].delete()
+            await one[3].save({"turn": 3})
+            await one[4].delete()
+            await (await store.space(game.name(4), create=True)).snapshot("mine")
+            return found
+
+    game.play(1, range(rooms))
+    monkeypatch.setattr(Cutter, "cut", cut)
+    assert game.saved() == set(map(game.name, [*range(1, rooms), *["new"] * (rooms > 1_024)]))
+    assert game.each([4], lambda room: room.get_snapshot("@mine"))[4].id == 1
+    for number in range(1, 5):
+        game.backup("restore", game.name(number), "--replace")
+    assert game.turns(range(1, 5)) == [2, 1, 1, 1]
+
+
+def test_a_terminal_gets_a_summary(game):
+    game.play(1)
+    ours, theirs = pty.openpty()
+    process = game.user.start("backup", "run", "repo", "--prefix", game.prefix, stdout=theirs)
+    process.communicate(timeout=60)
+    assert (process.returncode, os.read(ours, 4096)) == (0, b"40 spaces backed up\r\n")
+    os.close(ours)
+    os.close(theirs)
+
+
+@pytest.fixture
+def release(tmp_path):
+    with zipfile.ZipFile(next(Path(__file__).parents[1].glob("compat/*/lastgood-0.5.0-*.whl"))) as wheel:
+        wheel.extractall(tmp_path / "old")
+    return {"PYTHONPATH": str(tmp_path / "old")}
+
+
+def test_the_last_release_shares_a_repository(game, release):
+    def old(command, *words, code=0):
+        process = earlier.start("backup", command, "repo", *words, stderr=subprocess.STDOUT)
+        said = process.communicate(timeout=120)[0].decode()
+        assert process.returncode == code, said
+        return said
+
+    earlier, rules = User(game.user, game.user.folder, **release), ("--prefix", game.prefix, "--keep-last", "2")
+    for turn in (1, 3):
+        game.play(turn)
+        old("run", *rules)
+        game.backup("verify")
+        assert old("restore", game.name(7), "--drill").count("came back") == 1
+        game.play(turn + 1)
+        game.back_up("--keep-last", 2)
+        assert "needs-lastgood-0.6" in old("restore", game.name(7), "--replace", code=1)
+        assert "nothing was restored" in old("restore", "--all", "--replace", code=1)
+    game.play(5)
+    old("run", game.name(7), "--keep-last", "1")
+    game.backup("verify")
+    game.backup("restore", "--all", "--prefix", game.prefix, "--replace")
+    assert game.turns() == [4] * 40
+
+
+def test_nodes_of_the_last_release_are_backed_up_and_take_packs(game, release, tmp_path):
+    game.play(1)
+    game.back_up()
+    with LocalCluster.create(tmp_path / "c", nodes=1, env=release).up() as cluster:
+        game.user = User(cluster, tmp_path)
+        game.backup("restore", "--all")
+        assert (game.turns(), len(game.saved())) == ([1] * 40, 40)
+    game.backup("verify")

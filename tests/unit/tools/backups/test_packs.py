@@ -1,0 +1,86 @@
+"""Packs: their bytes, and clients that change them at once."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from msgspec.structs import asdict, replace
+
+from lastgood_server.tools.backups.documents import Packed
+from lastgood_server.tools.backups.pack_format import Content, decode_pack, encode_pack, seal_section
+from lastgood_server.tools.backups.packs import Packs
+from lastgood_server.tools.streams.format import DamagedStream, NewerStream
+from tests.unit.tools.streams.stored import NOW, Killed, Memory, backup, identity
+
+GOLDEN = Path(__file__).parents[3] / "golden" / "streams" / "pack.bin"
+
+
+def item(space, number):
+    data = f"{space} in run {number}".encode()
+    facts = asdict(backup(number, None)) | {"space": space, "size": len(data), "cluster": "one", "max_pages": 7}
+    return Packed(**facts), Content({"ring": 4, "ttl_s": None}, data)
+
+
+def test_the_golden_pack():
+    items = [item("a", 1), item("b", 2)]
+    for raw in (GOLDEN.read_bytes(), encode_pack(items)[2]):
+        assert [(replace(one, bytes=1), content) for one, content in decode_pack(raw)] == items
+
+
+def test_each_changed_or_missing_byte_is_damage_and_no_newer_version():
+    raw = GOLDEN.read_bytes()
+    for at in range(len(raw)):
+        for wrong in (raw[:at], raw[:at] + bytes([raw[at] ^ 2]) + raw[at + 1 :]):
+            with pytest.raises(DamagedStream) as raised:
+                decode_pack(wrong)
+            assert raised.type is DamagedStream
+    with pytest.raises(NewerStream, match="version 2"):
+        decode_pack(seal_section(b"", 2))
+
+
+async def race(seed):
+    rng, objects = random.Random(seed), {}
+
+    async def client(requests=10_000):
+        for _ in range(rng.randrange(80)):
+            await asyncio.sleep(0)
+        await (packs := Packs(Memory(objects, rng, requests), "runs")).refresh()
+        return packs
+
+    def is_needed(one):
+        return one.space == "named"
+
+    async def needed():
+        return is_needed
+
+    async def join(number):
+        packs, now = await client(rng.choice([rng.randrange(30), 10_000, 10_000])), NOW + timedelta(hours=number)
+        await packs.repack([one for one in sorted(packs.names) if rng.random() < 0.8], is_needed, now)
+
+    async def erase():
+        await (await client()).erase(lambda one: one.space == "secret", needed, NOW + timedelta(hours=3))
+
+    async def read():
+        for number in range(3):
+            ids = dict.fromkeys(("named", "plain"), identity(number))
+            found = [content async for items in (await client()).read(ids, {}) for _, content in items]
+            assert sorted(found) == [item(space, number)[1] for space in ids], seed
+
+    first = await client()
+    for number in range(3):
+        await first.put(f"{identity(number)}-000000", [item(space, number) for space in ("named", "plain", "secret")])
+    await first.drop({name: [0] for name in first.names}, NOW)
+    ends = await asyncio.gather(join(1), join(2), erase(), read(), return_exceptions=True)
+    assert [end for end in ends if end and not isinstance(end, Killed)] == [], seed
+    await read()
+    left = {one.space for name, raw in objects.items() if name.endswith(".pack") for one, _ in decode_pack(raw)}
+    assert any(ends) or left == {"named", "plain"}, seed
+
+
+async def test_clients_that_join_erase_read_and_die_at_once_lose_nothing():
+    for seed in range(300):
+        await race(seed)

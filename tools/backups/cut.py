@@ -1,0 +1,94 @@
+"""Takes the snapshots of a run, all at one moment."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from msgspec import UNSET
+
+import lastgood
+from lastgood.files import in_parallel
+
+LABEL: Final = "backup"
+AT_ONCE: Final = 16  # spaces processed at a time
+NAMED_MAX: Final = 10_000  # spaces in one request
+LISTED_MAX: Final = 1_024  # snapshots in its answer
+SNAPSHOT_TTL_S: Final = 6 * 3600.0  # a killed run leaves them; those of backups that it has begun are pinned
+
+
+def common_prefix(names: Collection[str]) -> str:
+    return os.path.commonprefix(list(names))  # noqa: RUF071  # these are no paths
+
+
+class Cutter:
+    """`small`: spaces of the moment whose snapshots the caller reads in bulk. `prefix`: of the run, if it has one.
+
+    Afterwards `failed` has the spaces without a snapshot, `indexes` the log index of the moment in each cluster where
+    that is known, and `is_wide` tells whether all spaces with the prefix got one, also new ones.
+    """
+
+    def __init__(self, store: lastgood.Store, small: Collection[str] = (), prefix: str | None = None) -> None:
+        self._store, self._small, self._prefix = store, small, prefix
+        self.failed: dict[str, Exception] = {}
+        self.indexes: dict[lastgood.Store, int] = {}
+        self.is_wide = False
+
+    async def cut(self, spaces: Mapping[str, lastgood.Space]) -> list[lastgood.Snapshot]:
+        """Takes all snapshots, and returns those of these spaces. A space that is being deleted does not stop the
+        others, and neither does a cluster of a fleet that is down."""
+        names, found = [*spaces, *self._small], list[lastgood.Snapshot]()
+        homes = {self._store: names}
+        if (fleet := await self._store.fleet()) is not None and fleet.down:
+            homes = {one: [name for name in names if fleet.home(name) is one] for one in fleet.members.values()}
+        for store, some in homes.items():
+            if (cut := await self._take(store, some)) is None:
+                continue
+            self.indexes[store] = cut.index  # that of a fleet's cut is of no cluster
+            self.indexes |= {await self._store.home(one.space): one.index for one in cut.snapshots}
+            if cut.spaces is UNSET:
+                found += [one for one in cut.snapshots if one.space in spaces]
+                for name in (spaces.keys() & some) - {one.space for one in found}:
+                    self.failed.setdefault(name, lastgood.NotFound(f"there is no space {name!r}"))
+            else:
+                found += await self._look_up(
+                    [spaces[name] for name in some if name in spaces and name not in self.failed]
+                )
+        return found
+
+    async def _take(self, store: lastgood.Store, names: list[str]) -> lastgood.Cut | None:
+        while names:
+            below = common_prefix(names) if len(names) > NAMED_MAX else None
+            if self._small and self._prefix is not None and len(names) > LISTED_MAX:
+                below, self.is_wide = self._prefix, True  # one of so many names is often gone
+            try:
+                return await store.snapshot_many(
+                    names if below is None else None, prefix=below, label=LABEL, ttl_s=SNAPSHOT_TTL_S
+                )
+            except lastgood.NotFound as error:
+                gone = set(names) - {info.name async for info in store.spaces(self._prefix or "")}
+                self.failed |= dict.fromkeys(gone or names, error)
+            except lastgood.LastgoodError as error:
+                self.failed |= dict.fromkeys(names, error)
+            names = [name for name in names if name not in self.failed]
+        return None
+
+    async def _look_up(self, spaces: list[lastgood.Space]) -> list[lastgood.Snapshot]:
+        """Finds the snapshots of a request over more spaces than its answer lists."""
+        found: list[lastgood.Snapshot] = []
+
+        async def look(space: lastgood.Space) -> None:
+            try:
+                newest = await space.get_snapshot(f"@{LABEL}")
+                if newest.index != (index := self.indexes.get(space.store, newest.index)):  # another run has begun
+                    newest = await anext(one async for one in space.snapshots() if one.index == index)
+            except lastgood.LastgoodError as error:
+                self.failed[space.name] = error
+            except StopAsyncIteration:
+                self.failed[space.name] = lastgood.NotFound(f"the snapshot of {space.name!r} is gone: run again")
+            else:
+                found.append(newest)
+
+        await in_parallel(spaces, AT_ONCE, look)
+        return found

@@ -1,0 +1,93 @@
+"""Encodes and decodes packs (docs/format.md, "Packs"): an index of backups, and then their contents. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from struct import Struct as Layout
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+import zstandard
+
+from lastgood_server.node.pages.digest import absent_digests, domain, leaf_digest, page_digests, root_digest
+from lastgood_server.tools.backups.documents import Packed
+from lastgood_server.tools.streams.format import DamagedStream, NewerStream, StoredPolicy
+from lastgood_server.wal.checks import invariant
+
+MAGIC: Final = b"LGPK"
+VERSION: Final = 1
+SECTION: Final = Layout(">4sHI16s")  # magic version bytes digest
+invariant(SECTION.size == 26, "docs/format.md, packs", size=SECTION.size)
+PACK_BYTES: Final = 8 << 20  # a pack is full at this `weight`
+ENTRY_BYTES: Final = 512
+SECTION_BYTES_MAX: Final = 4 * PACK_BYTES  # before compression
+T = TypeVar("T")
+_digest: Final = domain("lastgood 2026 backup pack v1")
+
+
+class Content(NamedTuple):
+    policy: StoredPolicy
+    data: bytes
+
+
+Item = tuple[Packed, Content]
+
+
+def weight(backup: Packed) -> int:
+    return ENTRY_BYTES + backup.size
+
+
+def root_of_data(data: bytes, page_size: int) -> str:
+    """Computes the root of a state of at most 256 pages."""
+    digests = page_digests(data + bytes(-len(data) % page_size), page_size)
+    leaf = leaf_digest(digests + absent_digests(page_size)[len(digests) :])
+    return root_digest(page_size, len(data), [(0, leaf)]).hex()
+
+
+def encode_pack(items: Sequence[Item]) -> tuple[list[Packed], bytes, bytes]:
+    """Returns the backups with their shares of the bytes, the index, and the whole pack."""
+    contents, whole = _encode([content for _, content in items]), sum(weight(one) for one, _ in items)
+    backups = [msgspec.structs.replace(one, bytes=len(contents) * weight(one) // whole) for one, _ in items]
+    index = _encode(backups)
+    return backups, index, index + contents
+
+
+def index_in(pack: bytes) -> bytes:
+    """Returns the beginning of a pack that is its index, unchecked."""
+    return pack[: SECTION.size + SECTION.unpack_from(pack)[2]] if len(pack) >= SECTION.size else pack
+
+
+def decode_index(raw: bytes) -> list[Packed]:
+    """Raises DamagedStream, NewerStream."""
+    return _decode(raw, list[Packed])
+
+
+def decode_pack(raw: bytes) -> list[Item]:
+    """Raises DamagedStream, NewerStream."""
+    index = index_in(raw)
+    backups, contents = decode_index(index), _decode(raw[len(index) :], list[Content])
+    if [one.size for one in backups] != [len(one.data) for one in contents]:
+        raise DamagedStream("its contents are not those of its index")
+    return list(zip(backups, contents, strict=True))
+
+
+def seal_section(body: bytes, version: int = VERSION) -> bytes:
+    return SECTION.pack(MAGIC, version, len(body), _digest((version.to_bytes(2), body))) + body
+
+
+def _encode(rows: object) -> bytes:
+    return seal_section(zstandard.compress(msgspec.msgpack.encode(rows)))
+
+
+def _decode(raw: bytes, kind: type[T]) -> T:
+    version, body = int.from_bytes(raw[4:6]), raw[SECTION.size :]
+    if seal_section(body, version) != raw:
+        raise DamagedStream("it does not have the bytes that its digest says")
+    if version != VERSION:
+        raise NewerStream(f"it has version {version}, known is {VERSION}")
+    try:
+        if not 0 <= (nbytes := zstandard.frame_content_size(body)) <= SECTION_BYTES_MAX:
+            raise DamagedStream(f"it has a section of {nbytes} bytes, at most {SECTION_BYTES_MAX}")
+        return msgspec.msgpack.decode(zstandard.decompress(body), type=kind)
+    except (zstandard.ZstdError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise DamagedStream(str(error)) from error

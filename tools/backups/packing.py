@@ -1,0 +1,197 @@
+"""The small spaces of a run: chooses them, reads them from the nodes in bulk, and stores the changed ones in packs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence, Set
+from datetime import datetime
+from typing import Final
+
+import lastgood
+from lastgood.answers import SmallSnapshot
+from lastgood.connection.calls import if_there
+from lastgood.requests import DeleteSnapshot, ReadSnapshots
+from lastgood_server.tools.backups.begin import Begun, Made, begin_full, holder_of, let_go_abandoned
+from lastgood_server.tools.backups.cut import LABEL, Cutter
+from lastgood_server.tools.backups.documents import VERSION, Packed, Run, facts_of, rfc3339
+from lastgood_server.tools.backups.objects import StorageFailed
+from lastgood_server.tools.backups.pack_format import Content, root_of_data
+from lastgood_server.tools.backups.packs import ID_CHARS, Packs, PackWriter
+from lastgood_server.tools.backups.progress import Counted, told
+from lastgood_server.tools.backups.repository import Repository
+from lastgood_server.tools.backups.runs import Scope
+from lastgood_server.tools.streams.outgoing import WrongPage, stored_policy
+from lastgood_server.tools.streams.sinks import Progress
+
+SMALL_BYTES_MAX: Final = 128 << 10  # nodes send twice as much, for spaces that have just grown
+CHANGED_MIN: Final = 16  # fewer get objects of their own, which every release reads
+ASKED_MAX: Final = 256  # spaces in one request
+Outcome = Begun | Made | Exception
+
+
+class Packing:
+    """Call `choose`, take the snapshots, then call `save`. `spaces`: those chosen. `infos`: all spaces of the run;
+    those that have come or gone before its moment are added or removed."""
+
+    def __init__(
+        self,
+        store: lastgood.Store,
+        repository: Repository,
+        packs: Packs,
+        scope: Scope,
+        infos: dict[str, lastgood.SpaceInfo],
+    ) -> None:
+        self._store, self._repository, self._packs, self._scope, self._infos = store, repository, packs, scope, infos
+        self.spaces: set[str] = set()
+        self._same: dict[str, Made] = {}
+
+    async def choose(self, last: Run | None, begun: Set[str], *, anew: bool) -> None:
+        """`begun`: spaces with an unfinished backup, which is finished as it was begun."""
+        small = {name for name, info in self._infos.items() if info.size <= SMALL_BYTES_MAX} - begun
+        if not (len(small) >= CHANGED_MIN or self._packs.names) or not await self._can_read(small):
+            return
+        held = {} if last is None or anew else last.spaces
+        alike = {name for name in small if name in held and held[name].facts == facts_of(self._infos[name])}
+        apart = {name for name in alike if held[name].depth}
+        if not anew:
+            # Their contents are read too: what a damaged pack has cost is saved anew.
+            async for items in self._packs.read({name: held[name].backup for name in alike - apart}, {}):
+                self._same |= {one.space: Made(one, False, True) for one, _ in items}
+            await self._go_on(small - apart, max((one.backup for one in held.values() if not one.depth), default=""))
+        self.spaces = set(self._same)
+        if len(small - apart - self.spaces) >= CHANGED_MIN:
+            # Each unchanged space with objects of its own costs every run some requests.
+            self.spaces = small if len(apart) >= CHANGED_MIN else small - apart
+
+    async def _can_read(self, names: Set[str]) -> bool:
+        """Tells whether the nodes read in bulk. Those before 0.6.0 don't."""
+        asked = ReadSnapshots(uids="0", label=LABEL)
+        return all([await if_there(home.ask(asked)) for home in {await self._store.home(name) for name in names}])
+
+    async def _go_on(self, names: Set[str], after: str) -> None:
+        """Finds backups of the present state that killed runs have stored."""
+
+        def is_present(one: Packed) -> bool:
+            if one.space not in names or one.space in self._same:
+                return False
+            info = self._infos[one.space]
+            return (one.uid, one.born, one.lvc, one.max_pages) == (info.uid, info.created, info.lvc, info.max_pages)
+
+        async for index in self._packs.indexes(among=lambda pack: pack[:ID_CHARS] > after):
+            for one, content in await self._packs.contents(index, filter(is_present, index.living())):
+                if isinstance(content, Content) and content.policy == stored_policy(self._infos[one.space].policy):
+                    self._same[one.space] = Made(one, True)
+
+    async def save(
+        self, cutter: Cutter, now: datetime, progress: Progress, tell: Callable[[str, Outcome], None]
+    ) -> None:
+        """Stores the spaces, and tells what became of each. One that has grown large is only begun. Raises
+        StorageFailed, LastgoodError."""
+        if not self.spaces:
+            return
+        new: Mapping[str, lastgood.SpaceInfo] = {}
+        if cutter.is_wide:
+            new = {one.name: one async for one in self._store.spaces(self._scope.prefix or "") if self._is_new(one)}
+        writer, failure = PackWriter(self._packs, now), None
+        counted = Counted(writer.id.encode(), sum(self._infos[name].size for name in self.spaces))
+        async with told(self._store, "backup", counted, self._packs.objects.place, progress, codec="zstd") as teller:
+
+            def stored(backups: list[Packed]) -> None:
+                for one in backups:
+                    counted.moved.nbytes += one.bytes
+                    tell(one.space, Made(one, False))
+
+            missing, done_bytes = set(self.spaces), 0
+            async for info, found in self._read(cutter, [*(self._infos[name] for name in self.spaces), *new.values()]):
+                name, snapshot = info.name, found.snapshot
+                self._infos[name] = info
+                missing.discard(name)
+                done_bytes += snapshot.size
+                teller.progress(done_bytes, max(done_bytes, counted.bytes_in_all))
+                if failure is not None:
+                    continue  # reading on deletes the other snapshots
+                try:
+                    if (outcome := await self._unless_packed(info, found, now)) is not None:
+                        tell(name, outcome)
+                    else:
+                        content = Content(stored_policy(info.policy), found.data or b"")
+                        stored(await writer.add(self._backup(writer.id, info, snapshot, now), content))
+                except lastgood.LastgoodError as error:
+                    tell(name, error)
+                except StorageFailed as error:
+                    failure = error
+            if failure is not None:
+                raise failure
+            stored(await writer.flush())
+        for name in sorted(missing):
+            if (why := await self._why_missing(name, cutter)) is not None:
+                tell(name, why)
+
+    def _is_new(self, info: lastgood.SpaceInfo) -> bool:
+        known = self._infos.get(info.name)
+        return known is None or (known.uid != info.uid and info.name in self.spaces)
+
+    async def _why_missing(self, name: str, cutter: Cutter) -> Exception | None:
+        """Returns None for a space below the run's prefix that was deleted before the moment."""
+        why = cutter.failed.get(name) or lastgood.NotFound(f"the snapshot of {name!r} is gone: run again")
+        if self._scope.prefix is None or not isinstance(why, lastgood.NotFound):
+            return why
+        now = await if_there(self._store.space_info(name))
+        is_outside = cutter.is_wide or name in cutter.failed  # else the moment has another space of that name
+        if now is not None and (now.uid == self._infos[name].uid or not is_outside):
+            return why
+        del self._infos[name]
+        return None
+
+    async def _unless_packed(self, info: lastgood.SpaceInfo, found: SmallSnapshot, now: datetime) -> Outcome | None:
+        """Returns what becomes of a snapshot; None if it goes into the pack."""
+        snapshot, same, repository = found.snapshot, self._same.get(info.name), self._repository
+        if found.holders and found.epoch is not None and (holder := holder_of(repository)) in found.holders:
+            await let_go_abandoned(repository, await self._store.space(info.name), holder, now)
+        if found.data is None:
+            handle = await self._store.space(info.name)
+            if handle.uid != info.uid:
+                return lastgood.NotFound(f"space {info.name!r} was deleted meanwhile: run again")
+            return await begin_full(repository, handle, await handle.get_snapshot(snapshot.id), self._scope.cluster)
+        # With older disks a cluster counts the same LVCs again.
+        if same and (same.backup.uid, same.backup.lvc, same.backup.root) == (snapshot.uid, snapshot.lvc, snapshot.root):
+            return same
+        if (root := root_of_data(found.data, info.page_size)) != snapshot.root:
+            return WrongPage(f"the bytes of {info.name}@{snapshot.id} make the root {root}, not {snapshot.root}")
+        return None
+
+    async def _read(
+        self, cutter: Cutter, infos: Sequence[lastgood.SpaceInfo]
+    ) -> AsyncIterator[tuple[lastgood.SpaceInfo, SmallSnapshot]]:
+        """Yields the snapshots of the moment, and deletes those that have come with their bytes."""
+        homes: dict[lastgood.Store, list[lastgood.SpaceInfo]] = {}
+        for info in sorted(infos, key=lambda one: one.name):
+            if info.name not in cutter.failed:
+                homes.setdefault(await self._store.home(info.name), []).append(info)
+        for home, left in homes.items():
+            while left:
+                uids = ",".join(str(info.uid) for info in left[:ASKED_MAX])
+                answer = await home.ask(ReadSnapshots(uids=uids, label=LABEL, index=cutter.indexes.get(home)))
+                found = [(info, one) for info, one in zip(left, answer, strict=False) if one is not None]
+                if found and home not in cutter.indexes:
+                    cutter.indexes[home] = max(one.snapshot.index for _, one in found)
+                    continue
+                del left[: len(answer)]
+                deletes = [
+                    home.ask(DeleteSnapshot(space=info.name, snapshot=str(one.snapshot.id), epoch=one.epoch))
+                    for info, one in found
+                    if one.data is not None and one.epoch is not None
+                ]
+                await asyncio.gather(*deletes, return_exceptions=True)  # if this fails, they expire
+                for pair in found:
+                    yield pair
+
+    def _backup(self, identity: str, info: lastgood.SpaceInfo, snapshot: lastgood.Snapshot, now: datetime) -> Packed:
+        owner = self._scope.cluster
+        return Packed(
+            version=VERSION, id=identity, space=info.name, uid=info.uid, born=info.created, life=1,
+            snapshot=snapshot.id, label=LABEL, lvc=snapshot.lvc, epoch=snapshot.epoch, created=snapshot.created,
+            finished=rfc3339(now), root=snapshot.root or "", base=None, base_root=None, page_size=info.page_size,
+            size=snapshot.size, pages=snapshot.pages, bytes=0, tables=0, cluster=owner.name, cluster_key=owner.key,
+            max_pages=info.max_pages,
+        )  # fmt: skip

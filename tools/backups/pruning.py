@@ -1,0 +1,142 @@
+"""Applies the rules for keeping after a run. A space may have backups both in packs and with objects of their own."""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from functools import lru_cache
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+
+from lastgood.files import in_parallel
+from lastgood_server.tools.backups.cut import common_prefix
+from lastgood_server.tools.backups.documents import (
+    IN_A_PACK,
+    Backup,
+    Owner,
+    Packed,
+    is_id,
+    life_of,
+    seal_document,
+    time_in,
+)
+from lastgood_server.tools.backups.pack_format import PACK_BYTES, weight
+from lastgood_server.tools.backups.packs import Packs
+from lastgood_server.tools.backups.repository import AT_ONCE, PUT_MAX, Repository
+from lastgood_server.tools.backups.retention import Dated, Keep, kept
+from lastgood_server.tools.backups.runs import Named
+
+LIGHT_BYTES: Final = PACK_BYTES // 4
+JOINED_MIN: Final = 8  # so many light packs are joined
+
+
+class Pruning:
+    """`made`: the run's backup of each space. Call `point` before the run is stored; after it `of_packs`, and then
+    `of_space` for each space."""
+
+    def __init__(
+        self, repository: Repository, packs: Packs, owner: Owner, keep: Keep, made: Mapping[str, Backup]
+    ) -> None:
+        self._repository, self._packs, self._owner, self._keep, self._made = repository, packs, owner, keep, made
+        self.named = Named(repository)
+        self._apart = defaultdict[str, set[str]](set)  # of packed spaces: ids of backups with objects of their own
+        self._unnamed = defaultdict[str, list[str]](list)  # ids of backups in packs that no run names
+        self._dated = lru_cache(4096)(lambda identity: Dated(identity, time_in(identity), None))
+        self._kept = lru_cache(256)(self._kept_of)  # many spaces have the same ids
+
+    async def point(self, fresh: Iterable[str]) -> None:
+        """Stores a pointer for each of these spaces that is in a pack now, and has a backup that an older release would
+        take for its newest."""
+        objects, documents = self._repository.objects, defaultdict[str, set[str]](set)
+        packed = {name for name in fresh if isinstance(self._made[name], Packed)}
+        if not packed:
+            return
+        async for found in objects.find(f"spaces/{common_prefix(packed)}"):
+            _, name, identity, file, *_ = *found.name.split("/"), "", ""
+            if name in packed and is_id(identity):
+                (documents if file == "backup.json" else self._apart)[name].add(sys.intern(identity))
+
+        async def point(name: str) -> None:
+            made, newest = self._made[name], max(documents[name] & self._apart[name], default="")
+            suffix = blake3(msgspec.msgpack.encode((*made.origin, *self._owner))).hexdigest(4)
+            if not newest or any(one.endswith(suffix) and one[:16] > newest[:16] for one in documents[name]):
+                return
+            before = await self._repository.look_up(name, newest)
+            life = life_of([before] if before else [], made.uid, made.born)
+            facts = {"id": f"{max(newest, made.id)[:16]}-{suffix}", "base": IN_A_PACK, "life": life}
+            pointer = Backup(**msgspec.structs.asdict(made) | facts)
+            await objects.put(f"{pointer.prefix}backup.json", seal_document(msgspec.json.encode(pointer)))
+
+        await in_parallel(list(self._apart), AT_ONCE, point)
+
+    def _kept_of(self, ids: frozenset[str], made: str) -> set[str]:
+        return kept([self._dated(one) for one in (*sorted(ids - {made}), made)], self._keep, made)
+
+    def _ids(self, name: str) -> frozenset[str]:
+        return frozenset((*self.named.of(self._packs.folder, name), *self._unnamed.get(name, ())))
+
+    async def of_packs(self, due: set[str], now: datetime) -> dict[str, list[str]]:
+        """Deletes old backups of these spaces from the packs, and returns their ids by space."""
+        packs, gone = self._packs, defaultdict[str, list[str]](list)
+        await packs.objects.sweep(packs.prefix, now - PUT_MAX)
+        if packs.names and not self._keep.everything and (due or packs.damaged):
+            await self._drop(due, gone, now)
+        await packs.mend_indexes()
+        await packs.drop({}, now)  # forgets the packs that are gone
+        return gone
+
+    async def _drop(self, due: set[str], gone: dict[str, list[str]], now: datetime) -> None:
+        packs, is_named = self._packs, await self.named.choice(self._packs.folder)
+        weights, living, with_unnamed = dict[str, int](), dict[str, int](), set[str]()
+        places = defaultdict[str, list[int]](list)
+
+        def is_due(one: Packed) -> bool:
+            return one.space in due and not is_named(one) and one.origin == self._made[one.space].origin
+
+        async for index in packs.indexes():
+            backups = index.living()
+            weights[index.pack], living[index.pack] = sum(map(weight, index.backups)), sum(map(weight, backups))
+            for one in filter(is_due, backups):
+                self._unnamed[one.space].append(sys.intern(one.id))
+                with_unnamed.add(index.pack)
+            if f"{packs.prefix}{index.pack}.pack" in packs.damaged:  # what was saved anew takes their place
+                places[index.pack] = [place for place, one in enumerate(index.backups) if self._is_replaced(one)]
+        for name, ids in self._unnamed.items():
+            if old := set(ids) - self._kept(self._ids(name), self._made[name].id):
+                gone[name] = sorted(old, reverse=True)
+        async for index in packs.indexes(among=with_unnamed.__contains__):
+            for place, one in enumerate(index.backups):
+                if one.id in gone.get(one.space, ()) and place not in index.dropped:
+                    places[index.pack].append(place)
+                    living[index.pack] -= weight(one)
+        await packs.drop(places, now)
+        thin = [pack for pack, whole in weights.items() if 2 * living[pack] <= whole]
+        light = [pack for pack in weights if living[pack] < LIGHT_BYTES and pack not in thin]
+        if old_packs := thin + (light if len(light) >= JOINED_MIN else []):
+            # Asked only now: a run that is stored later sees the marks.
+            await packs.repack(old_packs, await self.named.choice(packs.folder), now)
+
+    def _is_replaced(self, one: Packed) -> bool:
+        made = self._made.get(one.space)
+        return made is not None and made.origin == one.origin and made.id != one.id
+
+    async def of_space(self, name: str, now: datetime) -> list[str]:
+        """Deletes old backups of a space that have objects of their own, and returns their ids. Raises DamagedStream.
+
+        That takes many requests. So those of a space that is in packs now stay until all of them can go.
+        """
+        made = self._made[name]
+        if isinstance(made, Packed):
+            apart = self._apart.get(name)
+            if not apart or self._keep.everything or apart <= self.named.known(name):
+                return []
+            if apart & (self._ids(name) | self._kept(self._ids(name) | apart, made.id)):
+                return []
+        packed = self._ids(name) if self._packs.names else ()
+        return await self._repository.prune(
+            made.origin, self._keep, now, made=made.id, owner=self._owner, needed=self.named.backups, packed=packed
+        )
