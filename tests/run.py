@@ -72,7 +72,7 @@ PROMISES: Final = {
         "test_contract_stories.py",
         "test_arena.py",
         "test_arena_readers.py",
-        "test_backup.py::test_all_spaces_come_back_at_once",
+        "test_backup_packs.py::test_rooms_share_objects_and_come_back",
         "test_docs_examples.py::test_python_runs_as_written[README.md]",
         "test_keys.py",
         "test_replica.py",

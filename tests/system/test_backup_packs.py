@@ -17,6 +17,7 @@ import pytest
 
 import lastgood
 from lastgood.files import in_parallel
+from lastgood_server.tools.backups import objects as storage
 from lastgood_server.tools.backups.cut import Cutter
 from lastgood_server.tools.backups.pack_format import decode_pack
 from lastgood_server.tools.local import LocalCluster
@@ -146,13 +147,14 @@ def test_of_deleted_rooms_the_last_backup_stays(game, monkeypatch):
     for turn in range(3):
         game.play(turn)
         game.back_up()
-    game.each([0, 1], lambda room: room.delete())
-    game.play(3, range(1, 40))
+    game.each([0, 1, *range(20, 40)], lambda room: room.delete())
+    game.play(3, range(1, 20))
     game.back_up("--keep-deleted", "1d")
     assert (game.lvcs(0), game.lvcs(1)) == ([1, 2, 3], [1, 2, 3, 1])
     monkeypatch.setattr("lastgood_server.tools.cli.backup_run.now_utc", lambda: datetime.now(UTC) + timedelta(days=2))
     game.back_up("--keep-deleted", "1d")
     assert (game.lvcs(0), game.lvcs(1), game.lvcs(2)) == ([3], [3, 1], [1, 2, 3, 4])
+    assert sum(len(decode_pack(pack.read_bytes())) for pack in game.packs()) == 18 + 18 + 40 + 19
     game.backup("verify")
 
 
@@ -180,6 +182,28 @@ def test_a_damaged_pack_names_its_rooms_and_the_next_run_saves_them(game, damage
     assert not pack.exists()
 
 
+def test_a_pack_that_the_storage_refuses_stops_no_run(game, monkeypatch):
+    game.play(1)
+    game.back_up()
+    refused, real = str(game.packs()[0]), storage._get
+    monkeypatch.setattr(storage, "_get", lambda path: real("/" if path == refused else path))
+    assert len(game.saved("--keep-last", 2)) == 40
+    monkeypatch.undo()
+    assert game.lvcs(0) == [1, 1]
+
+
+def test_a_pack_without_any_index_is_not_passed_over(game):
+    for turn in (1, 2):
+        game.play(turn)
+        game.back_up()
+    game.each([0], lambda room: room.delete())
+    game.back_up()
+    for suffix in (".pack", ".index"):
+        game.packs()[-1].with_suffix(suffix).write_bytes(b"rot")
+    assert "it may be the newest" in game.backup("restore", game.name(0), code=1)
+    assert "is damaged" in game.backup("delete", game.name(0), code=1)
+
+
 def test_a_damaged_index_costs_nothing_and_is_mended(game):
     game.play(1)
     game.back_up()
@@ -192,6 +216,7 @@ def test_a_damaged_index_costs_nothing_and_is_mended(game):
 def test_a_run_goes_on_after_a_kill_at_any_request(game, monkeypatch):
     objects, requests, went_on = {}, 1_000, 0
     monkeypatch.setattr("lastgood_server.tools.backups.packs.PACK_BYTES", 10_000)
+    monkeypatch.setattr("lastgood_server.tools.backups.pruning.LIGHT_BYTES", 2_500)
     monkeypatch.setattr(
         "lastgood_server.tools.cli.backup_report.open_objects", lambda *_: Memory(objects, random.Random(0), requests)
     )

@@ -13,8 +13,11 @@ import pytest
 from click.testing import CliRunner
 
 import lastgood
+from lastgood.files import in_parallel
+from lastgood_server.tools.backups.cut import Cutter
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
+from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
 ROOMS = [f"room-{number}" for number in range(30)]
@@ -415,6 +418,35 @@ async def test_changes_are_told_by_all_clusters(fleet):
         await room.snapshot()
         assert (await coming).space == room.name
         await events.aclose()
+
+
+@pytest.mark.full
+def test_a_backup_of_many_rooms_is_not_misled_by_the_snapshots_of_a_later_run(fleet, tmp_path, monkeypatch):
+    real, names = Cutter.cut, []
+
+    async def each(work):
+        async with lastgood.connect(fleet["a"].endpoints, timeout_s=60) as store:
+            home = await store.home("many-0")
+            names[:] = [f"many-{at}" for at in range(3_600) if at < 30 or await store.home(f"many-{at}") is home]
+
+            async def one(name):
+                await work(await store.space(name, create=True))
+
+            await in_parallel(names, 64, one)
+
+    async def cut(self, spaces):
+        found = await real(self, spaces)
+        await each(lambda room: room.write(0, b"later"))
+        async with lastgood.connect(fleet["a"].endpoints) as store:
+            assert (await store.snapshot_many(prefix="many-", label="backup")).snapshots == []
+        return found
+
+    asyncio.run(each(lambda room: room.write(0, b"first")))
+    monkeypatch.setattr(Cutter, "cut", cut)
+    user = User(fleet["b"], tmp_path)
+    user.run("backup", "run", "repo", "--prefix", "many-")
+    assert [one["lvc"] for one in user.json("backup", "list", "repo")] == [1] * len(names)
+    asyncio.run(each(lambda room: room.delete()))
 
 
 def test_a_backup_holds_all_clusters_and_is_restored_by_name(fleet, tmp_path):

@@ -10,6 +10,7 @@ from msgspec import UNSET
 
 import lastgood
 from lastgood.files import in_parallel
+from lastgood.fleet.steps import FleetCut
 
 LABEL: Final = "backup"
 AT_ONCE: Final = 16  # spaces processed at a time
@@ -25,8 +26,8 @@ def common_prefix(names: Collection[str]) -> str:
 class Cutter:
     """`small`: spaces of the moment whose snapshots the caller reads in bulk. `prefix`: of the run, if it has one.
 
-    Afterwards `failed` has the spaces without a snapshot, `indexes` the log index of the moment in each cluster where
-    that is known, and `is_wide` tells whether all spaces with the prefix got one, also new ones.
+    Afterwards `failed` has the spaces without a snapshot, `indexes` the log index of the moment in each cluster,
+    and `is_wide` tells whether all spaces with the prefix got one, also new ones.
     """
 
     def __init__(self, store: lastgood.Store, small: Collection[str] = (), prefix: str | None = None) -> None:
@@ -47,6 +48,8 @@ class Cutter:
                 continue
             self.indexes[store] = cut.index  # that of a fleet's cut is of no cluster
             self.indexes |= {await self._store.home(one.space): one.index for one in cut.snapshots}
+            if fleet is not None and isinstance(cut, FleetCut):
+                self.indexes |= {fleet.members[name]: index for name, index in cut.indexes.items()}
             if cut.spaces is UNSET:
                 found += [one for one in cut.snapshots if one.space in spaces]
                 for name in (spaces.keys() & some) - {one.space for one in found}:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
+from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from lastgood_server.wal.disk import RealDisk
@@ -15,7 +16,8 @@ from lastgood_server.wal.disk import RealDisk
 OBJECT_BYTES_MAX: Final = 64 << 20
 """Larger objects are not ours, and are not read into memory."""
 _STAGED: Final = ".staged-"
-_OLDEST: Final = "spaces"  # folder that exists since the first backup
+_OLDEST: Final = ("spaces", "packs")  # one of these folders exists since the first backup
+_LISTED_AT_ONCE: Final = 1_000
 _TRIES_MAX: Final = 100
 T = TypeVar("T")
 
@@ -119,8 +121,12 @@ class FolderObjects:
             raise NoObject(f"{self.place} has no {name}") from None
 
     async def find(self, prefix: str) -> AsyncIterator[Found]:
-        for one in await self._do(_list, self._path, prefix):
-            yield one
+        found = _list(self._path, prefix)
+        while some := await self._do(lambda: list(islice(found, _LISTED_AT_ONCE))):
+            for one in some:
+                yield one
+            if len(some) < _LISTED_AT_ONCE:
+                return
 
     async def delete(self, name: str) -> None:
         await self._do(_delete, self._file(name), self._path)
@@ -164,10 +170,10 @@ def _put(root: str, path: str, body: bytes, give_name: Callable[[str, str], None
 
 
 def _group_rights(root: str) -> int:
-    try:
-        return os.stat(os.path.join(root, _OLDEST)).st_mode & 0o070
-    except FileNotFoundError:
-        return 0
+    for folder in _OLDEST:
+        with suppress(FileNotFoundError):
+            return os.stat(os.path.join(root, folder)).st_mode & 0o070
+    return 0
 
 
 def _make_folders(path: str, mode: int) -> None:
@@ -200,24 +206,19 @@ def _get(path: str) -> bytes:
         return file.readall()
 
 
-def _list(root: str, prefix: str) -> list[Found]:
-    found = []
-    start = os.path.dirname(prefix)
-    for folder, _, files in os.walk(os.path.join(root, start) if start else root, onerror=_unless_gone):
-        below = os.path.relpath(folder, root)
-        for file in files:
-            name = file if below == "." else f"{below}/{file}"
-            if name.startswith(prefix) and not file.startswith(_STAGED):
-                with suppress(FileNotFoundError):  # deleted since the folder was read
-                    found.append(Found(name, os.path.getsize(os.path.join(folder, file))))
-    return sorted(found)
-
-
-def _unless_gone(error: OSError) -> None:
-    """Ignores folders that were deleted meanwhile. Other errors are raised: a folder that can't be read is not
-    empty, and retention would delete backups that others need."""
-    if not isinstance(error, FileNotFoundError):
-        raise error
+def _list(root: str, prefix: str) -> Iterator[Found]:
+    """Ignores what was deleted meanwhile. Other errors are raised: a folder that can't be read is not empty, and
+    retention would delete backups that others need."""
+    folder, names = prefix[: prefix.rfind("/") + 1], list[str]()
+    with suppress(FileNotFoundError), os.scandir(os.path.join(root, folder)) as entries:
+        shown = (one for one in entries if not one.name.startswith(_STAGED) and not (one.is_dir() and one.is_symlink()))
+        names = sorted(folder + one.name + "/" * one.is_dir() for one in shown)
+    for name in (name for name in names if name.startswith(prefix)):
+        if name.endswith("/"):
+            yield from _list(root, name)
+        else:
+            with suppress(FileNotFoundError):
+                yield Found(name, os.path.getsize(os.path.join(root, name)))
 
 
 def _sweep(root: str, prefix: str, before_s: float) -> None:

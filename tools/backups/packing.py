@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence, Set
 from datetime import datetime
+from random import Random
 from typing import Final
 
 import lastgood
@@ -25,6 +26,7 @@ from lastgood_server.tools.streams.sinks import Progress
 
 SMALL_BYTES_MAX: Final = 128 << 10  # nodes send twice as much, for spaces that have just grown
 CHANGED_MIN: Final = 16  # fewer get objects of their own, which every release reads
+CHECKED_BYTES: Final = 256 << 20  # of packs with unchanged spaces, in one run
 ASKED_MAX: Final = 256  # spaces in one request
 Outcome = Begun | Made | Exception
 
@@ -45,7 +47,7 @@ class Packing:
         self.spaces: set[str] = set()
         self._same: dict[str, Made] = {}
 
-    async def choose(self, last: Run | None, begun: Set[str], *, anew: bool) -> None:
+    async def choose(self, last: Run | None, begun: Set[str], chance: Random, *, anew: bool) -> None:
         """`begun`: spaces with an unfinished backup, which is finished as it was begun."""
         small = {name for name, info in self._infos.items() if info.size <= SMALL_BYTES_MAX} - begun
         if not (len(small) >= CHANGED_MIN or self._packs.names) or not await self._can_read(small):
@@ -54,9 +56,9 @@ class Packing:
         alike = {name for name in small if name in held and held[name].facts == facts_of(self._infos[name])}
         apart = {name for name in alike if held[name].depth}
         if not anew:
-            # Their contents are read too: what a damaged pack has cost is saved anew.
-            async for items in self._packs.read({name: held[name].backup for name in alike - apart}, {}):
-                self._same |= {one.space: Made(one, False, True) for one, _ in items}
+            checked = self._packs.sample(CHECKED_BYTES, chance)  # what a damaged pack has cost is saved anew
+            async for one in self._packs.find({name: held[name].backup for name in alike - apart}, checked):
+                self._same[one.space] = Made(one, False, True)
             await self._go_on(small - apart, max((one.backup for one in held.values() if not one.depth), default=""))
         self.spaces = set(self._same)
         if len(small - apart - self.spaces) >= CHANGED_MIN:
@@ -171,11 +173,12 @@ class Packing:
         for home, left in homes.items():
             while left:
                 uids = ",".join(str(info.uid) for info in left[:ASKED_MAX])
-                answer = await home.ask(ReadSnapshots(uids=uids, label=LABEL, index=cutter.indexes.get(home)))
+                try:
+                    answer = await home.ask(ReadSnapshots(uids=uids, label=LABEL, index=cutter.indexes.get(home)))
+                except lastgood.LastgoodError as error:  # other clusters of a fleet may work
+                    cutter.failed |= {info.name: error for info in left}
+                    break
                 found = [(info, one) for info, one in zip(left, answer, strict=False) if one is not None]
-                if found and home not in cutter.indexes:
-                    cutter.indexes[home] = max(one.snapshot.index for _, one in found)
-                    continue
                 del left[: len(answer)]
                 deletes = [
                     home.ask(DeleteSnapshot(space=info.name, snapshot=str(one.snapshot.id), epoch=one.epoch))

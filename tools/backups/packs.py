@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from datetime import datetime
+from random import Random
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -54,6 +55,10 @@ class _Moved(Exception):
     """Another client has deleted the pack, and copied what stays."""
 
 
+class Unreadable(DamagedStream):
+    """The storage refuses this object, but works otherwise. That may pass."""
+
+
 class Index(NamedTuple):
     """The backups of a pack, and the places of the deleted ones among them."""
 
@@ -64,14 +69,20 @@ class Index(NamedTuple):
     def living(self) -> list[Packed]:
         return [one for place, one in enumerate(self.backups) if place not in self.dropped]
 
+    def is_thin_without(self, places: Iterable[int]) -> bool:
+        """Tells whether half of the pack is deleted, with the backups in these places."""
+        return 2 * sum(weight(self.backups[at]) for at in {*places, *self.dropped}) >= sum(map(weight, self.backups))
+
 
 class Packs:
-    """`damaged`: objects that were found to be, by name. Methods raise StorageFailed and NewerStream."""
+    """`damaged`: objects that were found to be, by name. `unknown`: packs of which it can't be told what they hold.
+    Methods raise StorageFailed and NewerStream."""
 
     def __init__(self, objects: Objects, folder: str) -> None:
         self.objects, self.folder, self.prefix = objects, folder, f"{FOLDER}{folder}/"
         self.damaged: dict[str, DamagedStream] = {}
-        self._files: set[str] = set()
+        self.unknown: dict[str, DamagedStream] = {}
+        self._files: dict[str, int] = {}  # with their sizes
         self._dropped: dict[str, dict[str, str]] = {}  # `Dropped.packs` by file
         self._cached: dict[str, bytes] = {}
         self._unindexed: dict[str, bytes] = {}  # indexes that had to be taken from their packs
@@ -82,7 +93,9 @@ class Packs:
         """Lists the folder."""
         missed: set[str] = set()
         while True:
-            self._files = {one.name.removeprefix(self.prefix) async for one in self.objects.find(self.prefix)}
+            self._files = {
+                one.name.removeprefix(self.prefix): one.nbytes async for one in self.objects.find(self.prefix)
+            }
             files = {file for file in self._files if file.endswith(".json") and is_id(file[:-5])} - missed
             self._dropped = {file: packs for file, packs in self._dropped.items() if file in files}
             try:
@@ -133,6 +146,7 @@ class Packs:
         found = with_bytes(self._cached[pack]) if pack in self._cached else await self._get(pack, "index", with_bytes)
         if found is None:
             if (found := await self._get(pack, "pack", lambda raw: with_bytes(index_in(raw)))) is None:
+                self.unknown[pack] = self.damaged[f"{self.prefix}{pack}.pack"]
                 return None
             self._unindexed[pack] = found[0]
         self._cache(pack, found[0])
@@ -151,6 +165,9 @@ class Packs:
             raise NewerStream(f"{name}: {error}") from None
         except (DamagedStream, ObjectTooLarge) as error:
             self.damaged[name] = DamagedStream(f"{name} is damaged: {error}")
+        except StorageFailed as error:
+            await self.refresh()  # fails if all of the storage does
+            self.damaged[name] = Unreadable(f"{name} can't be read: {error}")
         except NoObject:
             if suffix == "pack":  # a killed client may leave a pack without its index, but not the reverse
                 await self.refresh()
@@ -171,17 +188,25 @@ class Packs:
         lost = self.damaged.get(name) or DamagedStream(f"{name} lacks backups of its index")
         return [(one, found.get((one.space, one.id), lost)) for one in wanted]
 
-    async def find(self, ids: Mapping[str, str]) -> AsyncIterator[Packed]:
-        """Yields those of these backups, given by space, that exist."""
+    async def find(self, ids: Mapping[str, str], checked: Set[str] = frozenset()) -> AsyncIterator[Packed]:
+        """Yields those of these backups, given by space, that exist. Those in the packs `checked` must be sound too."""
         left = dict(ids)
         if left:
             async for index in self.indexes(first=set(ids.values())):
-                for one in index.living():
-                    if left.get(one.space) == one.id:
-                        del left[one.space]
-                        yield one
+                found = [one for one in index.living() if left.get(one.space) == one.id]
+                if index.pack in checked:
+                    found = [one for one, content in await self.contents(index, found) if isinstance(content, Content)]
+                for one in found:
+                    del left[one.space]
+                    yield one
                 if not left:
                     return
+
+    def sample(self, bytes_max: int, chance: Random) -> set[str]:
+        """Returns random packs of about so many bytes, and all that are missing."""
+        sizes = {pack: self._files.get(f"{pack}.pack", 0) for pack in sorted(self.names)}
+        share = bytes_max / max(1, sum(sizes.values()))
+        return {pack for pack, nbytes in sizes.items() if not nbytes or chance.random() < share}
 
     async def read(self, ids: Mapping[str, str], lost: dict[str, DamagedStream]) -> AsyncIterator[list[Item]]:
         """Yields these backups, given by space, pack by pack. In the end `lost` has those that can't be read."""
@@ -213,15 +238,21 @@ class Packs:
         """Stores a pack, and returns its backups."""
         backups, index, whole = encode_pack(items)
         await self.objects.put(f"{self.prefix}{pack}.pack", whole)
-        await self.objects.put(f"{self.prefix}{pack}.index", index)
-        self._files |= {f"{pack}.pack", f"{pack}.index"}
+        await self._put_index(pack, index)
         self._cache(pack, index)
         return backups
+
+    async def _put_index(self, pack: str, index: bytes) -> None:
+        await self.objects.put(f"{self.prefix}{pack}.index", index)
+        await self.refresh()
+        if f"{pack}.pack" not in self._files:  # another client has replaced it; with its index it would seem lost
+            await self.objects.delete(f"{self.prefix}{pack}.index")
+            self._files.pop(f"{pack}.index", None)
 
     async def mend_indexes(self) -> None:
         """Stores the indexes again that were found damaged or missing."""
         for pack in sorted(self._unindexed.keys() & self.names):
-            await self.objects.put(f"{self.prefix}{pack}.index", self._unindexed.pop(pack))
+            await self._put_index(pack, self._unindexed.pop(pack))
 
     async def drop(self, places: Mapping[str, Iterable[int]], now: datetime) -> None:
         """Marks backups as deleted: by pack, their places."""
@@ -261,7 +292,7 @@ class Packs:
         for pack in sorted(sources) if sources <= self.names else writer.names:
             for file in (f"{pack}.index", f"{pack}.pack"):
                 await self.objects.delete(self.prefix + file)
-                self._files.discard(file)
+                self._files.pop(file, None)
 
     async def erase(self, is_meant: Choice, needed: Callable[[], Awaitable[Choice]], now: datetime) -> None:
         """Removes the bytes of these backups. `needed`: finds out which backups runs name now. Raises DamagedStream if
@@ -278,9 +309,9 @@ class Packs:
                 is_needed = await needed()
                 for pack in sound:
                     await self.repack([pack], is_needed, now)
-            elif there:
+            elif there := there or sorted(self.unknown.keys() & self.names):
                 damage = self.damaged[f"{self.prefix}{there[0]}.pack"]
-                raise DamagedStream(f"{damage}; bytes of the space stay in it until you delete that object")
+                raise DamagedStream(f"{damage}; bytes of the space may stay in it until you delete that object")
             else:
                 return
         raise StorageFailed(f"{self.objects.place}: other clients keep copying the backups: try again")

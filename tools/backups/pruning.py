@@ -25,7 +25,7 @@ from lastgood_server.tools.backups.documents import (
     time_in,
 )
 from lastgood_server.tools.backups.pack_format import PACK_BYTES, weight
-from lastgood_server.tools.backups.packs import Packs
+from lastgood_server.tools.backups.packs import Packs, Unreadable
 from lastgood_server.tools.backups.repository import AT_ONCE, PUT_MAX, Repository
 from lastgood_server.tools.backups.retention import Dated, Keep, kept
 from lastgood_server.tools.backups.runs import Named
@@ -103,7 +103,8 @@ class Pruning:
             for one in filter(is_due, backups):
                 self._unnamed[one.space].append(sys.intern(one.id))
                 with_unnamed.add(index.pack)
-            if f"{packs.prefix}{index.pack}.pack" in packs.damaged:  # what was saved anew takes their place
+            damage = packs.damaged.get(f"{packs.prefix}{index.pack}.pack")
+            if damage and not isinstance(damage, Unreadable):  # what was saved anew takes their place
                 places[index.pack] = [place for place, one in enumerate(index.backups) if self._is_replaced(one)]
         for name, ids in self._unnamed.items():
             if old := set(ids) - self._kept(self._ids(name), self._made[name].id):

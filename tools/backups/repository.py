@@ -115,10 +115,10 @@ class Repository:
         """Returns the backups of a space that can be read, in the order of `shelf`."""
         return (await self.shelf(space)).backups
 
-    async def shelves(self, spaces: Set[str] | None) -> dict[str, BackupList]:
-        """Reads all backups of these spaces, or of all, also those in packs. Leaves out spaces without any."""
+    async def shelves(self, spaces: Set[str] | None, *, with_packs: bool = True) -> dict[str, BackupList]:
+        """Reads all backups of these spaces, or of all. Leaves out spaces without any."""
         packed: dict[str, dict[str, Backup]] = {}
-        for packs in await self.all_packs():
+        for packs in await self.all_packs() if with_packs else ():
             async for index in packs.indexes():
                 for one in index.living():
                     if spaces is None or one.space in spaces:
@@ -175,6 +175,8 @@ class Repository:
             backups = list({newest[key].id: newest[key] for key in meant}.values())
             if len(backups) > 1:
                 raise self._several(space, {key: newest[key] for key in meant})
+            for packs in self._packs.values():
+                damaged |= packs.unknown
             for run in runs:
                 held, is_meant = run.spaces.get(space), all(one.may_be_of(run.owner) for one in backups)
                 if held and not held.depth and held.backup not in there and is_meant:

@@ -166,11 +166,14 @@ async def expire(
         return {}
     deleted = await _delete(repository, old, shelves, now, owner)
     for packs in await repository.all_packs():
-        places = {
-            index.pack: [place for place, one in enumerate(index.backups) if one.id in deleted.get(one.space, ())]
-            async for index in packs.indexes()
-        }
+        places, thin = dict[str, list[int]](), list[str]()
+        async for index in packs.indexes():
+            if meant := [place for place, one in enumerate(index.backups) if one.id in deleted.get(one.space, ())]:
+                places[index.pack] = meant
+                thin += [index.pack] * index.is_thin_without(meant)
         await packs.drop(places, now)
+        if thin:
+            await packs.repack(thin, await Named(repository).choice(packs.folder), now)
     return deleted
 
 

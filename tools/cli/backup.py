@@ -141,11 +141,14 @@ def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -
     ran: list[tuple[str, str, str, int, str]] = []
 
     async def work(repository: Repository) -> list[tuple[str, BackupList]]:
-        shelves = await repository.shelves(None if space is None else {space})
+        is_brief = out.terminal and space is None and bool(await repository.all_packs())
+        shelves = await repository.shelves(None if space is None else {space}, with_packs=not is_brief)
+        if is_brief:
+            out.say("Backups in packs are not shown here: name a space, or use a pipe.")
         if space is not None and not shelves:
             raise NoBackup(f"{place} has no backup of {space}")
         # A bucket has answered at least. A folder may have been misspelled.
-        if not (shelves or is_bucket(place) or await repository.spaces()):
+        if not (shelves or is_brief or is_bucket(place) or await repository.spaces()):
             raise NoBackup(f"{place} has no backup")
         if space is None and not as_json:
             ran.extend([_row_of(run) async for _, run in runs.all_runs(repository) if isinstance(run, Run)])
@@ -172,7 +175,7 @@ def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -
             out.say("")
             out.table(["run", "cluster", "over", "spaces", "keys"], sorted(ran))
 
-    out.document([*({**asdict(one), "problem": None} for one in good), *bad], show)
+    out.document([*({**asdict(one), "problem": None} for one in good if as_json), *bad], show)
 
 
 def _row_of(run: Run) -> tuple[str, str, str, int, str]:

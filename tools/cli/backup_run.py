@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import nullcontext
 from dataclasses import astuple
+from random import Random
 from typing import Final, NamedTuple
 
 import click
@@ -142,7 +143,7 @@ class Saving:
         """Makes a backup of each space, unless its last one has the same state."""
         unfinished = await runs.begun(repository)
         packing = Packing(store, repository, await repository.packs(scope.folder), scope, infos)
-        await packing.choose(last, unfinished, anew=self._rules.anew)
+        await packing.choose(last, unfinished, Random(), anew=self._rules.anew)
         names = [name for name in self._chosen.spaces or infos if name not in packing.spaces]
         last = None if turn or self._rules.anew else last
         same = await runs.unchanged(

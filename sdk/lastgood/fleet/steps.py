@@ -105,6 +105,12 @@ Args = (
 )
 
 
+class FleetCut(Cut, frozen=True, kw_only=True):
+    """A cut that lists no snapshots. `indexes`: its log index in each cluster, by name."""
+
+    indexes: dict[str, int]
+
+
 class Step(Struct, omit_defaults=True):
     """One step. Unless `clusters` is set, it is not decided yet, and nothing has happened."""
 
@@ -646,7 +652,8 @@ class Steps:
             raise UnknownOutcome(f"no answer of cluster {late}; other clients take the snapshots there")
         if any(cut.spaces for cut in cuts):
             count = sum(cut.spaces or len(cut.snapshots) for cut in cuts)
-            return replace(cuts[0], index=held.step.number, snapshots=[], spaces=count)
+            indexes = {name: cut.index for name, cut in zip(found, cuts, strict=True)}
+            return FleetCut(held.step.number, [], cuts[0].notice, count, indexes=indexes)
         snapshots = sorted((one for cut in cuts for one in cut.snapshots), key=lambda one: one.space)
         return replace(cuts[0], index=held.step.number, snapshots=snapshots, spaces=UNSET)
 
