@@ -66,13 +66,14 @@ class ApplyQueue:
         """Applies one bounded slice: at most `apply_entries_max` entries, for about `apply_budget_s`."""
         core = self._core
         engine = core.engine
+        ends_at = core.io.now() + core.settings.apply_budget_s
         if self._job is not None and not self._step_job():
             return
         following, limit = engine.applied + 1, self._limit()
         if following > limit or self.paused or core.installer.state_invalid:
             return
         settings, log = core.settings, core.journal.log
-        ends_at, stop = core.io.now() + settings.apply_budget_s, min(limit + 1, following + settings.apply_entries_max)
+        stop = min(limit + 1, following + settings.apply_entries_max)
         while following < stop:
             for command, index, term in log.entries(following, stop, core.apply_bytes):
                 if index != following:

@@ -671,6 +671,8 @@ class LoopTicks:
     def __init__(self, loop: asyncio.AbstractEventLoop, tick: Callable[[bool], bool]) -> None:
         self._loop, self._tick = loop, tick
         self._due = False
+        self._is_scheduled = False
+        self._has_more = False  # the last tick has used up its time
         self._timers_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = False
@@ -693,20 +695,25 @@ class LoopTicks:
     def soon(self, *, timers: bool = False) -> None:
         """Requests a tick soon. Messages that arrive in the present tick of the loop are delivered before it."""
         self._timers_due = self._timers_due or timers
-        if not self._due and not self._stopped:
-            self._due = True
-            self._loop.call_soon(self._run)
+        self._due = True
+        if not self._is_scheduled and not self._stopped:
+            self._is_scheduled = True
+            self._loop.call_soon(self._scheduled)
 
     def now(self) -> None:
-        """Runs the tick at once, because clients wait for its result."""
-        self._due = True
-        self._run()
+        """Runs the tick at once, because clients wait for its result. Long work gets one tick in each of the loop's."""
+        if not self._has_more:
+            self._run()
+
+    def _scheduled(self) -> None:
+        self._is_scheduled = False
+        if self._due:
+            self._run()
 
     def _run(self) -> None:
-        if not self._due:
-            return
         timers, self._due, self._timers_due = self._timers_due, False, False
-        if not self._stopped and self._tick(timers):
+        self._has_more = not self._stopped and self._tick(timers)
+        if self._has_more:
             self.soon()
 
 

@@ -47,8 +47,8 @@ class CoreSettings:
     command_bytes_max: int = COMMAND_BYTES_MAX
     pending_bytes_max: int = 64 * MIB
     apply_entries_max: int = 256  # applied in one tick
-    apply_budget_s: float = 0.010  # time for applying in one tick
-    job_budget_ms: float = 5.0
+    apply_budget_s: float = 0.004  # time for applying in one tick
+    job_budget_ms: float = 3.0
     read_timeout_s: float = 2.0
     promote_lag_entries: int = 256  # a learner with at most this lag becomes a voter
     build: Build = THIS

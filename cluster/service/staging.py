@@ -26,6 +26,7 @@ from lastgood_server.node.log.results import Outcome, Refusal
 from lastgood_server.node.state.registry import Registry
 
 Send = Callable[[int, list[tuple[int, memoryview]]], Awaitable[Any]]
+PART_BYTES: Final = 256 << 10  # a part with so many takes no further range: each is copied without a pause
 PARTS_AHEAD: Final = 4
 """Parts of one transaction that are submitted at a time. All clients share the write queue, which holds fewer than
 64."""
@@ -121,6 +122,8 @@ def cut(writes: list[tuple[int, memoryview]], part_bytes_max: int) -> list[list[
     parts: list[list[tuple[int, memoryview]]] = [[]]
     room = part_bytes_max
     for offset, piece in writes:
+        if part_bytes_max - room >= PART_BYTES:
+            room = 0
         while len(piece):
             if room == 0:
                 parts.append([])

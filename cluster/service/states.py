@@ -47,6 +47,7 @@ CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages
 AT_ONCE_BYTES_MAX: Final = 1 << 20  # of a content that is JSON, and is read on the loop
 PLACED_BYTES_MAX: Final = 512 << 10  # the same, if it is replaced
 CUT_BYTES_MAX: Final = 160 << 10  # the same, if only a field of it is wanted
+RANGE_BYTES: Final = 128 << 10  # nodes write a range, and undo it, without a pause
 ATTEMPTS_MAX: Final = 5
 REFUSES_REPEATS: Final = (400, 412, 415, 507)  # by a later state or a disk that is full now, though the first was saved
 LOG_S: Final = 1.0  # time for one answer about the past; the next request continues from there
@@ -273,7 +274,11 @@ class States:
         """Commits a new state. `base`: the version that the writes change; None if they replace everything."""
         tx = requests.PostTx(
             space=args.space,
-            writes=[requests.Write(offset, data) for offset, data in writes],
+            writes=[
+                requests.Write(offset + at, data[at : at + RANGE_BYTES])
+                for offset, data in writes
+                for at in range(0, len(data), RANGE_BYTES)
+            ],
             size=size,
             epoch=args.epoch,
             if_match=args.if_match,

@@ -262,6 +262,7 @@ def _bytes_differing(heap: Heap, a: npt.NDArray[np.uint32], b: npt.NDArray[np.ui
 STEPS_MAX: Final = 1_024  # told at once
 STEPS_BYTES_MAX: Final = 8 << 20  # of pages, or one step
 FEW_BYTES: Final = 64 << 10  # of a record that `few_back` undoes
+FEW_PAGES: Final = 64
 
 
 def back_by_undo(
@@ -337,7 +338,8 @@ def few_back(registry: Registry, now: PinnedVersion | StateRef, to_lvc: int = 0)
 
 
 def _is_small(window: UndoWindow, lvc: int) -> bool:
-    return lvc not in window.retained and window.entry(lvc - window.first_lvc).length <= FEW_BYTES
+    entry = window.entry(lvc - window.first_lvc)  # a record is short if the pages were absent
+    return lvc not in window.retained and entry.length <= FEW_BYTES and entry.pages <= FEW_PAGES
 
 
 class _Scratch:

@@ -168,7 +168,9 @@ def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterato
             undone = 0
         undo_range(table.writable_page, table.heap.page_size, image, head)
         undone += image.length
-    for page, version, mark, present in record.pages:
+    for number, (page, version, mark, present) in enumerate(record.pages, 1):
+        if number % LEAF_PAGES == 0:
+            yield
         leaf = table.own(page >> 8)
         at = page & 255
         leaf.version_of[at] = version

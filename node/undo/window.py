@@ -210,7 +210,7 @@ def entries_of(columns: Sequence[bytes]) -> bytes:
 
 BLOB_BYTES: Final = 16 << 10  # size of a blob of small records, which are written and read together
 CHUNK_BYTES: Final = 4 << 20  # longest piece of a blob that the undo log is given at once
-SLICE_BYTES: Final = 5 << 18  # of a new blob, between two looks at the clock; enough for the records of a full batch
+SLICE_BYTES: Final = 1 << 18  # of a new blob, between two looks at the clock
 JOINED_BYTES: Final = 4 << 20  # of records that are read together
 TRIM_RECORDS: Final = 64  # evicted entries that may stay in a window, or one for 7 others
 EVICTED_MAX: Final = 8_192  # records of other spaces that one transaction evicts at once
@@ -743,7 +743,7 @@ class UndoBook:
         blob = self.blobs[blob_no]
         if not blob.others and not blob.hole:
             return memoryview(self._piece(blob.position, blob.nbytes))
-        whole = memoryview(bytearray(sum(nbytes for _, nbytes in blob.pieces)))
+        whole = np.zeros(sum(nbytes for _, nbytes in blob.pieces), np.uint8).data  # a bytearray is filled at once
         pieces, start = deque(blob.pieces), 0
         while pieces:
             position, nbytes = pieces.popleft()

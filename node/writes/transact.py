@@ -37,6 +37,7 @@ _pack_page = PAGE.pack
 _pack_range = RANGE.pack
 
 TX_ID_CHARS_MAX = 128
+SLICE_BYTES = 128 << 10  # written between two looks at the clock, unless a range is longer
 SMALL_RANGE_BYTES = 4096  # a smaller range takes about as long, and counts as this size
 CHECKED_A_SLICE = 256  # pages compared with their digests between two looks at the clock
 CUT_BYTES_MAX = 64 << 10  # cut off by a lower size, that the archive keeps with the change
@@ -137,7 +138,7 @@ def stale_epoch(space: SpaceState, named: int) -> Refusal:
 def apply_slices(
     space: SpaceState, tx: Tx, writes: Writes, book: UndoBook, moment: Moment, position: int
 ) -> Iterator[None]:
-    """Applies a transaction that was checked, with its pages. Yields after each MiB.
+    """Applies a transaction that was checked, with its pages. In slices.
 
     The space must not be read before the end. Raises LocalCorruption if a page was damaged after the check: then memory
     has half of a transaction, and the process must end. Its journal and checkpoint are whole.
@@ -193,7 +194,7 @@ def _apply(space: SpaceState, tx: Tx, writes: Writes, book: UndoBook, moment: Mo
             part = block[start : start + RANGE_BYTES_MAX]
             left_out += _write_range(space, lvc, offset + start, part, touched, ranges, images)
             written += max(len(part), SMALL_RANGE_BYTES)
-            if written >= RANGE_BYTES_MAX:
+            if written >= SLICE_BYTES:
                 written = 0
                 yield
     flags = 0
@@ -224,7 +225,7 @@ def _apply(space: SpaceState, tx: Tx, writes: Writes, book: UndoBook, moment: Mo
     )  # fmt: skip
     record = b"".join((head, tx_id, *touched, *ranges))
     image_bytes = sum(map(len, images))
-    if image_bytes <= RANGE_BYTES_MAX:
+    if image_bytes <= SLICE_BYTES:
         record, images = b"".join((record, *images)), []
     space.lvc, space.changed = lvc, moment.stamp
     space.log_seq = log_seq

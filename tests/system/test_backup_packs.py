@@ -221,12 +221,15 @@ def test_a_run_goes_on_after_a_kill_at_any_request(game, monkeypatch):
         "lastgood_server.tools.cli.backup_report.open_objects", lambda *_: Memory(objects, random.Random(0), requests)
     )
     for turn in range(100):
+        game.play(-1, range(34))
+        game.back_up("--keep-last", 2)
+        assert sum(name.endswith(".pack") for name in objects) <= 6, "the rules have caught up"
         game.play(turn, range(34))
         requests = turn
         killed = game.user.invoke("backup", "run", "repo", "--prefix", game.prefix, "--keep-last", 2)
         requests = 1_000
         done = game.back_up("--keep-last", 2)
-        assert [one["lvc"] for one in done.values()] == [turn + 1] * 34
+        assert [one["lvc"] for one in done.values()] == [2 * turn + 2] * 34
         went_on += any(one["went_on"] for one in done.values())
         game.backup("verify")
         if not killed.exit_code:
