@@ -42,9 +42,9 @@ from lastgood_server.node.pages.damage import LocalCorruption, Repairable
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.reads import long_reads as slices
 from lastgood_server.node.reads import queries as reads
+from lastgood_server.node.reads.at_index import AtIndex, pin_at_index
 from lastgood_server.node.reads.changed_since import Since, counter_at, since
 from lastgood_server.node.reads.long_reads import STEPS_MAX, back_by_undo
-from lastgood_server.node.reads.many_snapshots import Labelled, pin_labelled
 from lastgood_server.node.reads.past_states import PastStates, past_states
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.reads.queries import Glance, Order, StateReader
@@ -486,11 +486,9 @@ class StateMachine(StateReader):
         """Pins the present states of these spaces, without deleted ones."""
         return self._of_present(lambda registry: slices.pin_many(registry, names))
 
-    def labelled_slices(
-        self, uids: Sequence[int], label: str, index: int | None
-    ) -> Iterator[list[Labelled | None] | None]:
-        """Pins a snapshot of each of these spaces: see `pin_labelled`."""
-        return self._of_present(lambda registry: pin_labelled(registry, uids, label, index))
+    def index_slices(self, uids: Sequence[int], index: int, source: str | int) -> Iterator[list[AtIndex | None] | None]:
+        """Pins the states of these spaces after a log entry: see `pin_at_index`."""
+        return self._of_present(lambda registry: pin_at_index(registry, uids, index, source))
 
     def diff_slices(self, name: str, a: str, b: str) -> Iterator[Diff | Refusal | None]:
         return self._of_present(lambda registry: slices.difference(registry, name, a, b))

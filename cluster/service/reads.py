@@ -29,6 +29,8 @@ from lastgood_server.node.archive.step import Back
 from lastgood_server.node.log.commands import RollbackOp
 from lastgood_server.node.log.results import Refusal, VersionRow, WalRow
 from lastgood_server.node.pages.damage import RottenPage
+from lastgood_server.node.pages.digest import root_of_data
+from lastgood_server.node.reads.at_index import AtIndex
 from lastgood_server.node.reads.at_time import Unwritten, had, lvc_at
 from lastgood_server.node.reads.long_reads import STEPS_MAX
 from lastgood_server.node.reads.pinned import PinnedVersion, pin_live, pin_snapshot
@@ -45,6 +47,7 @@ Author: TypeAlias = tuple[str | None, str | None]  # token and program
 UNDONE_CHANGES_FEW: Final = 32  # of a small state; the archive reads more of them faster than the undo log
 LISTED_CHANGES_MAX: Final = 1_024  # for the authors of more, the archive is faster than the undo log
 READ_WHOLE_BYTES_MAX: Final = 1024 * 1024  # longer answers are read in pieces from a pinned version
+CONTENTS_A_TICK: Final = 64
 PIECE_BYTES: Final = 256 * 1024
 # The sorted list of spaces is cached for this many times its computing time, so sorting takes at most 5 % of the time.
 ORDER_KEPT: Final = 20
@@ -370,18 +373,29 @@ class Reads:
                 found = [await archivist.signed(pinned.uid, step)]
         return found
 
-    async def read_snapshots(self, args: requests.ReadSnapshots, reply: Reply) -> None:
+    async def read_contents(self, args: requests.ReadContents, reply: Reply) -> None:
+        if (args.at_ms is None) == (args.label is None):
+            raise ProblemError("bad_request", "exactly one of at_ms and label is needed")
         if (refused := await self._barrier.passed(args.consistency)) is not None:
             raise ProblemError.of(refused)
-        uids, found = [int(uid) for uid in args.uids.split(",")], list[answers.SmallSnapshot | None]()
-        for one in await self.sliced(partial(self._host.machine.labelled_slices, uids, args.label, args.index)):
-            if one is None:
-                found.append(None)
-                continue
-            snapshot = conditions.answer_of(answers.Snapshot, one.info, root=one.root and one.root.hex())
-            data = one.pinned and await self.content(one.pinned)
-            found.append(answers.SmallSnapshot(snapshot, data, one.epoch, one.holders))
-        reply(Answer(200, found))
+        machine, uids = self._host.machine, [int(uid) for uid in args.uids.split(",")]
+        if args.index > machine.applied_index:
+            raise ProblemError("bad_request", f"index is {args.index}, the last entry is {machine.applied_index}")
+        found = await self.sliced(partial(machine.index_slices, uids, args.index, args.label or args.at_ms or 0))
+        contents = []
+        for one in found:
+            contents.append(one and await self._content_of(one))
+            if len(contents) % CONTENTS_A_TICK == 0:
+                await asyncio.sleep(0)
+        reply(Answer(200, contents))
+
+    async def _content_of(self, one: AtIndex) -> answers.SpaceContent:
+        pinned, data, root = one.pinned, None, None
+        if one.small is not None:
+            data = await self.content(one.small)
+            root = root_of_data(data, one.small.heap.page_size).hex()
+        snapshot = pinned.snapshot.id if pinned and pinned.snapshot else None
+        return answers.SpaceContent(data, root, pinned.lvc if pinned else 0, snapshot, one.epoch, one.holders)
 
     def get_digests(self, args: requests.GetDigests, reply: Reply) -> None:
         def send(pinned: PinnedVersion, root: bytes) -> None:

@@ -112,6 +112,13 @@ def root_digest(page_size: int, size: int, leaves: Iterable[tuple[int, bytes]]) 
     return _root((_ROOT_HEAD.pack(page_size, size), body))
 
 
+def root_of_data(data: bytes, page_size: int) -> bytes:
+    """Computes the root of a state of at most 256 pages."""
+    digests = page_digests(data + bytes(-len(data) % page_size), page_size)
+    leaf = leaf_digest(digests + absent_digests(page_size)[len(digests) :])
+    return root_digest(page_size, len(data), [(0, leaf)])
+
+
 # ------------------------------------------------------------------
 # Digests of all spaces in the order of their uids: the input of the digest of a whole state.
 #

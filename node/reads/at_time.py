@@ -132,10 +132,10 @@ def made_ms(registry: Registry, window: UndoWindow, lvc: int) -> int | None:
 def had(registry: Registry, name: str, at_ms: int) -> str | Refusal:
     """Returns the name by which to find the space that had this name then. Another space may have it now."""
     then, now = registry.clock.when(at_ms), registry.look_up(registry.spaces.uid_of(name))
-    if now is not None and _was_there(now, then):
+    if now is not None and was_there(now, then):
         return name
     for _, uid, known in reversed(registry.gone):
-        if known == name and _was_there(registry.by_uid[uid], then):
+        if known == name and was_there(registry.by_uid[uid], then):
             return Deleted(name, uid)
     if now is None:
         return unknown_space(name)
@@ -146,7 +146,7 @@ def had(registry: Registry, name: str, at_ms: int) -> str | Refusal:
     return Refusal("not_found", f"space {name!r} was made at {shown(now.created_ms)}, later than {shown(at_ms)}")
 
 
-def _was_there(space: Brief | SpaceState, then: Then) -> bool:
+def was_there(space: Brief | SpaceState, then: Then) -> bool:
     """Tells whether the name led to the space then."""
     gone = has_gone(space, then.has, then.at_ms) or is_away(space.away, then.has)
     return then.has(space.uid, space.created_ms) and not gone
@@ -155,11 +155,16 @@ def _was_there(space: Brief | SpaceState, then: Then) -> bool:
 def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritten | Refusal | None]:
     """Returns the LVC that the space had at that time, from the undo window."""
     space, then = registry.look_up(registry.spaces.uid_of(name)), registry.clock.when(at_ms)
-    known = name if space is not None and _was_there(space, then) else had(registry, name, at_ms)
+    known = name if space is not None and was_there(space, then) else had(registry, name, at_ms)
     if space is None or known != name:
         another = Refusal("not_found", f"at {shown(at_ms)} another space had the name {name!r}")
         yield known if isinstance(known, Refusal) else another
         return
+    yield from lvc_then(registry, space, then)
+
+
+def lvc_then(registry: Registry, space: Brief | SpaceState, then: Then) -> Iterator[int | Unwritten | None]:
+    """Does the same for a space that was there then."""
     if registry.bulk.reverts(space):
         # Each rollback that its undo window does not know yet takes a snapshot of the state before it. The next one may
         # push that out of its ring.
@@ -184,7 +189,7 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
             if registry.by_uid.get(space.uid) is not space or middle < window.first_lvc:
                 yield Unwritten(space.uid, high - 1)
                 return
-        if book.read(window, middle).head.at_ms <= at_ms:
+        if book.read(window, middle).head.at_ms <= then.at_ms:
             low = middle + 1
         else:
             high = middle

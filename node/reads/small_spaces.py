@@ -8,7 +8,9 @@ from msgspec import Struct
 
 from lastgood.memento.small import BYTES_MAX
 from lastgood_server.node.log.results import SnapshotInfo
-from lastgood_server.node.pages.digest import DIGEST_BYTES, absent_digests, leaf_digest, page_digest, root_digest
+from lastgood_server.node.pages.digest import (
+    root_of_data,
+)
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.pages.page_table import slot_of
 from lastgood_server.node.state.packed import Row
@@ -67,7 +69,7 @@ def read_small_snapshot(registry: Registry, name: str, ref: str) -> tuple[SmallS
         heap, facts, slot, root = snapshot
         if (content := _content(heap, slot, facts.size)) is not None:
             found = SmallSpace(content, uid, facts.epoch, facts.lvc)
-    return None if found is None else (found, root or _root(found.content, spaces.page_size(uid)))
+    return None if found is None else (found, root or root_of_data(found.content, spaces.page_size(uid)))
 
 
 def _takes(operation: BulkOperation, ref: str) -> bool:
@@ -93,12 +95,6 @@ def _find(registry: Registry, uid: int, ref: str) -> _Snapshot | None:
     if packed is None or (facts_and_slot := packed.snapshot(ref)) is None:
         return None
     return _Snapshot(packed.heap, *facts_and_slot, None)
-
-
-def _root(content: bytes, page_size: int) -> bytes:
-    """Computes the root of a state of one page."""
-    digests = page_digest(content.ljust(page_size, b"\0")) + absent_digests(page_size)[DIGEST_BYTES:]
-    return root_digest(page_size, len(content), [(0, leaf_digest(digests))])
 
 
 def _content(heap: Heap, slot: int, size: int) -> bytes | None:

@@ -237,18 +237,20 @@ def test_a_run_goes_on_after_a_kill_at_any_request(game, monkeypatch):
     assert (killed.exit_code, went_on > 0) == (0, True), "a run takes fewer than 100 requests"
 
 
-@pytest.mark.parametrize("rooms", [40, 1_100])
-def test_rooms_that_change_come_and_go_are_saved_as_of_the_moment(game, monkeypatch, rooms):
+@pytest.mark.parametrize(("rooms", "by_undo"), [(40, True), (40, False), (1_100, False)])
+def test_rooms_that_change_come_and_go_are_saved_as_of_the_moment(game, monkeypatch, rooms, by_undo):
     real = Cutter.cut
 
     async def cut(self, spaces):
+        self.by_undo = by_undo
         async with lastgood.connect(game.user.endpoints) as store:
             one = [await store.space(game.name(number)) for number in range(5)]
             await one[0].delete()
-            await one[1].save({"turn": 2, "grown": os.urandom(300_000)})
+            await one[1].save({"turn": 2, "grown": os.urandom(150_000 if by_undo else 300_000)})
             await (await store.space(game.name("new"), create=True)).save({"turn": 2})
             found = await real(self, spaces)
             await one[2].delete()
+            await one[1].save({"turn": 3})
             await one[3].save({"turn": 3})
             await one[4].delete()
             await (await store.space(game.name(4), create=True)).snapshot("mine")
@@ -256,11 +258,47 @@ def test_rooms_that_change_come_and_go_are_saved_as_of_the_moment(game, monkeypa
 
     game.play(1, range(rooms))
     monkeypatch.setattr(Cutter, "cut", cut)
-    assert game.saved() == set(map(game.name, [*range(1, rooms), *["new"] * (rooms > 1_024)]))
+    assert game.saved() == set(map(game.name, [*range(1, rooms), *["new"] * (by_undo or rooms > 1_024)]))
     assert game.each([4], lambda room: room.get_snapshot("@mine"))[4].id == 1
     for number in range(1, 5):
         game.backup("restore", game.name(number), "--replace")
     assert game.turns(range(1, 5)) == [2, 1, 1, 1]
+
+
+def test_without_undo_records_a_run_begins_again_with_snapshots(game, monkeypatch):
+    real, turns = Cutter.cut, count(2)
+
+    async def cut(self, spaces):
+        found = await real(self, spaces)
+        for _ in range(2):
+            await asyncio.to_thread(game.play, next(turns))
+        return found
+
+    with lastgood.sync.connect(game.user.endpoints) as store:
+        store.space(game.name(30), create=True, policy={"undo_bytes": 0})
+    game.play(1)
+    monkeypatch.setattr(Cutter, "cut", cut)
+    game.back_up()
+    game.backup("restore", "--all", "--replace")
+    assert game.turns() == [3] * 40
+
+
+@pytest.mark.parametrize("is_before", [True, False])
+def test_a_rollback_of_many_rooms_is_wholly_in_a_run_or_not_at_all(game, monkeypatch, is_before):
+    real, rooms = Cutter.cut, range(1_100)
+
+    async def cut(self, spaces):
+        async with lastgood.connect(game.user.endpoints, timeout_s=60) as store:
+            found = None if is_before else await real(self, spaces)
+            await store.rollback(game.prefix, to="@good")
+            return await real(self, spaces) if is_before else found
+
+    game.play(1, rooms)
+    game.user.run("snapshot", "create", "--prefix", game.prefix, "--label", "good")
+    game.play(2, rooms)
+    monkeypatch.setattr(Cutter, "cut", cut)
+    assert [one["lvc"] for one in game.back_up().values()] == [3 if is_before else 2] * len(rooms)
+    assert all(b"turn%c" % (2 - is_before) in one.data for _, one in decode_pack(game.packs()[0].read_bytes()))
 
 
 def test_a_terminal_gets_a_summary(game):

@@ -130,7 +130,7 @@ ROWS = [
     ("listHistory", "GET", "/v1/history?limit=5", None, 200),
     ("getChanges", "GET", "/v1/changes?prefix={room}&since=2020-01-01T00:00:00Z", None, 200),
     ("listSamples", "GET", "/v1/samples", None, 200),
-    ("readSnapshots", "GET", "/v1/snapshots?uids=1,2,3&label=v1&index=5", None, 200),
+    ("readContents", "GET", "/v1/contents?uids=1,2,3&label=v1&index=1", None, 200),
     ("browseSpaces", "GET", "/v1/catalogue?contains={room}&sort=changed&from=0&limit=5", None, 200),
     ("listTransfers", "GET", "/v1/transfers", None, 200),
     ("postVerify", "POST", "/v1/verify", None, 202),

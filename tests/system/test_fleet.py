@@ -421,7 +421,8 @@ async def test_changes_are_told_by_all_clusters(fleet):
 
 
 @pytest.mark.full
-def test_a_backup_of_many_rooms_is_not_misled_by_the_snapshots_of_a_later_run(fleet, tmp_path, monkeypatch):
+@pytest.mark.parametrize("by_undo", [True, False])
+def test_a_backup_of_many_rooms_is_not_misled_by_a_later_run(fleet, tmp_path, monkeypatch, by_undo):
     real, names = Cutter.cut, []
 
     async def each(work):
@@ -435,6 +436,7 @@ def test_a_backup_of_many_rooms_is_not_misled_by_the_snapshots_of_a_later_run(fl
             await in_parallel(names, 64, one)
 
     async def cut(self, spaces):
+        self.by_undo = by_undo
         found = await real(self, spaces)
         await each(lambda room: room.write(0, b"later"))
         async with lastgood.connect(fleet["a"].endpoints) as store:

@@ -159,7 +159,7 @@ OF_ITSELF = {
     "updateMember": ({"raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}, 404),
     "moveLeader": ({"id": "none"}, 404),
     "skipEntry": ({"entry": 2}, 409),
-    "readSnapshots": ("uids=1&label=v1", 200),
+    "readContents": ("uids=1&index=1&at_ms=1", 200),
     "postSession": (None, 201),
     "postVerify": (None, 202),
     "tellTransfer": (TOLD, 200),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Final
 
 from msgspec import UNSET
@@ -11,6 +12,7 @@ from msgspec import UNSET
 import lastgood
 from lastgood.files import in_parallel
 from lastgood.fleet.steps import FleetCut
+from lastgood.requests import DeleteSnapshot
 
 LABEL: Final = "backup"
 AT_ONCE: Final = 16  # spaces processed at a time
@@ -24,14 +26,18 @@ def common_prefix(names: Collection[str]) -> str:
 
 
 class Cutter:
-    """`small`: spaces of the moment whose snapshots the caller reads in bulk. `prefix`: of the run, if it has one.
+    """`small`: spaces of the moment that the caller reads in bulk. `prefix`: of the run, if it has one. `by_undo`: if
+    possible they get no snapshots, for which every node would unpack each of them.
 
-    Afterwards `failed` has the spaces without a snapshot, `indexes` the log index of the moment in each cluster,
-    and `is_wide` tells whether all spaces with the prefix got one, also new ones.
+    Afterwards `failed` has the spaces without a snapshot. `indexes` has the log index of the moment in each cluster,
+    and `times` its time, if known. `is_wide` tells whether all spaces with the prefix can be read, also new ones.
     """
 
-    def __init__(self, store: lastgood.Store, small: Collection[str] = (), prefix: str | None = None) -> None:
-        self._store, self._small, self._prefix = store, small, prefix
+    def __init__(
+        self, store: lastgood.Store, small: Collection[str] = (), prefix: str | None = None, *, by_undo: bool = False
+    ) -> None:
+        self._store, self._small, self._prefix, self.by_undo = store, small, prefix, by_undo
+        self.times: dict[lastgood.Store, str] = {}
         self.failed: dict[str, Exception] = {}
         self.indexes: dict[lastgood.Store, int] = {}
         self.is_wide = False
@@ -39,7 +45,10 @@ class Cutter:
     async def cut(self, spaces: Mapping[str, lastgood.Space]) -> list[lastgood.Snapshot]:
         """Takes all snapshots, and returns those of these spaces. A space that is being deleted does not stop the
         others, and neither does a cluster of a fleet that is down."""
-        names, found = [*spaces, *self._small], list[lastgood.Snapshot]()
+        marks = {await self._store.home(name): name for name in sorted(self._small)}  # one snapshot tells the moment
+        self.by_undo = self.by_undo and len(spaces) + len(marks) <= LISTED_MAX
+        self.is_wide = self.by_undo and self._prefix is not None
+        names, found = [*spaces, *(marks.values() if self.by_undo else self._small)], list[lastgood.Snapshot]()
         homes = {self._store: names}
         if (fleet := await self._store.fleet()) is not None and fleet.down:
             homes = {one: [name for name in names if fleet.home(name) is one] for one in fleet.members.values()}
@@ -47,7 +56,12 @@ class Cutter:
             if (cut := await self._take(store, some)) is None:
                 continue
             self.indexes[store] = cut.index  # that of a fleet's cut is of no cluster
-            self.indexes |= {await self._store.home(one.space): one.index for one in cut.snapshots}
+            for one in cut.snapshots:
+                home = await self._store.home(one.space)
+                self.indexes[home], self.times[home] = one.index, one.created
+                if self.by_undo and one.space not in spaces:
+                    with suppress(lastgood.LastgoodError):  # then it expires
+                        await home.ask(DeleteSnapshot(space=one.space, snapshot=str(one.id), epoch=one.epoch))
             if fleet is not None and isinstance(cut, FleetCut):
                 self.indexes |= {fleet.members[name]: index for name, index in cut.indexes.items()}
             if cut.spaces is UNSET:

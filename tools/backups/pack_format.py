@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 import zstandard
 
-from lastgood_server.node.pages.digest import absent_digests, domain, leaf_digest, page_digests, root_digest
+from lastgood_server.node.pages.digest import domain
 from lastgood_server.tools.backups.documents import Packed
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream, StoredPolicy
 from lastgood_server.wal.checks import invariant
@@ -35,13 +35,6 @@ Item = tuple[Packed, Content]
 
 def weight(backup: Packed) -> int:
     return ENTRY_BYTES + backup.size
-
-
-def root_of_data(data: bytes, page_size: int) -> str:
-    """Computes the root of a state of at most 256 pages."""
-    digests = page_digests(data + bytes(-len(data) % page_size), page_size)
-    leaf = leaf_digest(digests + absent_digests(page_size)[len(digests) :])
-    return root_digest(page_size, len(data), [(0, leaf)]).hex()
 
 
 def encode_pack(items: Sequence[Item]) -> tuple[list[Packed], bytes, bytes]:

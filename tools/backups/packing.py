@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence, Set
 from datetime import datetime
+from functools import partial
 from random import Random
 from typing import Final
 
 import lastgood
-from lastgood.answers import SmallSnapshot
+from lastgood.answers import SpaceContent
 from lastgood.connection.calls import if_there
-from lastgood.requests import DeleteSnapshot, ReadSnapshots
+from lastgood.requests import DeleteSnapshot, ReadContents
+from lastgood_server.node.pages.digest import root_of_data
 from lastgood_server.tools.backups.begin import Begun, Made, begin_full, holder_of, let_go_abandoned
 from lastgood_server.tools.backups.cut import LABEL, Cutter
-from lastgood_server.tools.backups.documents import VERSION, Packed, Run, facts_of, rfc3339
+from lastgood_server.tools.backups.documents import VERSION, Packed, Run, facts_of, moment_of, rfc3339
 from lastgood_server.tools.backups.objects import StorageFailed
-from lastgood_server.tools.backups.pack_format import Content, root_of_data
+from lastgood_server.tools.backups.pack_format import Content
 from lastgood_server.tools.backups.packs import ID_CHARS, Packs, PackWriter
 from lastgood_server.tools.backups.progress import Counted, told
 from lastgood_server.tools.backups.repository import Repository
@@ -33,7 +35,8 @@ Outcome = Begun | Made | Exception
 
 class Packing:
     """Call `choose`, take the snapshots, then call `save`. `spaces`: those chosen. `infos`: all spaces of the run;
-    those that have come or gone before its moment are added or removed."""
+    those that have come or gone before its moment are added or removed. `needs_snapshots`: the undo log was not
+    enough, so the run has to begin again."""
 
     def __init__(
         self,
@@ -45,6 +48,7 @@ class Packing:
     ) -> None:
         self._store, self._repository, self._packs, self._scope, self._infos = store, repository, packs, scope, infos
         self.spaces: set[str] = set()
+        self.needs_snapshots = False
         self._same: dict[str, Made] = {}
 
     async def choose(self, last: Run | None, begun: Set[str], chance: Random, *, anew: bool) -> None:
@@ -67,7 +71,7 @@ class Packing:
 
     async def _can_read(self, names: Set[str]) -> bool:
         """Tells whether the nodes read in bulk. Those before 0.6.0 don't."""
-        asked = ReadSnapshots(uids="0", label=LABEL)
+        asked = ReadContents(uids="0", index=0, label=LABEL)
         return all([await if_there(home.ask(asked)) for home in {await self._store.home(name) for name in names}])
 
     async def _go_on(self, names: Set[str], after: str) -> None:
@@ -105,10 +109,13 @@ class Packing:
 
             missing, done_bytes = set(self.spaces), 0
             async for info, found in self._read(cutter, [*(self._infos[name] for name in self.spaces), *new.values()]):
-                name, snapshot = info.name, found.snapshot
+                if found.data is None and cutter.by_undo:
+                    self.needs_snapshots = True
+                    break
+                name = info.name
                 self._infos[name] = info
                 missing.discard(name)
-                done_bytes += snapshot.size
+                done_bytes += len(found.data or b"")
                 teller.progress(done_bytes, max(done_bytes, counted.bytes_in_all))
                 if failure is not None:
                     continue  # reading on deletes the other snapshots
@@ -117,7 +124,8 @@ class Packing:
                         tell(name, outcome)
                     else:
                         content = Content(stored_policy(info.policy), found.data or b"")
-                        stored(await writer.add(self._backup(writer.id, info, snapshot, now), content))
+                        created = cutter.times.get(await self._store.home(name)) or rfc3339(now)
+                        stored(await writer.add(self._backup(writer.id, info, found, created, now), content))
                 except lastgood.LastgoodError as error:
                     tell(name, error)
                 except StorageFailed as error:
@@ -126,8 +134,12 @@ class Packing:
                 raise failure
             stored(await writer.flush())
         for name in sorted(missing):
-            if (why := await self._why_missing(name, cutter)) is not None:
-                tell(name, why)
+            if not self.needs_snapshots and (why := await self._why_missing(name, cutter)) is not None:
+                self.needs_snapshots = cutter.by_undo
+                if not cutter.by_undo:
+                    tell(name, why)
+        if self.needs_snapshots:
+            self._infos |= new
 
     def _is_new(self, info: lastgood.SpaceInfo) -> bool:
         known = self._infos.get(info.name)
@@ -145,56 +157,66 @@ class Packing:
         del self._infos[name]
         return None
 
-    async def _unless_packed(self, info: lastgood.SpaceInfo, found: SmallSnapshot, now: datetime) -> Outcome | None:
-        """Returns what becomes of a snapshot; None if it goes into the pack."""
-        snapshot, same, repository = found.snapshot, self._same.get(info.name), self._repository
+    async def _unless_packed(self, info: lastgood.SpaceInfo, found: SpaceContent, now: datetime) -> Outcome | None:
+        """Returns what becomes of a space; None if it goes into the pack."""
+        same, repository = self._same.get(info.name), self._repository
         if found.holders and found.epoch is not None and (holder := holder_of(repository)) in found.holders:
             await let_go_abandoned(repository, await self._store.space(info.name), holder, now)
         if found.data is None:
             handle = await self._store.space(info.name)
             if handle.uid != info.uid:
                 return lastgood.NotFound(f"space {info.name!r} was deleted meanwhile: run again")
-            return await begin_full(repository, handle, await handle.get_snapshot(snapshot.id), self._scope.cluster)
+            return await begin_full(
+                repository, handle, await handle.get_snapshot(found.snapshot or 0), self._scope.cluster
+            )
         # With older disks a cluster counts the same LVCs again.
-        if same and (same.backup.uid, same.backup.lvc, same.backup.root) == (snapshot.uid, snapshot.lvc, snapshot.root):
+        if same and (same.backup.uid, same.backup.lvc, same.backup.root) == (info.uid, found.lvc, found.root):
             return same
-        if (root := root_of_data(found.data, info.page_size)) != snapshot.root:
-            return WrongPage(f"the bytes of {info.name}@{snapshot.id} make the root {root}, not {snapshot.root}")
+        if (root := root_of_data(found.data, info.page_size).hex()) != found.root:
+            return WrongPage(f"the bytes of {info.name} make the root {root}, not {found.root}")
         return None
 
     async def _read(
         self, cutter: Cutter, infos: Sequence[lastgood.SpaceInfo]
-    ) -> AsyncIterator[tuple[lastgood.SpaceInfo, SmallSnapshot]]:
-        """Yields the snapshots of the moment, and deletes those that have come with their bytes."""
+    ) -> AsyncIterator[tuple[lastgood.SpaceInfo, SpaceContent]]:
+        """Yields the states of the moment, and deletes the snapshots whose bytes have come."""
         homes: dict[lastgood.Store, list[lastgood.SpaceInfo]] = {}
         for info in sorted(infos, key=lambda one: one.name):
             if info.name not in cutter.failed:
                 homes.setdefault(await self._store.home(info.name), []).append(info)
         for home, left in homes.items():
+            if home not in (cutter.times if cutter.by_undo else cutter.indexes):
+                continue
+            at_ms = round(moment_of(cutter.times[home]).timestamp() * 1000) if cutter.by_undo else None
+            asked = partial(
+                ReadContents, index=cutter.indexes[home], at_ms=at_ms, label=None if cutter.by_undo else LABEL
+            )
             while left:
                 uids = ",".join(str(info.uid) for info in left[:ASKED_MAX])
                 try:
-                    answer = await home.ask(ReadSnapshots(uids=uids, label=LABEL, index=cutter.indexes.get(home)))
+                    answer = await home.ask(asked(uids=uids))
                 except lastgood.LastgoodError as error:  # other clusters of a fleet may work
                     cutter.failed |= {info.name: error for info in left}
                     break
                 found = [(info, one) for info, one in zip(left, answer, strict=False) if one is not None]
                 del left[: len(answer)]
                 deletes = [
-                    home.ask(DeleteSnapshot(space=info.name, snapshot=str(one.snapshot.id), epoch=one.epoch))
+                    home.ask(DeleteSnapshot(space=info.name, snapshot=str(one.snapshot), epoch=one.epoch))
                     for info, one in found
-                    if one.data is not None and one.epoch is not None
+                    if one.snapshot and one.data is not None and one.epoch is not None
                 ]
                 await asyncio.gather(*deletes, return_exceptions=True)  # if this fails, they expire
                 for pair in found:
                     yield pair
 
-    def _backup(self, identity: str, info: lastgood.SpaceInfo, snapshot: lastgood.Snapshot, now: datetime) -> Packed:
-        owner = self._scope.cluster
+    def _backup(
+        self, identity: str, info: lastgood.SpaceInfo, found: SpaceContent, created: str, now: datetime
+    ) -> Packed:
+        owner, size = self._scope.cluster, len(found.data or b"")
         return Packed(
             version=VERSION, id=identity, space=info.name, uid=info.uid, born=info.created, life=1,
-            snapshot=snapshot.id, label=LABEL, lvc=snapshot.lvc, epoch=snapshot.epoch, created=snapshot.created,
-            finished=rfc3339(now), root=snapshot.root or "", base=None, base_root=None, page_size=info.page_size,
-            size=snapshot.size, pages=snapshot.pages, bytes=0, tables=0, cluster=owner.name, cluster_key=owner.key,
+            snapshot=found.snapshot or 0, label=LABEL, lvc=found.lvc, epoch=info.epoch, created=created,
+            finished=rfc3339(now), root=found.root or "", base=None, base_root=None, page_size=info.page_size,
+            size=size, pages=-(-size // info.page_size), bytes=0, tables=0, cluster=owner.name, cluster_key=owner.key,
             max_pages=info.max_pages,
         )  # fmt: skip

@@ -73,11 +73,13 @@ class Pruning:
 
         await in_parallel(list(self._apart), AT_ONCE, point)
 
-    def _kept_of(self, ids: frozenset[str], made: str) -> set[str]:
-        return kept([self._dated(one) for one in (*sorted(ids - {made}), made)], self._keep, made)
+    def _kept_of(self, ids: tuple[str, ...], made: str) -> set[str]:
+        others = sorted((one for one in dict.fromkeys(ids) if one != made), key=lambda one: one[:16])
+        return kept([self._dated(one) for one in (*others, made)], self._keep, made)
 
-    def _ids(self, name: str) -> frozenset[str]:
-        return frozenset((*self.named.of(self._packs.folder, name), *self._unnamed.get(name, ())))
+    def _ids(self, name: str) -> tuple[str, ...]:
+        """Returns ids in the order that counts within one second: not all ids tell it."""
+        return *sorted(self._unnamed.get(name, ())), *self.named.of(self._packs.folder, name)
 
     async def of_packs(self, due: set[str], now: datetime) -> dict[str, list[str]]:
         """Deletes old backups of these spaces from the packs, and returns their ids by space."""
@@ -135,7 +137,7 @@ class Pruning:
             apart = self._apart.get(name)
             if not apart or self._keep.everything or apart <= self.named.known(name):
                 return []
-            if apart & (self._ids(name) | self._kept(self._ids(name) | apart, made.id)):
+            if apart & {*self._ids(name), *self._kept((*apart, *self._ids(name)), made.id)}:
                 return []
         packed = self._ids(name) if self._packs.names else ()
         return await self._repository.prune(

@@ -64,6 +64,7 @@ class Saving:
         self._client, self._out, self._place = client, client.out, place
         self._chosen, self._rules, self._codec = chosen, rules, codec
         self.report = Report(client.out)
+        self._by_undo = True
 
     def run(self, bucket: BucketOptions) -> Failure | None:
         """Runs the backup. Returns the last failure, None if there was none."""
@@ -123,7 +124,11 @@ class Saving:
         """Makes backups of the present state, all of one moment. Finishes first what killed runs have begun."""
         done: dict[str, Made] = {}
         for turn in range(TURNS_MAX):
+            by_undo = self._by_undo
             made = await self._make_all(store, repository, scope, infos, last, turn)
+            if by_undo and not self._by_undo:
+                self._out.say("the undo log does not have every small space as of the moment: again, with snapshots")
+                made = await self._make_all(store, repository, scope, infos, last, turn)
             done = {name: one for name, one in done.items() if name in infos} | made
             resumed = [one.backup for one in made.values() if one.went_on and not isinstance(one.backup, Packed)]
             if not any([await _has_changed(store, one) for one in resumed]) or (turn and self.report.failed):
@@ -149,7 +154,10 @@ class Saving:
         same = await runs.unchanged(
             repository, last, {name: infos[name] for name in (infos.keys() & names) - unfinished}
         )
-        cutter, latest = Cutter(store, packing.spaces, scope.prefix), last.spaces if last is not None else {}
+        cutter, latest = (
+            Cutter(store, packing.spaces, scope.prefix, by_undo=self._by_undo),
+            last.spaces if last is not None else {},
+        )
         begun = await begin(
             store, repository, names, full_every=self._rules.full_every, latest=latest, same=same, cutter=cutter
         )
@@ -177,6 +185,7 @@ class Saving:
             progress = CombinedProgress(report)
             with self.report.telling(f"{len(packing.spaces)} small spaces"):
                 await packing.save(cutter, now_utc(), progress.part(""), take)
+            self._by_undo &= not packing.needs_snapshots
             await in_parallel(begun, AT_ONCE, end)
         return done
 

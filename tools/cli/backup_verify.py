@@ -8,10 +8,11 @@ from typing import Any
 
 import click
 
+from lastgood_server.node.pages.digest import root_of_data
 from lastgood_server.tools.backups import keys, runs
 from lastgood_server.tools.backups.documents import Backup, NoBackup, Packed
 from lastgood_server.tools.backups.make import check
-from lastgood_server.tools.backups.pack_format import Content, root_of_data
+from lastgood_server.tools.backups.pack_format import Content
 from lastgood_server.tools.backups.packs import Packs
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.cli.client import REFUSED
@@ -75,7 +76,7 @@ class Verifying:
                 problem: object = None
                 if not isinstance(content, Content):
                     explained.add(problem := content)
-                elif (root := root_of_data(content.data, one.page_size)) != one.root:
+                elif (root := root_of_data(content.data, one.page_size).hex()) != one.root:
                     problem = f"its bytes make the root {root}, not {one.root}"
                 if problem or one.space not in self._sound[one.id]:  # two clients may have copied it
                     self._tell(one.space, one.id, problem, one.root, is_brief=is_brief)

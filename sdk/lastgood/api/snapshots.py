@@ -214,35 +214,41 @@ class ReadPages(SpaceQuestion, kw_only=True):
     ]
 
 
-class SmallSnapshot(Struct, frozen=True):
-    """A snapshot with its bytes.
+class SpaceContent(Struct, frozen=True):
+    """All bytes of a small space at one version.
 
-    snapshot: The snapshot. Its root may be null if `data` is.
-    data: All of its bytes, null if they are more than 256 KiB.
+    data: The bytes, null if they are more than 256 KiB or no longer kept.
+    root: Their checksum.
+    lvc: Their version, 0 if it is no longer kept.
+    snapshot: Id of the snapshot that they are from, null if none.
     epoch: Present epoch of the space, null if that was deleted.
     holders: Who has pinned any snapshot of the space.
     """
 
-    snapshot: Snapshot
     data: bytes | None
+    root: str | None
+    lvc: int
+    snapshot: int | None
     epoch: int | None
     holders: list[str]
 
 
-@operation("GET", "/v1/snapshots", Role.READ, list[SmallSnapshot | None], reach="closed")
-class ReadSnapshots(Question, kw_only=True):
-    """Returns a snapshot of each of many small spaces, with its bytes.
+@operation("GET", "/v1/contents", Role.READ, list[SpaceContent | None], reach="closed")
+class ReadContents(Question, kw_only=True):
+    """Returns the bytes of many small spaces as they were after one log entry.
 
-    The answer has the order of `uids`, and null where there is no such snapshot. It ends early after 1 MiB.
+    The answer has the order of `uids`, and null for a space that was not there. It ends early after 1 MiB.
 
     uids: Up to 256 uids of this cluster's spaces, as `3,8,11`. They may be deleted ones.
-    label: The newest snapshot with this label is meant.
-    index: Only snapshots that were taken at this log index count.
+    index: Index of the entry, as a snapshot tells it.
+    at_ms: Time of the entry in milliseconds since 1970. With it the bytes come from the undo log.
+    label: With this instead they come from the snapshots that the entry took.
     """
 
     uids: Annotated[str, Meta(pattern=f"^[0-9]{{1,19}}(?:,[0-9]{{1,19}}){{0,255}}{END}")]
-    label: Label
-    index: Natural | None = None
+    index: Natural
+    at_ms: Natural | None = None
+    label: Label | None = None
 
 
 class Diff(Struct, frozen=True):
