@@ -16,7 +16,7 @@ from math import inf
 from typing import Any, Final
 
 from lastgood_server.node.apply.disk_reserve import takes_room
-from lastgood_server.node.log.commands import BulkSnapshotOp, LogOperation
+from lastgood_server.node.log.commands import BACKUP_LABEL, BulkSnapshotOp, LogOperation, TakeSnapshotsOp
 
 Reply = Callable[[Any], None]
 BUSY_OPERATIONS: Final = 8  # with fewer in a batch, latency counts more than the cost of an entry
@@ -151,7 +151,7 @@ class Batcher:
             operations.append(operation)
             replies.append(reply)
             total += size
-            if alone:
+            if alone or (type(operation) is TakeSnapshotsOp and operation.label == BACKUP_LABEL):
                 break
         self.queued_bytes -= total
         self._last_operations, self._last_bytes = len(operations), total

@@ -179,6 +179,9 @@ class PurgeOp(Struct, array_like=True, tag="pu"):
     """Removes deleted spaces for good, because a disk is full."""
 
 
+BACKUP_LABEL: Final = "backup"  # such snapshots end their entry, so that its index names their moment
+
+
 class TakeSnapshotsOp(Struct, array_like=True, tag="sn"):
     """Takes snapshots at one moment of `spaces`, or of all whose name begins with `prefix`.
 

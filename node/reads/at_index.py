@@ -65,8 +65,7 @@ def _of_snapshot(registry: Registry, uid: int, index: int, label: str) -> AtInde
 
 def _of_undo_log(registry: Registry, uid: int, index: int, at_ms: int) -> Generator[None, None, AtIndex | None]:
     """A space that has not changed since stays packed."""
-    following = (index + 1) << 12
-    space, then = registry.look_up(uid), registry.clock.when(at_ms)._replace(first=following, stop=following)
+    space, then = registry.look_up(uid), registry.clock.after(index, at_ms)
     if space is None or not was_there(space, then):
         return None
     name, lvc = Deleted(space.name, uid), next(lvc_then(registry, space, then))  # an index needs no search

@@ -117,6 +117,12 @@ class LogClock:
         ] // SECOND_MS  # the second of that row, and all its entries
         return Then(at_ms, key if is_over else (self._indexes[after - 1] + 1) << 12, key, counter, counter)
 
+    def after(self, index: int, at_ms: int) -> Then:
+        """Returns the place right after a log entry, which has that time."""
+        row, key = bisect_right(self._indexes, index), (index + 1) << 12
+        counter = self._counters[row] if row < len(self._counters) else EVER
+        return Then(at_ms, key, key, counter if row else 0, counter)
+
     # ------------------------------------------------------------ freezing and recovery
 
     def store(self) -> None:

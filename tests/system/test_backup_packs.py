@@ -17,6 +17,7 @@ import pytest
 
 import lastgood
 from lastgood.files import in_parallel
+from lastgood.requests import ReadContents
 from lastgood_server.tools.backups import objects as storage
 from lastgood_server.tools.backups.cut import Cutter
 from lastgood_server.tools.backups.pack_format import decode_pack
@@ -263,6 +264,21 @@ def test_rooms_that_change_come_and_go_are_saved_as_of_the_moment(game, monkeypa
     for number in range(1, 5):
         game.backup("restore", game.name(number), "--replace")
     assert game.turns(range(1, 5)) == [2, 1, 1, 1]
+
+
+async def test_nothing_that_follows_the_snapshot_at_once_is_in_its_moment(running):
+    async with lastgood.connect(running.endpoints) as store:
+        large, small, ended = [await store.space(f"at-once-{number}", create=True) for number in range(3)]
+        await small.write(0, b"old")
+        cut, *_ = await asyncio.gather(
+            store.snapshot_many([large], label="backup"), small.write(0, b"new"), ended.delete()
+        )
+        made = await store.space("at-once-new", create=True)
+        late_ms = 4_000_000_000_000  # as if the clock had been set back since
+        found = await store.ask(
+            ReadContents(uids=f"{small.uid},{ended.uid},{made.uid}", index=cut.index, at_ms=late_ms)
+        )
+        assert [one and one.data for one in found] == [b"old", b"", None]
 
 
 def test_without_undo_records_a_run_begins_again_with_snapshots(game, monkeypatch):

@@ -202,7 +202,7 @@ async def owner_of(store: lastgood.Store) -> Owner:
 async def has_state_of(store: lastgood.Store, backup: Backup) -> bool:
     """Tells whether a space has the root of its backup."""
     handle = await store.space(backup.space)
-    snapshot = await handle.snapshot(label=LABEL, ttl_s=BEGINNING.total_seconds())
+    snapshot = await handle.snapshot(label=f"{LABEL}-check", ttl_s=BEGINNING.total_seconds())
     await _in_any_epoch(handle, partial(handle.delete_snapshot, snapshot))
     return snapshot.root == backup.root
 

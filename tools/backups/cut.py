@@ -13,8 +13,10 @@ import lastgood
 from lastgood.files import in_parallel
 from lastgood.fleet.steps import FleetCut
 from lastgood.requests import DeleteSnapshot
+from lastgood_server.node.log.commands import BACKUP_LABEL
 
-LABEL: Final = "backup"
+LABEL: Final = BACKUP_LABEL
+MARKS: Final = 4  # small spaces of a cluster whose snapshots tell the moment; some may just have been deleted
 AT_ONCE: Final = 16  # spaces processed at a time
 NAMED_MAX: Final = 10_000  # spaces in one request
 LISTED_MAX: Final = 1_024  # snapshots in its answer
@@ -45,10 +47,13 @@ class Cutter:
     async def cut(self, spaces: Mapping[str, lastgood.Space]) -> list[lastgood.Snapshot]:
         """Takes all snapshots, and returns those of these spaces. A space that is being deleted does not stop the
         others, and neither does a cluster of a fleet that is down."""
-        marks = {await self._store.home(name): name for name in sorted(self._small)}  # one snapshot tells the moment
+        small: dict[lastgood.Store, list[str]] = {}
+        for name in sorted(self._small):
+            small.setdefault(await self._store.home(name), []).append(name)
+        marks = [name for some in small.values() for name in some[:: -(-len(some) // MARKS)]]
         self.by_undo = self.by_undo and len(spaces) + len(marks) <= LISTED_MAX
         self.is_wide = self.by_undo and self._prefix is not None
-        names, found = [*spaces, *(marks.values() if self.by_undo else self._small)], list[lastgood.Snapshot]()
+        names, found = [*spaces, *(marks if self.by_undo else self._small)], list[lastgood.Snapshot]()
         homes = {self._store: names}
         if (fleet := await self._store.fleet()) is not None and fleet.down:
             homes = {one: [name for name in names if fleet.home(name) is one] for one in fleet.members.values()}

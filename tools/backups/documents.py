@@ -315,7 +315,8 @@ def newest_of_each(backups: Sequence[Backup], runs: Iterable[Run]) -> dict[tuple
 
 def _follows(later: Backup, earlier: Backup) -> bool:
     """Tells whether both the counters and the clock say that a backup is of a later state of the same space."""
-    counted = (later.lvc, later.snapshot) > (earlier.lvc, earlier.snapshot) and later.lvc // JUMP == earlier.lvc // JUMP
+    is_newer = later.snapshot > earlier.snapshot if later.snapshot else later.id != earlier.id  # 0: from the undo log
+    counted = (later.lvc, is_newer) > (earlier.lvc, False) and later.lvc // JUMP == earlier.lvc // JUMP
     return later.origin == earlier.origin and counted and moment_of(later.created) >= moment_of(earlier.created)
 
 

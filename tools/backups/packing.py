@@ -59,13 +59,15 @@ class Packing:
         held = {} if last is None or anew else last.spaces
         alike = {name for name in small if name in held and held[name].facts == facts_of(self._infos[name])}
         apart = {name for name in alike if held[name].depth}
+        changed = small - apart
         if not anew:
             checked = self._packs.sample(CHECKED_BYTES, chance)  # what a damaged pack has cost is saved anew
             async for one in self._packs.find({name: held[name].backup for name in alike - apart}, checked):
                 self._same[one.space] = Made(one, False, True)
-            await self._go_on(small - apart, max((one.backup for one in held.values() if not one.depth), default=""))
+            changed -= self._same.keys()
+            await self._go_on(changed, max((one.backup for one in held.values() if not one.depth), default=""))
         self.spaces = set(self._same)
-        if len(small - apart - self.spaces) >= CHANGED_MIN:
+        if len(changed) >= CHANGED_MIN:
             # Each unchanged space with objects of its own costs every run some requests.
             self.spaces = small if len(apart) >= CHANGED_MIN else small - apart
 
@@ -133,13 +135,11 @@ class Packing:
             if failure is not None:
                 raise failure
             stored(await writer.flush())
-        for name in sorted(missing):
+        for name in sorted(missing | (new.keys() & cutter.failed.keys())):
             if not self.needs_snapshots and (why := await self._why_missing(name, cutter)) is not None:
                 self.needs_snapshots = cutter.by_undo
                 if not cutter.by_undo:
                     tell(name, why)
-        if self.needs_snapshots:
-            self._infos |= new
 
     def _is_new(self, info: lastgood.SpaceInfo) -> bool:
         known = self._infos.get(info.name)
@@ -148,7 +148,7 @@ class Packing:
     async def _why_missing(self, name: str, cutter: Cutter) -> Exception | None:
         """Returns None for a space below the run's prefix that was deleted before the moment."""
         why = cutter.failed.get(name) or lastgood.NotFound(f"the snapshot of {name!r} is gone: run again")
-        if self._scope.prefix is None or not isinstance(why, lastgood.NotFound):
+        if self._scope.prefix is None or name not in self._infos or not isinstance(why, lastgood.NotFound):
             return why
         now = await if_there(self._store.space_info(name))
         is_outside = cutter.is_wide or name in cutter.failed  # else the moment has another space of that name
@@ -186,6 +186,7 @@ class Packing:
                 homes.setdefault(await self._store.home(info.name), []).append(info)
         for home, left in homes.items():
             if home not in (cutter.times if cutter.by_undo else cutter.indexes):
+                self.needs_snapshots |= cutter.by_undo
                 continue
             at_ms = round(moment_of(cutter.times[home]).timestamp() * 1000) if cutter.by_undo else None
             asked = partial(

@@ -147,7 +147,10 @@ class Repository:
         self._known |= {one: read[one.name] for one in there if one.name in read}
         self._named |= read
         found = [self._known[one] for one in there if one in self._known]
-        return BackupList(_in_order(found), {name.split("/")[2]: error for name, error in damaged.items()})
+        return BackupList(
+            sorted(found, key=lambda one: (one.life, one.lvc, one.snapshot, one.id)),
+            {name.split("/")[2]: error for name, error in damaged.items()},
+        )
 
     async def backup(
         self,
@@ -463,12 +466,9 @@ class Repository:
             await self.objects.sweep(f"{kind}/{space}/", now - PUT_MAX)
 
 
-def _in_order(backups: Iterable[Backup]) -> list[Backup]:
-    return sorted(backups, key=lambda one: (one.life, one.lvc, one.snapshot, one.id))
-
-
 def _with_lives(backups: Sequence[Backup]) -> list[Backup]:
     """Numbers the spaces of one name by their first backups, and sorts. Packs don't store these numbers."""
     origins = dict.fromkeys(one.origin for one in sorted(backups, key=lambda one: one.created))
     lives = {origin: life for life, origin in enumerate(origins, 1)}
-    return _in_order(msgspec.structs.replace(one, life=lives[one.origin]) for one in backups)
+    numbered = (msgspec.structs.replace(one, life=lives[one.origin]) for one in backups)
+    return sorted(numbered, key=lambda one: (one.life, one.lvc, one.created))

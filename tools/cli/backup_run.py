@@ -128,6 +128,8 @@ class Saving:
             made = await self._make_all(store, repository, scope, infos, last, turn)
             if by_undo and not self._by_undo:
                 self._out.say("the undo log does not have every small space as of the moment: again, with snapshots")
+                infos.clear()
+                infos |= await scope.infos(store)
                 made = await self._make_all(store, repository, scope, infos, last, turn)
             done = {name: one for name, one in done.items() if name in infos} | made
             resumed = [one.backup for one in made.values() if one.went_on and not isinstance(one.backup, Packed)]
