@@ -1,4 +1,4 @@
-"""What the commands of `lastgood backup` share: the repository, and the report on each space."""
+"""Opens the repository and reports on each space, for the commands of `lastgood backup`."""
 
 from __future__ import annotations
 
