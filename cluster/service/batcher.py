@@ -68,17 +68,28 @@ class Batcher:
         self._paced_at_ms: float | None = None  # when a batch was taken that left operations in the queue
         self._batch_ms: float | None = None  # average time between such batches; None = not yet known in this burst
         self._batches_room = inf  # batches that fit into `queue_age_ms_max` at that pace
+        self._tick_ms = 0.0  # when this tick began
+        self._refused_at_ms = -inf
 
     def begin_tick(self, now_ms: float) -> None:
         """Begins a tick of the loop. Operations added in it count as queued at `now_ms`."""
+        self._tick_ms = now_ms
         if not self._queue:
             self._ticks.clear()
             self._late = False
+            # A burst says nothing about the next one. But a queue that refusals have emptied is still under the same
+            # load, and without a pace it would take seconds of work, again and again.
+            if self._batch_ms is not None and now_ms - self._refused_at_ms > self._overload_lasts_ms(self._batch_ms):
+                self._batch_ms, self._batches_room = None, inf
         elif self._ticks and self._ticks[-1][0] == self._added:
             self._ticks.pop()  # nothing was queued in that tick
         self._ticks.append((self._added, now_ms))
         if self._queue:
             self._look(now_ms)
+
+    def _overload_lasts_ms(self, batch_ms: float) -> float:
+        """Time after the last refusal: the queue empties in the first half, and nothing is refused in the second."""
+        return 2 * max(self.limits.queue_age_ms_max, batch_ms)
 
     def oldest_ms(self, now_ms: float) -> float:
         """Time that the oldest queued operation has waited; 0 if the queue is empty."""
@@ -97,22 +108,22 @@ class Batcher:
     def __len__(self) -> int:
         return len(self._queue)
 
-    @property
-    def crowded(self) -> bool:
-        """True if operations that need disk space are refused now: the oldest one has waited too long, or a new one
-        would have to."""
-        if self._late or self._batches_room == inf:
-            return self._late
+    def refuses(self) -> bool:
+        """Decides whether an operation that needs disk space is refused now: the oldest one has waited too long, or the
+        new one would have to."""
         limits = self.limits
         behind = max(len(self._queue) / limits.batch_operations_max, self.queued_bytes / limits.batch_bytes_max)
-        return behind >= self._batches_room
+        if not self._late and behind < self._batches_room:
+            return False
+        self._refused_at_ms = self._tick_ms
+        return True
 
     def add(self, operation: LogOperation, data_bytes: int, reply: Reply) -> None:
         """Queues an operation. Raises Overloaded if the queue is full. `data_bytes`: size of its writes; headers are
         estimated."""
         size = data_bytes + OPERATION_BYTES
         limits = self.limits
-        if (self._late or self._batches_room < inf) and self.crowded and takes_room(operation):
+        if (self._late or self._batches_room < inf) and takes_room(operation) and self.refuses():
             # Rollbacks, deletes and unpins are accepted, because an overloaded service may need them.
             raise Overloaded(len(self._queue), self.queued_bytes, f"{limits.queue_age_ms_max} ms in the queue")
         if len(self._queue) >= limits.queue_operations_max or self.queued_bytes + size > limits.queue_bytes_max:
@@ -167,10 +178,7 @@ class Batcher:
             took_ms = now_ms - self._paced_at_ms
             before_ms = took_ms if self._batch_ms is None else self._batch_ms
             self._batch_ms = before_ms + PACE_WEIGHT * (took_ms - before_ms)
-        if self._queue:
-            self._paced_at_ms = now_ms
-        else:  # the burst is over, and says nothing about the next one
-            self._paced_at_ms = self._batch_ms = None
+        self._paced_at_ms = now_ms if self._queue else None
         # At least one batch, so that the next one can be filled, however slow the disk is.
         self._batches_room = max(1.0, self.limits.queue_age_ms_max / self._batch_ms) if self._batch_ms else inf
 

@@ -198,7 +198,7 @@ class WritePipeline:
             return False
         if not self._scheduled:
             self._begin_tick()
-        return self.batcher.crowded
+        return self.batcher.refuses()
 
     def lost_leadership(self) -> None:
         """Refuses all queued operations, which were never submitted."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -258,6 +259,22 @@ def test_a_rush_says_nothing_of_the_next_one() -> None:
     for _ in range(5 * SMALL.batch_operations_max):
         batcher.add(tx(), 1, ignore)
     assert len(batcher) == 20
+
+
+@pytest.mark.parametrize("batch_ms", [10, 40, 100])
+@pytest.mark.parametrize("batches_a_burst", [1, 2, 3])
+def test_a_lasting_overload_lets_only_its_first_writes_wait_long(batch_ms, batches_a_burst) -> None:
+    batcher = Batcher(BatchLimits(1 << 20, 2, 1 << 20, 10_000, in_flight_max=1, queue_age_ms_max=250))
+    waits_ms = []
+    for number, now_ms in enumerate(range(0, 120_000, batch_ms)):
+        batcher.begin_tick(now_ms)
+        with suppress(Overloaded):
+            for _ in range(0 if number % batches_a_burst else 200):
+                batcher.add(tx(), 1, ignore)
+        waits_ms.append(batcher.oldest_ms(now_ms))
+        if batcher.take(now_ms) is not None:
+            batcher.finished()
+    assert 0 < max(waits_ms[len(waits_ms) // 2 :]) <= 250
 
 
 def test_ticks_without_an_operation_are_not_kept() -> None:
