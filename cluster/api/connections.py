@@ -17,7 +17,7 @@ import resource
 import socket
 import termios
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -28,7 +28,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 from aiohttp._websocket.helpers import websocket_mask
-from aiohttp.http import RawRequestMessage
+from aiohttp.http import RawRequestMessage, StreamWriter
 from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler
 
@@ -51,6 +51,7 @@ GOODBYE_S: Final = 1.0  # time for a client to read the last answer
 LOOK_AGAIN_S: Final = 0.02
 _QUEUED: Final = Struct("i")
 LARGE_BYTES: Final = 16 * 1024  # smaller reads are not timed
+PIECE_BYTES: Final = 512 * 1024  # of an answer, sent in one turn of the loop
 FRAMES_S: Final = 0.005  # for the frames of one read; after a longer one, reading pauses for REST times as long
 REST: Final = 9
 READ_BYTES_MAX: Final = 64 * 1024  # for each connection, read ahead of its handler; reading pauses at twice that
@@ -149,6 +150,7 @@ class HttpConnection(RequestHandler):
         "_stuck",
         "_take",
         "_unmasked",
+        "_unwritten_bytes",
         "ends",
         "resumed",
     )
@@ -168,6 +170,7 @@ class HttpConnection(RequestHandler):
         self._heard: Callable[[], None] | None = None  # called when anything arrives on the WebSocket
         self._unmasked: bool | None = None  # whether the first frame of the WebSocket had no mask; None before it
         self._stuck: tuple[float, int] | None = None  # since when at least this many bytes wait to be sent
+        self._unwritten_bytes = 0  # of a long answer, which the transport has yet to get
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
@@ -264,6 +267,31 @@ class HttpConnection(RequestHandler):
             transport.resume_reading()
             self._owed = None  # only aiohttp keeps many requests in order
             self.data_received(later)
+
+    def pieces(self, body: bytes) -> AsyncIterator[memoryview]:
+        """Returns the pieces of a long answer, one for each turn of the loop. They count as unsent from now on."""
+
+        async def in_turns() -> AsyncIterator[memoryview]:
+            for at in range(0, len(body), PIECE_BYTES):
+                await asyncio.sleep(0)
+                self._unwritten_bytes = max(0, len(body) - at - PIECE_BYTES)
+                yield memoryview(body)[at : at + PIECE_BYTES]
+
+        self._unwritten_bytes = len(body)
+        return in_turns()
+
+    async def finish_in_pieces(self, head: bytes, pieces: AsyncIterator[memoryview], closing: bool) -> None:
+        """Does what `finish` does, as fast as the client reads."""
+        writer = StreamWriter(self, self._loop)
+        with suppress(ConnectionError):
+            await writer.write(head)
+            async for piece in pieces:
+                await writer.write(piece)
+        self.finish(b"", b"", closing)
+
+    def unsent_bytes(self) -> int:
+        """Bytes of answers that the client has not read yet."""
+        return 0 if self.transport is None else self.transport.get_write_buffer_size() + self._unwritten_bytes
 
     def _stay(self) -> None:
         """Keeps aiohttp from closing the connection as an unused one."""
@@ -371,15 +399,14 @@ class HttpConnection(RequestHandler):
         self.force_close()
 
     def why_end(self, now: float, limits: ConnectionLimits) -> str | None:
-        transport = self.transport
-        if transport is None:
+        if self.transport is None:
             return None
         if self._head_since is not None and now - self._head_since > limits.header_s:
             return "slow_head"
         if not self.writing_paused:
             self._stuck = None
             return None
-        waiting = transport.get_write_buffer_size()
+        waiting = self.unsent_bytes()
         if self._stuck is None or waiting <= self._stuck[1] - PROGRESS_BYTES:
             self._stuck = (now, waiting)
         return "slow_reader" if now - self._stuck[0] > limits.send_s else None
@@ -443,7 +470,7 @@ class ConnectionServer(web.Server):
 
     def unsent_bytes(self) -> int:
         """Bytes of answers that clients have not read yet."""
-        return sum(one.transport.get_write_buffer_size() for one in self.connections if one.transport is not None)
+        return sum(one.unsent_bytes() for one in self.connections if isinstance(one, HttpConnection))
 
     def connection_lost(self, handler: RequestHandler, exc: BaseException | None = None) -> None:
         super().connection_lost(handler, exc)

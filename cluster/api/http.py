@@ -7,7 +7,7 @@ import asyncio
 import re
 import ssl
 from codecs import BOM_UTF8
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from time import perf_counter, thread_time
@@ -50,6 +50,7 @@ from lastgood_server.cluster.api.checks import CHECKS, check_put_state
 from lastgood_server.cluster.api.connections import (
     LARGE_BYTES,
     ONLY_WAITS,
+    PIECE_BYTES,
     ConnectionLimits,
     ConnectionServer,
     HttpConnection,
@@ -162,7 +163,7 @@ class Api:
         self._downloads = Places(options.downloads_max, "long reads are under way, the most of this node")
         self._event_streams = Places(options.event_streams_max, "event streams are open, the most of this node")
         self._forwarded_streams = 0
-        self._repeating: set[asyncio.Task[None]] = set()  # requests of the shortcut that wait for a leader
+        self._waiting: set[asyncio.Task[None]] = set()  # requests of the shortcut, for a leader or their client
         self._sockets: dict[web.WebSocketResponse, StreamSession] = {}
         self._leaving = False
         self._draining = False
@@ -183,7 +184,7 @@ class Api:
         """Ends event streams and WebSockets. Their open requests get no answer."""
         if not self._stopping.done():
             self._stopping.set_result(None)
-        for task in self._repeating:
+        for task in self._waiting:
             task.cancel()
         closing = [socket.close(code=WSCloseCode.GOING_AWAY, message=b"the node stops") for socket in self._sockets]
         await asyncio.gather(*closing, return_exceptions=True)
@@ -244,9 +245,7 @@ class Api:
             _log.error("http.handler_failed", op=operation.id if operation else None, error=error)
             response = respond(problem("internal", "the request failed inside the node; see its log"))
         finally:
-            self._open -= 1
-            if self._draining:
-                self._quiet.set()
+            self._ended()
         if operation is not None and operation.args in (GetState, PutState):
             self._metrics.add("http_shortcut_misses")
             if response.status in (200, 304):
@@ -316,17 +315,19 @@ class Api:
     def _answered(self, taken: _Taken, answer: Answer) -> None:
         if answer.status != 503:
             self._end_shortcut(taken, answer)
-            return
-        task = self._loop.create_task(self._end_with_a_leader(taken, answer))
-        self._repeating.add(task)
-        task.add_done_callback(self._repeating.discard)
+        else:
+            self._go_on(self._end_with_a_leader(taken, answer))
+
+    def _go_on(self, rest: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(rest)
+        self._waiting.add(task)
+        task.add_done_callback(self._waiting.discard)
 
     async def _end_with_a_leader(self, taken: _Taken, answer: Answer) -> None:
         began_s = self._loop.time() - (perf_counter() - taken.began_s)
         self._end_shortcut(taken, await self._repeat(answer, taken.asked, taken.sender.caller, None, began_s))
 
     def _end_shortcut(self, taken: _Taken, answer: Answer) -> None:
-        self._open -= 1
         self._budget.give_back(taken.held)
         if answer.replayed:
             self._metrics.add("replays")
@@ -334,10 +335,25 @@ class Api:
         self._metrics.count_request(taken.asked.operation.id, answer.status, perf_counter() - taken.began_s)
         closing = self._leaving or taken.sender.closes
         head, body = render.head_and_body(answer, closing=closing)
+        if len(body) > PIECE_BYTES:
+            self._go_on(self._end_in_pieces(taken.connection, head, taken.connection.pieces(body), closing=closing))
+            return
         if len(body) < LARGE_BYTES and not self._leaving:  # together, because each system call cools the caches
             self._outbox.add(partial(taken.connection.finish, head, body, closing))
         else:
             taken.connection.finish(head, body, closing)
+        self._ended()
+
+    async def _end_in_pieces(
+        self, connection: HttpConnection, head: bytes, pieces: AsyncIterator[memoryview], *, closing: bool
+    ) -> None:
+        try:
+            await connection.finish_in_pieces(head, pieces, closing)
+        finally:
+            self._ended()
+
+    def _ended(self) -> None:
+        self._open -= 1
         if self._draining:
             self._quiet.set()
 
@@ -437,6 +453,9 @@ class Api:
             response.content_type = BYTES_TYPE
         if "sha-256" in request.headers.get("Want-Content-Digest", ""):
             await render.tell_digest(response)
+        if isinstance(body := response.body, bytes) and len(body) > PIECE_BYTES and request.method != "HEAD":
+            response.headers["Content-Length"] = str(len(body))
+            response.body = cast(HttpConnection, request.protocol).pieces(body)
         return response
 
     async def _bind(self, request: web.BaseRequest, route: Route, raw_query: str) -> tuple[Request, int]:

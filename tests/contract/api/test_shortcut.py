@@ -1,6 +1,7 @@
 """Loads and saves with a known head skip aiohttp, and nothing else about them differs."""
 
 import asyncio
+import random
 import tomllib
 from contextlib import asynccontextmanager
 from hashlib import sha256
@@ -328,6 +329,25 @@ async def test_slow_readers_of_long_answers_fill_no_memory():
         status, _, body = await by_aiohttp(line.door, get())
         assert status == 429 and b"have yet to read" in body
         assert len((await line.answer())[2]) == 32 << 20
+
+
+@pytest.mark.parametrize("raw", [get(), get(more="Unusual: 1\r\n")], ids=["shortcut", "aiohttp"])
+async def test_a_long_answer_goes_out_in_pieces_and_before_the_next_one(raw, monkeypatch):
+    body, served = random.Random(0).randbytes((32 << 20) + 5), []
+    pause = connections.HttpConnection.pause_writing
+    monkeypatch.setattr(connections.HttpConnection, "pause_writing", lambda one: (served.append(one), pause(one)))
+    async with known(answers_bytes_max=1 << 20) as line:
+        line.service.script = lambda op, args: Answer(200, body, {"Content-Type": "application/json"})
+        line.writer.write(raw)
+        while not served:
+            await asyncio.sleep(0.001)
+        assert served[0].transport.get_write_buffer_size() < 2 * connections.PIECE_BYTES
+        assert (await by_aiohttp(line.door, get()))[0] == 429
+        line.service.script = lambda op, args: SHOWN
+        line.writer.write(get())
+        assert sha256((await line.answer())[2]).digest() == sha256(body).digest()
+        assert (await line.answer())[2] == SHOWN.body
+        assert served[0].unsent_bytes() == 0
 
 
 async def test_a_node_that_stops_answers_and_closes():
