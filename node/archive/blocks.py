@@ -145,6 +145,11 @@ class Block:
         start = int(self._images[3][number])
         return Entry(uid, lvc, changes, epoch, None if size == NO_STATE else self._images[0][start : start + size])
 
+    def begins_empty(self, number: int) -> bool:
+        """Tells whether a run has a state and changes, and the state before these has no bytes."""
+        _, _, changes, _, size = self._runs[number].tolist()
+        return changes > 0 and size != NO_STATE and not self.heads[self.changes(number).start, SIZE_BEFORE]
+
     def epoch(self, number: int, lvc: int) -> int:
         """Returns the epoch of a version of a run."""
         _, first, changes, epoch, _ = self._runs[number].tolist()
@@ -172,14 +177,19 @@ class Block:
             return
         state, lvc = memoryview(bytearray(entry.state.ljust(SMALL_BYTES, b"\0"))), entry.lvc + entry.changes
         yield lvc, int(self.heads[which.stop - 1, SIZE]) if entry.changes else len(entry.state), state
-        which = slice(which.start + max(0, oldest - entry.lvc), which.stop)
-        heads = self.heads[which, FLAGS].tolist(), self.heads[which, SIZE_BEFORE].tolist()
-        for flags, size, ranges, images in reversed([*zip(*heads, *self.images(which), strict=True)]):
+        table, raw = self._ranges[0], self._images[0]
+        for flags, size, first, last, start, stop in self._steps[which][max(0, oldest - entry.lvc) :][::-1].tolist():
             if not flags & UNDOES_SMALL:
                 return
-            undo_small(state, ranges, images)
+            undo_small(state, table[first:last], raw[start:stop])
             lvc -= 1
             yield lvc, size, state
+
+    @cached_property
+    def _steps(self) -> I64:
+        """For each change: its flags, the size before it, and where its ranges and its images begin and end."""
+        at, (_, starts, stops, _) = self._ranges[1] * RANGE.size, self._images
+        return np.column_stack((self.heads[:, [FLAGS, SIZE_BEFORE]], at[:-1], at[1:], starts, stops))
 
     @cached_property
     def _ids(self) -> bytes:

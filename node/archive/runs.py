@@ -306,7 +306,8 @@ class Runs(Database):
 
     def run(self, uid: int, which: str, *values: int) -> Run | None:
         """Returns the first matching run."""
-        return next(self.runs(uid, f"{which} LIMIT 1", *values), None)
+        row = self.ask(f"SELECT * FROM run WHERE uid = ? AND {which} LIMIT 1", (uid, *values)).fetchone()
+        return None if row is None else Run.read(row)
 
     def authors(self, uid: int, after: int, upto: int) -> tuple[dict[int, Authored], list[Run]]:
         """Counts by author the changes of the runs that lie between two versions, and returns the runs that reach
@@ -488,6 +489,8 @@ class Runs(Database):
     # ------------------------------------------------------------ thinning: see `Shelves`
 
     def shares(self, level: int) -> Shares:
+        if self.ask("SELECT 1 FROM block WHERE level = ? LIMIT 1", (level,)).fetchone() is None:
+            return Shares()  # without reading the rows of all spaces
         column = SHARE_OF[level]
         asked = (
             f"SELECT ifnull(sum({column}), 0), count(*), ifnull(max({column}), 0), uid FROM space WHERE {column} > 0"
@@ -555,7 +558,7 @@ class Runs(Database):
                     thinned.append(_draft(run, block.records(number), block.entry(number).state, has_images=False))
                     continue
                 if run.uid not in previous:
-                    previous[run.uid] = self.run(run.uid, "lvc < ? ORDER BY lvc DESC", run.lvc)
+                    previous[run.uid] = self.run(run.uid, "lvc < ? ORDER BY lvc DESC", run.lvc) if run.lvc else None
                 parts = []
                 for part in _coarser(run, block, number):
                     if (before := previous[run.uid]) is not None and _joins(before, part):
@@ -610,6 +613,9 @@ def _coarser(run: Run, block: Block, number: int) -> list[Run]:
 def _with_states(parts: Sequence[Run], block: Block, number: int) -> list[_Draft]:
     """Gives the thinned parts of a run the state before each, if that is small."""
     states, wanted = dict[int, bytes](), {part.lvc for part in parts}
+    if 0 in wanted and block.begins_empty(number):  # a short game: none of its changes has to be undone
+        states[0] = b""
+        wanted.remove(0)
     with suppress(BrokenDelta):
         for lvc, size, state in block.small_states(number, min(wanted)) if wanted else ():
             if lvc in wanted and size <= SMALL_BYTES:
