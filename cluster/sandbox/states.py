@@ -397,7 +397,7 @@ def replace_at_once(content: bytes, json: bytes, page_size: int, *, whole: bool)
         new = small.content_of_text(json, crc32)
         return len(new), small.writes(new, None if whole else content)
     text = pack_text(json)
-    after, writes = place(text, page_size, None if whole else placed, kept_note(text, placed))
+    after, writes = place(text, page_size, None if whole else placed, kept_note(text, placed), crc32)
     return after.size, writes
 
 

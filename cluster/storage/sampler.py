@@ -232,7 +232,10 @@ class Sampler:
 
     def _timed(self, space: Brief | SpaceState, state: StateRef) -> StateRef:
         """Sets the time at which a state was made, if that is known. A look that takes long sees it much later."""
-        if (made_ms := pasts.made_ms(self._registry, self._registry.window_of(state.uid), state.lvc)) is not None:
+        window = self._registry.window_of(state.uid)
+        if state.lvc == space.lvc and space.changed and len(window):  # with an empty one, that may be a recovery
+            return state._replace(at_ms=space.changed[1])
+        if (made_ms := pasts.made_ms(self._registry, window, state.lvc)) is not None:
             return state._replace(at_ms=made_ms)
         left = pasts.left_at(space, state.lvc - 1)
         return state if left is None or left.led_to is UNSET else state._replace(at_ms=left.created_ms)

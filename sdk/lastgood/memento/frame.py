@@ -134,11 +134,11 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         return f"<lastgood.Memento {self.schema} version {self.version}, {len(self)} bytes>"
 
 
-def head_of(memento: Memento) -> bytes:
+def head_of(memento: Memento, crc_of: Crc32 = crc32) -> bytes:
     """Returns the bytes of a memento before its payload."""
     name, payload = memento.schema.encode(), memento.payload
     numbers = (memento.kind, len(name), memento.version, memento.reads_from, len(payload), memento.fingerprint)
-    head: bytes = HEAD.pack(MAGIC, FORMAT, *numbers, crc32(payload, crc32(name)), 0)[:_HEAD_CRC_AT]
+    head: bytes = HEAD.pack(MAGIC, FORMAT, *numbers, crc_of(payload, crc_of(name)), 0)[:_HEAD_CRC_AT]
     return b"".join((head, crc32(head).to_bytes(4, "big"), name))
 
 

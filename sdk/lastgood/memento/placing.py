@@ -74,7 +74,7 @@ class Placed:
 
 
 def place(
-    memento: Memento, page_size: int, before: Placed | None = None, note: bytes | None = None
+    memento: Memento, page_size: int, before: Placed | None = None, note: bytes | None = None, crc_of: Crc32 = crc32
 ) -> tuple[Placed, list[tuple[int, bytes]]]:
     """Places a memento in a space that holds `before`. Returns it with the writes to make: pairs of offset and
     bytes. `note`: by default that of `before`, if the memento continues that one."""
@@ -88,7 +88,7 @@ def place(
         return small, _spans(small, before)
     if before is not None and before.first_page and before.page_size == page_size:
         pieces, changed = _replaced(payload, whole_payload(before.memento), before)
-        placed = _placed(memento, page_size, before.first_page, pieces, note)
+        placed = _placed(memento, page_size, before.first_page, pieces, note, crc_of)
         # Half empty pages are the price for pages that stay. A state that has shrunk or was cut to pieces is laid out
         # anew.
         room = 2 * (len(payload) // page_size + 8)
@@ -102,7 +102,7 @@ def place(
     first = -(-head_bytes // page_size) + len(payload) // page_size // RUNS_A_PAGE
     stops = [*range(page_size, len(payload), page_size), len(payload)] if payload else []
     pieces = [Piece(first + at, at * page_size, stop) for at, stop in enumerate(stops)]
-    placed = _placed(memento, page_size, first, pieces, note)
+    placed = _placed(memento, page_size, first, pieces, note, crc_of)
     if placed is None:
         raise RuntimeError(f"no room for the header of {len(payload)} bytes in {first} pages")
     return placed, [(0, placed.header), *_writes(payload, pieces, page_size)]
@@ -239,7 +239,9 @@ def _beginning(placed: Placed, payload: bytes) -> bytes:
     return placed.header.ljust(placed.page_size, b"\0") + payload if payload else placed.header
 
 
-def _placed(memento: Memento, page_size: int, first: int, pieces: list[Piece], note: bytes) -> Placed | None:
+def _placed(
+    memento: Memento, page_size: int, first: int, pieces: list[Piece], note: bytes, crc_of: Crc32
+) -> Placed | None:
     """Lays out the payload in these pieces. Returns None if the header does not fit below page `first`."""
     runs: list[tuple[int, int]] = []
     for page, start, stop in pieces:
@@ -247,12 +249,19 @@ def _placed(memento: Memento, page_size: int, first: int, pieces: list[Piece], n
             runs[-1] = (runs[-1][0], runs[-1][1] + stop - start)
         else:
             runs.append((page, stop - start))
-    header = _header(memento, page_size, first, runs, note)
+    header = _header(memento, page_size, first, runs, note, crc_of)
     return Placed(memento, page_size, first, tuple(runs), header, note) if len(header) <= first * page_size else None
 
 
-def _header(memento: Memento, page_size: int, first: int, runs: Sequence[tuple[int, int]], note: bytes = b"") -> bytes:
-    head = head_of(memento)
+def _header(
+    memento: Memento,
+    page_size: int,
+    first: int,
+    runs: Sequence[tuple[int, int]],
+    note: bytes = b"",
+    crc_of: Crc32 = crc32,
+) -> bytes:
+    head = head_of(memento, crc_of)
     rows = _swapped(array("Q", [page << 32 | length for page, length in runs]).tobytes()).tobytes()
     fixed: bytes = HEAD.pack(
         MAGIC, FORMAT, page_size.bit_length() - 1, len(head), len(runs), first, len(memento.payload), 0
