@@ -177,11 +177,13 @@ def _group_rights(root: str) -> int:
 
 
 def _make_folders(path: str, mode: int) -> None:
-    """Creates folders as `os.makedirs` does, but gives the mode to all of them."""
+    """Creates folders as `os.makedirs` does, but gives the mode to all of them, and makes them durable."""
     if not os.path.isdir(path):
         _make_folders(os.path.dirname(path), mode)
         with suppress(FileExistsError):
             os.mkdir(path, mode)
+        with suppress(PermissionError):  # a folder that may be written, but not listed
+            RealDisk().fsync_dir(os.path.dirname(path))
 
 
 def _stage(root: str, folder: str) -> tuple[int, str]:

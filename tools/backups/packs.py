@@ -70,8 +70,13 @@ class Index(NamedTuple):
         return [one for place, one in enumerate(self.backups) if place not in self.dropped]
 
     def is_thin_without(self, places: Iterable[int]) -> bool:
-        """Tells whether half of the pack is deleted, with the backups in these places."""
-        return 2 * sum(weight(self.backups[at]) for at in {*places, *self.dropped}) >= sum(map(weight, self.backups))
+        """Tells whether the pack is thin once the backups in these places are deleted."""
+        return is_thin(sum(weight(self.backups[at]) for at in {*places, *self.dropped}), sum(map(weight, self.backups)))
+
+
+def is_thin(deleted_weight: int, whole_weight: int) -> bool:
+    """Tells whether so much of a pack is deleted that the rest is worth copying."""
+    return 2 * deleted_weight >= whole_weight
 
 
 class Packs:

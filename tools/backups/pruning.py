@@ -25,7 +25,7 @@ from lastgood_server.tools.backups.documents import (
     time_in,
 )
 from lastgood_server.tools.backups.pack_format import PACK_BYTES, weight
-from lastgood_server.tools.backups.packs import Packs, Unreadable
+from lastgood_server.tools.backups.packs import Packs, Unreadable, is_thin
 from lastgood_server.tools.backups.repository import AT_ONCE, PUT_MAX, Repository
 from lastgood_server.tools.backups.retention import Dated, Keep, kept
 from lastgood_server.tools.backups.runs import Named
@@ -117,7 +117,7 @@ class Pruning:
                     places[index.pack].append(place)
                     living[index.pack] -= weight(one)
         await packs.drop(places, now)
-        thin = [pack for pack, whole in weights.items() if 2 * living[pack] <= whole]
+        thin = [pack for pack, whole in weights.items() if is_thin(whole - living[pack], whole)]
         light = [pack for pack in weights if living[pack] < LIGHT_BYTES and pack not in thin]
         if old_packs := thin + (light if len(light) >= JOINED_MIN else []):
             # Asked only now: a run that is stored later sees the marks.
