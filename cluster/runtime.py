@@ -31,15 +31,18 @@ from lastgood_server.cluster.service.forward import LARGE_SILENCE_S, Forwarder, 
 from lastgood_server.cluster.service.holders import HolderConnections, Holders
 from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.known_failures import KnownFailures
+from lastgood_server.cluster.service.levels import LevelCheck
 from lastgood_server.cluster.service.pace import Outbox
+from lastgood_server.cluster.service.phase import Phase
 from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.service.reachability import Reachability
 from lastgood_server.cluster.service.recent_writers import Writers
 from lastgood_server.cluster.service.relay import Relay
+from lastgood_server.cluster.service.roster import Roster
 from lastgood_server.cluster.service.service import NodeService
 from lastgood_server.cluster.service.skips import Skips
+from lastgood_server.cluster.service.timeline import Timeline
 from lastgood_server.cluster.service.write_leases import WriteLeases
-from lastgood_server.cluster.service.writes import below_level
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.storage.disk_space import DiskWatch
 from lastgood_server.cluster.storage.folder_lock import begin_run, end_run
@@ -55,9 +58,8 @@ from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import RESUMED, AbortUpdateOp, AbsenceOp, PurgeOp, Tick, encode_command
 from lastgood_server.node.log.levels import WIDE
-from lastgood_server.node.log.results import UpdateInfo
+from lastgood_server.node.log.results import EventRecord, UpdateInfo
 from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.tables.events import EventRecord
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.journal import RaftJournal
 from lastgood_server.wal.undo_log import UndoLog
@@ -323,9 +325,8 @@ class NodeRuntime:
             queue_age_ms_max=config.queue_age_ms_max,
         )
         self.stamper = Stamper(self.storage.monotonic_ms, stands=True)
-        failures = KnownFailures(
-            lambda: self.machine.registry, self.stamper.stamp, lambda level, what: below_level(self.host, level, what)
-        )
+        levels = LevelCheck(config=config, machine=self.machine, replica=self.replica)
+        failures = KnownFailures(self.machine, self.stamper.stamp, levels.refusal)
         pipeline = WritePipeline(
             batcher=Batcher(limits),
             stamper=self.stamper,
@@ -353,6 +354,14 @@ class NodeRuntime:
             space = self.machine.registry.by_name.get(name)
             return None if space is None else (space.epoch, space.lvc)
 
+        skips = Skips(
+            replica=self.replica,
+            machine=self.machine,
+            lost_state=self.lost_state,
+            make_forwarder=self._make_forwarder,
+            disk=self.system.disk,
+            folder=self._folder,
+        )
         return NodeParts(
             config=config,
             addresses=self.addresses,
@@ -376,14 +385,25 @@ class NodeRuntime:
             session_rng=self.system.session_rng,
             search_sandbox=self.system.search_sandbox,
             archivist=self.archivist,
-            skips=Skips(
-                replica=self.replica,
+            skips=skips,
+            timeline=Timeline(
+                config=config,
+                feed=self.feed,
+                forwarder=forwarder,
                 machine=self.machine,
-                lost_state=self.lost_state,
-                make_forwarder=self._make_forwarder,
-                disk=self.system.disk,
-                folder=self._folder,
+                pipeline=pipeline,
+                replica=self.replica,
             ),
+            levels=levels,
+            roster=Roster(
+                addresses=self.addresses,
+                config=config,
+                disks=self.disks,
+                reachability=self.reachability,
+                replica=self.replica,
+                skips=skips,
+            ),
+            phase=Phase(),
             peer_history=PeerHistory(self.replica, self._peer_forwarder),
         )
 
@@ -446,7 +466,7 @@ class NodeRuntime:
         # An update has an event for each of its spaces.
         if event.type in ("update.aborted", "update.expired") and event.body["id"] != self._update_counted:
             self._update_counted = event.body["id"]
-            if self.replica.role == "leader" and self.host.caught_up:
+            if self.replica.role == "leader" and self.host.phase.caught_up:
                 self.metrics.rollback_done(max(0, self.system.wall_ms() - event.at_ms) / 1000, ok=True)
 
     def _batch_done(self, operations: int, seconds: float) -> None:
@@ -475,7 +495,7 @@ class NodeRuntime:
             self.host.forwarder.follow(self.replica.leader, self.replica.hears)
             self.levels.look(self.replica)
             self.succession.look()
-            self.machine.registry.jumps.live = self.host.caught_up
+            self.machine.registry.jumps.live = self.host.phase.caught_up
             due = self.machine.next_due_ms()
             if self.replica.role == "leader":
                 self.stamper.catch_up(self.machine.now_ms)
@@ -500,7 +520,7 @@ class NodeRuntime:
 
     def _serves(self) -> bool:
         """True if a change was accepted since the start."""
-        return self.host.caught_up and self.machine.serves
+        return self.host.phase.caught_up and self.machine.serves
 
     def _abort(self, update: int, reason: str) -> None:
         """Aborts an update whose holder is lost. If it has ended meanwhile, this changes nothing."""
@@ -511,19 +531,19 @@ class NodeRuntime:
         """Waits until this node has applied everything that was committed at its start. A ReadIndex round finds out
         what that is. Only then is the node ready."""
         done = asyncio.Event()
-        while not self.host.caught_up:
+        while not self.host.phase.caught_up:
             done.clear()
 
             def answered(index: int | None) -> None:
                 if index is not None:
-                    self.host.caught_up = True
+                    self.host.phase.caught_up = True
                     self.stamper.run()
                     self.machine.serves = False  # entries from before the start are no sign of present clients
                 done.set()
 
             self.replica.read_barrier(answered)
             await done.wait()
-            if not self.host.caught_up:
+            if not self.host.phase.caught_up:
                 await asyncio.sleep(CATCH_UP_RETRY_S)
         self.transfers.drop_leftovers()
         log.info("node.ready", applied=self.machine.applied_index, leader=self.replica.leader)
@@ -535,8 +555,8 @@ class NodeRuntime:
             self.archivist.state_lost()
         self.transfers.stop_serving()
         self.host.pipeline.lost_leadership()
-        if self.host.caught_up:
-            self.host.caught_up = False
+        if self.host.phase.caught_up:
+            self.host.phase.caught_up = False
             self._run_job(self._catch_up())
 
     def _state_fetched(self) -> None:
@@ -576,7 +596,7 @@ class NodeRuntime:
         submitted.
         """
         deadline_s = self._loop.time() + self.config.drain_ms / 1000
-        self.host.draining = True
+        self.host.phase.draining = True
         log.info("node.draining", role=self.replica.role, drain_ms=self.config.drain_ms)
         self.api.refuse_new()
         if any(peer.reachable for peer in self.replica.peers()):
@@ -592,7 +612,7 @@ class NodeRuntime:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.feed.close()
-        await self.replica.stop(hand_over=not self.host.draining)
+        await self.replica.stop(hand_over=not self.host.phase.draining)
         self.transfers.stop()
         self.repairs.stop()
         await self.api.stop()

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator
 from typing import Any
 
-from lastgood.answers import Diff, DryRun
 from lastgood_server.node.apply.applier import Applier
 from lastgood_server.node.apply.disk_reserve import Reserve, slots_at_most, slots_needed
 from lastgood_server.node.apply.touched import touched
-from lastgood_server.node.archive.step import Back
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     AbsenceOp,
@@ -26,8 +24,6 @@ from lastgood_server.node.log.commands import (
     PurgeOp,
     RaiseLevel,
     RefoundOp,
-    RollbackOp,
-    RollbackSpacesOp,
     Skip,
     Tick,
     WithCaller,
@@ -37,27 +33,22 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import WHOLE_ENTRIES
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
-from lastgood_server.node.log.results import Outcome, Refusal, VersionRow
+from lastgood_server.node.log.results import EventRecord, Outcome, Refusal
 from lastgood_server.node.pages.damage import LocalCorruption, Repairable
 from lastgood_server.node.pages.heap import HeapSet
-from lastgood_server.node.reads import long_reads as slices
-from lastgood_server.node.reads import queries as reads
-from lastgood_server.node.reads.at_index import AtIndex, pin_at_index
-from lastgood_server.node.reads.changed_since import Since, counter_at, since
-from lastgood_server.node.reads.long_reads import STEPS_MAX, back_by_undo
-from lastgood_server.node.reads.past_states import PastStates, past_states
-from lastgood_server.node.reads.pinned import PinnedVersion
-from lastgood_server.node.reads.queries import Glance, Order, StateReader
+from lastgood_server.node.reads.cluster import ClusterReader
+from lastgood_server.node.reads.keys import KeyReader
+from lastgood_server.node.reads.queries import StateReader
+from lastgood_server.node.reads.rollbacks import RollbackReader
+from lastgood_server.node.reads.updates import UpdateReader
+from lastgood_server.node.reads.versions import VersionReader
 from lastgood_server.node.rollback.catch_up import resolved
-from lastgood_server.node.rollback.many_spaces import Plan, plan_of
-from lastgood_server.node.rollback.new_content import moved
 from lastgood_server.node.state.audit import Auditor
 from lastgood_server.node.state.freeze import Freezer, restore_registry
 from lastgood_server.node.state.image import Base, FrozenState
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.roots import Hasher, RootReady, Task
 from lastgood_server.node.state.space import SnapshotState, SpaceState
-from lastgood_server.node.tables.events import EventRecord
 from lastgood_server.node.undo.window import RecordLog
 from lastgood_server.wal.checks import invariant
 
@@ -109,7 +100,7 @@ class SlicedEntry:
 
 class StateMachine(StateReader):
     """Applies entries, answers reads, and makes frozen states. One thread; hashing goes to `submit`, and `post` brings
-    its callbacks back.
+    its callbacks back. It answers questions about spaces itself, and others through its readers `of_…` (node/reads).
 
     `apply` raises BadCommand (an entry of an unknown version), HeapFull (no room, before any effect), LocalCorruption
     (this node's bytes are damaged) and InvariantViolation (a bug): the host halts on each. With `repairs`, the host
@@ -140,6 +131,8 @@ class StateMachine(StateReader):
         self._auditor: Auditor | None = None
         self._post = post or self._posted.append
         self.hasher = Hasher(submit, self._post, self._root_known, self._found_rotten)
+        self.of_versions, self.of_rollbacks, self.of_updates = VersionReader(), RollbackReader(), UpdateReader()
+        self.of_keys, self.of_cluster = KeyReader(), ClusterReader()
         self._take_over(Registry(heaps, undo, limits or StateLimits()))
         self._monotonic_ms = monotonic_ms
         self._job: SlicedEntry | None = None
@@ -387,7 +380,8 @@ class StateMachine(StateReader):
             vars(part).clear()
 
     def _take_over(self, registry: Registry) -> None:
-        self.registry = registry
+        for reader in (self, self.of_versions, self.of_rollbacks, self.of_updates, self.of_keys, self.of_cluster):
+            reader.registry = registry
         self.audited_index = registry.applied_index  # of the last audit; the initial state counts as audited
         registry.events.listener = self._listener
         registry.kv.listener = self._key_listener
@@ -461,86 +455,7 @@ class StateMachine(StateReader):
         self.hasher.when_known(found[0], found[1], ready)
         return True
 
-    # ------------------------------------------------------------ reading
-
-    # Reads like those of `StateReader`, but in slices, for a node's event loop: None where other work may run
-    # (node/reads/long_reads.py).
-
-    def past_slices(self, name: str, lvc: int) -> Iterator[PinnedVersion | Refusal | None]:
-        """Finds the state right after an LVC of the undo window, pinned."""
-        return self._of_present(lambda registry: slices.past_of(registry, name, lvc))
-
-    def back_slices(self, name: str, lvc: int, *, steps_max: int = STEPS_MAX) -> Iterator[list[Back] | Refusal | None]:
-        """Finds the states before that of an LVC, as far as the undo window goes: see node/reads/long_reads.py."""
-        return self._of_present(lambda registry: back_by_undo(registry, name, lvc, steps_max=steps_max))
-
-    def few_back_slices(self, pinned: Sequence[PinnedVersion]) -> Iterator[list[list[Back]] | None]:
-        """Finds the last few states before each of these, as far as that takes little time."""
-        return self._of_present(lambda registry: slices.few_back_of(registry, pinned))
-
-    def moved_slices(self, bases: list[tuple[int, int]]) -> Iterator[list[int] | None]:
-        """Finds uids of those of these spaces that are no longer at that LVC."""
-        return self._of_present(lambda registry: moved(registry, bases))
-
-    def pin_slices(self, names: Iterable[str]) -> Iterator[list[PinnedVersion] | None]:
-        """Pins the present states of these spaces, without deleted ones."""
-        return self._of_present(lambda registry: slices.pin_many(registry, names))
-
-    def index_slices(self, uids: Sequence[int], index: int, source: str | int) -> Iterator[list[AtIndex | None] | None]:
-        """Pins the states of these spaces after a log entry: see `pin_at_index`."""
-        return self._of_present(lambda registry: pin_at_index(registry, uids, index, source))
-
-    def diff_slices(self, name: str, a: str, b: str) -> Iterator[Diff | Refusal | None]:
-        return self._of_present(lambda registry: slices.difference(registry, name, a, b))
-
-    def dry_run_slices(self, rollback: RollbackOp) -> Iterator[DryRun | Refusal | None]:
-        return self._of_present(lambda registry: slices.dry_run(registry, rollback))
-
-    def plan_slices(self, asked: RollbackSpacesOp) -> Iterator[Plan | Refusal | None]:
-        """Plans a rollback of many spaces: see `plan_of`."""
-        return self._of_present(lambda registry: plan_of(registry, asked))
-
-    def counter_slices(self, at_ms: int) -> Iterator[int | None]:
-        """Finds the counter's value at a time: see node/reads/changed_since.py."""
-        return self._of_present(lambda registry: counter_at(registry, at_ms))
-
-    def since_slices(
-        self, prefix: str, at_ms: int, counter: int, snapshot_index: int, or_none: bool = False
-    ) -> Iterator[Since | Refusal | None]:
-        """Finds the changes below a prefix since a time: see node/reads/changed_since.py."""
-        return self._of_present(lambda registry: since(registry, prefix, at_ms, counter, snapshot_index, or_none))
-
-    def past_states_slices(
-        self, names: Sequence[str], at_ms: int, snapshot_index: int
-    ) -> Iterator[PastStates | Refusal | None]:
-        """Finds the states that these spaces had at a time: see node/reads/past_states.py."""
-        return self._of_present(lambda registry: past_states(registry, names, at_ms, snapshot_index))
-
-    def version_slices(
-        self, name: str, *, before: int | None = None, step: int = 1, limit: int = 100
-    ) -> Iterator[list[VersionRow] | Refusal | None]:
-        return self._of_present(lambda registry: slices.versions(registry, name, before=before, step=step, limit=limit))
-
-    def ordered_slices(
-        self, contains: str, sort: str, wanted: Callable[[str], bool] | None = None
-    ) -> Iterator[Order | None]:
-        """Finds the names of all spaces in that order."""
-        return self._of_present(lambda registry: reads.ordered(registry, contains, sort, wanted))
-
-    def glance_slices(self, names: list[str]) -> Iterator[list[Glance] | None]:
-        """Makes the rows that lists show of these spaces."""
-        return self._of_present(lambda registry: reads.glances(self, names))
-
-    def _of_present(self, begin: Callable[[Registry], Iterator[Any]]) -> Iterator[Any]:
-        """Runs a read in slices, and starts it again if an install has replaced the state meanwhile: the undo records
-        of the old state are gone, and would look damaged."""
-        found = None
-        while found is None:
-            registry = self.registry
-            steps = begin(registry)
-            while found is None and registry is self.registry:
-                found = next(steps)
-                yield found
+    # ------------------------------------------------------------ events
 
     def events(
         self, after: int, *, types: frozenset[str] | None = None, space: str | None = None, limit: int = 100

@@ -19,9 +19,8 @@ from lastgood.files import hidden_spaces
 from lastgood.repair import record
 from lastgood.routes.state import ROUTES, parse_key, service_prefix
 from lastgood_server.cluster.security.tokens import Prefixes
+from lastgood_server.node.log.commands import DRAWN_SESSIONS, UNDO
 from lastgood_server.node.log.results import KeptKeys, UpdateInfo
-from lastgood_server.node.rollback.resolve import UNDO
-from lastgood_server.node.state.idempotency import DRAWN_SESSIONS
 
 
 def why_closed(prefixes: Prefixes, operation: Operation) -> str | None:

@@ -12,11 +12,15 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, problem
-from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.pace import LoopBudget
+from lastgood_server.cluster.service.repairs import Repairs
 from lastgood_server.cluster.service.skips import halted_text
+from lastgood_server.cluster.storage.lost_state import LostState
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import called_back
+from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import LocalCorruption, Repairable, RottenPage
 from lastgood_server.wal.checks import Corrupt
 
@@ -29,28 +33,31 @@ INSTALL_POLL_S: Final = 0.1  # interval at which a ReadIndex round checks whethe
 class Barrier:
     """Queue of reads, each a function `work` and the `reply` for its refusal. Loop thread only."""
 
-    def __init__(self, host: NodeParts) -> None:
-        self._host = host
+    def __init__(
+        self, *, config: NodeConfig, lost_state: LostState, machine: StateMachine, repairs: Repairs, replica: Replica
+    ) -> None:
+        self._config, self._lost_state, self._machine = config, lost_state, machine
+        self._repairs, self._replica = repairs, replica
         self._next_round: list[tuple[Work, Reply]] = []  # reads that will share the next ReadIndex round
         # Reads that may run as soon as no entry is half applied and the tick has time.
         self._ready: deque[tuple[Work, Reply]] = deque()
         self._scheduled = False  # `_run_ready` will be called
-        self._tick_budget = LoopBudget(clock_s=lambda: host.replica.now())
+        self._tick_budget = LoopBudget(clock_s=lambda: replica.now())
 
     def run(self, consistency: str, work: Work, reply: Reply) -> None:
         """Calls `work` when the state may be read, and turns its exceptions into problems. Replies with the reason if
         it may not be read."""
-        if self._host.replica.state_invalid:
+        if self._replica.state_invalid:
             reply(self.unreadable())
             return
-        if consistency == "stale" and self._host.replica.configuration is None:
+        if consistency == "stale" and self._replica.configuration is None:
             # It would say that nothing exists, perhaps at the address of a member that has lost its disk.
             reply(problem("no_leader", "this node has nothing of a cluster yet; ask another one"))
             return
         if consistency == "stale":
             self._add_ready([(work, reply)])
             return
-        if self._host.replica.installing:
+        if self._replica.installing:
             # Such a read would wait for the whole install; another node answers at once.
             reply(self.unreadable())
             return
@@ -60,7 +67,7 @@ class Barrier:
 
     def is_free(self) -> bool:
         """Tells whether no read waits, and no entry is half applied."""
-        return not (self._ready or self._host.machine.busy)
+        return not (self._ready or self._machine.busy)
 
     async def passed(self, consistency: str) -> Answer | None:
         """Waits until the state may be read. Returns None then, or the reason why it may not be read."""
@@ -82,35 +89,35 @@ class Barrier:
                 for _, reply in waiting:
                     reply(failure)
 
-        loop, timeout_s = asyncio.get_running_loop(), self._host.config.request_timeout_ms / 1000
-        until_s = self._host.replica.now() + timeout_s
+        loop, timeout_s = asyncio.get_running_loop(), self._config.request_timeout_ms / 1000
+        until_s = self._replica.now() + timeout_s
         timer = loop.call_later(min(INSTALL_POLL_S, timeout_s), lambda: check())
 
         def check() -> None:
             """Ends the round if an install has begun meanwhile, or time is over."""
             nonlocal timer
-            left_s = until_s - self._host.replica.now()
-            if left_s <= 0 or self._host.replica.installing:
+            left_s = until_s - self._replica.now()
+            if left_s <= 0 or self._replica.installing:
                 end(self.unreadable())
             else:
                 timer = loop.call_later(min(INSTALL_POLL_S, left_s), check)
 
-        self._host.replica.read_barrier(lambda index: end(self.unreadable() if index is None else None))
+        self._replica.read_barrier(lambda index: end(self.unreadable() if index is None else None))
 
     def unreadable(self) -> Answer:
         """Reason why this node can't answer reads now."""
-        if self._host.replica.state_invalid:
-            return problem("installing", f"this node has no state ({self._host.lost_state.reason}); ask another one")
-        damage = self._host.machine.waits_for
+        if self._replica.state_invalid:
+            return problem("installing", f"this node has no state ({self._lost_state.reason}); ask another one")
+        damage = self._machine.waits_for
         if damage is not None:
             detail = (
                 f"this node applies nothing before it has repaired a page: {damage}; ask another one, or read stale"
             )
             return problem("installing", detail)
-        if self._host.replica.installing:
+        if self._replica.installing:
             return problem("installing", "this node is installing a checkpoint; ask another one, or read stale")
-        if self._host.replica.halted_at:
-            return problem("installing", f"this node {halted_text(self._host.replica.halted_at)}")
+        if self._replica.halted_at:
+            return problem("installing", f"this node {halted_text(self._replica.halted_at)}")
         return problem("no_leader", "no majority of the nodes confirmed a leader in time")
 
     def _add_ready(self, reads: list[tuple[Work, Reply]]) -> None:
@@ -124,7 +131,7 @@ class Barrier:
         self._scheduled = False
         loop = asyncio.get_running_loop()
         while self._ready:
-            if self._host.replica.job_running:
+            if self._replica.job_running:
                 self._scheduled = True
                 loop.call_later(JOB_POLL_S, self._run_ready)
                 return
@@ -133,7 +140,7 @@ class Barrier:
                 loop.call_soon(self._run_ready)
                 return
             work, reply = self._ready.popleft()
-            if self._host.replica.state_invalid:  # may have been lost meanwhile
+            if self._replica.state_invalid:  # may have been lost meanwhile
                 reply(self.unreadable())
             else:
                 self.guard(work, reply)
@@ -165,7 +172,7 @@ class Barrier:
     def damaged(self, damage: LocalCorruption | Corrupt) -> Answer:
         """Begins the repair of what a read has found, and returns the answer to that read."""
         log.error("read.damaged", error=damage)
-        self._host.repairs.on_damage(damage)
+        self._repairs.on_damage(damage)
         return problem("internal", f"what this node has stored is damaged: {damage}; ask another node")
 
     def _after_repair(
@@ -177,7 +184,7 @@ class Barrier:
         reply: Reply,
         deadline_s: float | None,
     ) -> None:
-        now_s, wait_s = self._host.replica.now(), self._host.config.repair_wait_ms / 1000
+        now_s, wait_s = self._replica.now(), self._config.repair_wait_ms / 1000
         until_s = now_s + wait_s if deadline_s is None else deadline_s
         left_s = until_s - now_s
         if damage is None or left_s <= 0:
@@ -192,7 +199,7 @@ class Barrier:
                 log.error("read.rotten", detail=failure)
                 reply(problem("internal", f"{failure}; ask another node", **names))
 
-        self._host.repairs.repairer.when_settled(damage, left_s, repaired)
+        self._repairs.repairer.when_settled(damage, left_s, repaired)
 
 
 def behind_barrier(read: Callable[[Any, Any], Answer]) -> Callable[[Any, Any, Reply], None]:

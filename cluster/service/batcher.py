@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final
 
-from lastgood_server.node.apply.disk_reserve import takes_room
-from lastgood_server.node.log.commands import BACKUP_LABEL, BulkSnapshotOp, LogOperation, TakeSnapshotsOp
+from lastgood_server.node.log.commands import BACKUP_LABEL, BulkSnapshotOp, LogOperation, TakeSnapshotsOp, takes_room
 
 Reply = Callable[[Any], None]
 BUSY_OPERATIONS: Final = 8  # with fewer in a batch, latency counts more than the cost of an entry

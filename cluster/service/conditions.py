@@ -22,20 +22,20 @@ from lastgood import answers, requests
 from lastgood.names import ago_of, is_label
 from lastgood_server.cluster.answer import About, Answer, ProblemError, problem, rfc3339
 from lastgood_server.cluster.service import ranges
-from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import check_routes
-from lastgood_server.node.apply.disk_reserve import RESTORED
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.results import Refusal, SnapshotInfo, SpaceRecord, UpdateInfo, UpdatePartRecord
-from lastgood_server.node.reads.changed_since import CLOCKS_MS
-from lastgood_server.node.reads.queries import Glance
-from lastgood_server.node.rollback.catch_up import find
-from lastgood_server.node.snapshots.policy import LABELLED_DEFAULT
-from lastgood_server.node.snapshots.take import UPDATE
-from lastgood_server.node.state.image import Gone
-from lastgood_server.node.state.registry import GONE_MS, Registry
-from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.tables.bulk import BulkSnapshot
+from lastgood_server.node.log.commands import RESTORED, UPDATE
+from lastgood_server.node.log.results import (
+    LABELLED_DEFAULT,
+    Refusal,
+    SnapshotInfo,
+    SpaceRecord,
+    UpdateInfo,
+    UpdatePartRecord,
+)
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.queries import DeletedRecord, Glance
+from lastgood_server.node.reads.versions import VersionReader
 
 Made = TypeVar("Made", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
@@ -97,7 +97,7 @@ def _plain_values(value: Any) -> Any:
 
 
 def live_etag(
-    args: requests.PutData | requests.PostTx | requests.PutState | requests.DeleteSpace, registry: Registry
+    args: requests.PutData | requests.PostTx | requests.PutState | requests.DeleteSpace, versions: VersionReader
 ) -> tuple[int, int, int] | None:
     """Returns the If-Match condition as (uid, epoch, lvc), which apply checks. Among several tags it prefers the one of
     the present state. Returns None without a condition, and for `*`, because the space must exist anyway."""
@@ -107,8 +107,7 @@ def live_etag(
     tags = ranges.parse_live(text)
     if not tags:
         raise ProblemError("precondition_failed", f"If-Match: {text!r} is not the ETag of a live state")
-    space = find(registry, args.space) if len(tags) > 1 else None
-    present = None if space is None else (space.uid, space.epoch, space.lvc)
+    present = versions.present(args.space) if len(tags) > 1 else None
     return present if present in tags else tags[0]
 
 
@@ -125,17 +124,17 @@ def _owned(tx: ops.Tx, owner: int | UnsetType) -> ops.Tx:
     return tx if owner is UNSET else ops.OwnedTx(**msgspec.structs.asdict(tx), owner=owner)
 
 
-def tx_of_put(args: requests.PutData, registry: Registry) -> ops.Tx:
+def tx_of_put(args: requests.PutData, versions: VersionReader) -> ops.Tx:
     writes = [(args.offset, memoryview(args.data))]
-    return _owned(ops.Tx(args.space, writes, authored(args), args.epoch, None, live_etag(args, registry)), args.owner)
+    return _owned(ops.Tx(args.space, writes, authored(args), args.epoch, None, live_etag(args, versions)), args.owner)
 
 
-def tx_of_post(args: requests.PostTx, registry: Registry) -> ops.Tx:
+def tx_of_post(args: requests.PostTx, versions: VersionReader) -> ops.Tx:
     condition = args.if_ or requests.If()
     writes = [(write.offset, memoryview(write.data)) for write in args.writes]
     epoch = args.epoch if condition.epoch is None else condition.epoch
     pages = None if condition.pages is None else {int(page): lvc for page, lvc in condition.pages.items()}
-    etag = live_etag(args, registry)
+    etag = live_etag(args, versions)
     tx = ops.Tx(args.space, writes, authored(args), epoch, condition.lvc, etag, pages, args.size, args.tx_id)
     return _owned(tx, args.owner)
 
@@ -264,13 +263,6 @@ def _wall_ms(text: str) -> int | None:
         return None
 
 
-def check_past(at_ms: int, now_ms: int) -> int:
-    """Returns the time. Raises ProblemError if it is in the future: a mistake that would otherwise mean "now"."""
-    if at_ms > now_ms + CLOCKS_MS:
-        raise ProblemError("bad_request", f"{rfc3339(at_ms)} is still to come: here it is {rfc3339(now_ms)}")
-    return at_ms
-
-
 def snapshot_ref(ref: int | str) -> str:
     """Checks the name of a snapshot: an id from 1, or `@label`. Raises ProblemError for anything else."""
     text = str(ref)
@@ -303,15 +295,15 @@ def unwrap(found: Found | Refusal) -> Found:
     return found
 
 
-def about_of(host: NodeParts, version: Any) -> About:
+def about_of(machine: StateMachine, version: Any) -> About:
     """Version of a space for the answer's headers. `version`: anything with `lvc` and `epoch`."""
-    return About(version.lvc, version.epoch, host.machine.applied_index)
+    return About(version.lvc, version.epoch, machine.applied_index)
 
 
-def about_space(host: NodeParts, name: str | None) -> About | None:
+def about_space(machine: StateMachine, name: str | None) -> About | None:
     """Present version of a space; None if no name is given, or it was just deleted."""
-    info = None if name is None else host.machine.space(name)
-    return None if info is None or isinstance(info, Refusal) else about_of(host, info)
+    info = None if name is None else machine.space(name)
+    return None if info is None or isinstance(info, Refusal) else about_of(machine, info)
 
 
 def answer_of(kind: type[A], record: msgspec.Struct, **rest: Any) -> A:
@@ -367,16 +359,9 @@ def listed_answer(one: Glance) -> answers.ListedSpace:
     )
 
 
-def deleted_answer(registry: Registry, space: SpaceState) -> answers.DeletedSpace:
-    gone = space.gone or Gone(0, 0, 0)
-    deleted, until = rfc3339(gone.at_ms) or "", rfc3339(gone.at_ms + GONE_MS) or ""
-    last = registry.bulk.operations.get(gone.followed)  # a rollback deletes right after it has taken its snapshots
-    undo = None
-    if isinstance(last, BulkSnapshot) and last.reason == "rollback" and last.label and last.now_ms == gone.now_ms:
-        undo = f"@{last.label}"
-    return answers.DeletedSpace(
-        space.name, space.uid, space.size, deleted, until, gone.update or None, gone.covered_by or None, undo
-    )
+def deleted_answer(one: DeletedRecord) -> answers.DeletedSpace:
+    deleted, until = rfc3339(one.deleted_ms) or "", rfc3339(one.until_ms) or ""
+    return answers.DeletedSpace(one.name, one.uid, one.size, deleted, until, one.update, one.covered_by, one.undo)
 
 
 def part_answer(part: UpdatePartRecord) -> answers.UpdatePart:
@@ -403,7 +388,9 @@ def update_answer(info: UpdateInfo, space: str | None) -> answers.Update:
     )
 
 
-def with_roots(host: NodeParts, infos: list[SnapshotInfo], done: Callable[[list[answers.Snapshot]], None]) -> None:
+def with_roots(
+    machine: StateMachine, infos: list[SnapshotInfo], done: Callable[[list[answers.Snapshot]], None]
+) -> None:
     """Calls `done(snapshots)`, maybe at once, when this node knows the root (digest) of each. The root of a snapshot
     that was deleted meanwhile is None."""
     found: dict[int, answers.Snapshot] = {}
@@ -420,7 +407,7 @@ def with_roots(host: NodeParts, infos: list[SnapshotInfo], done: Callable[[list[
     def ask(start: int) -> None:
         """Asks for some roots in each tick of the loop, because there may be thousands."""
         for place, info in enumerate(infos[start : start + ROOTS_A_TICK], start):
-            if not host.machine.on_root(info.uid, info.id, partial(known, place)):
+            if not machine.on_root(info.uid, info.id, partial(known, place)):
                 known(place, None)
         if start + ROOTS_A_TICK < len(infos):
             asyncio.get_running_loop().call_soon(ask, start + ROOTS_A_TICK)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from lastgood_server.cluster.answer import format_event, rfc3339
-from lastgood_server.node.tables.events import EventRecord
+from lastgood_server.node.log.results import EventRecord
 
 OWN_KEPT: Final = 1000  # this node's own events
 WOKEN_A_TICK: Final = 32  # readers; each takes about 0.1 ms to format and write

@@ -29,8 +29,7 @@ from lastgood_server.cluster.security.tls import node_names
 from lastgood_server.cluster.security.tokens import headers as pass_headers
 from lastgood_server.cluster.telemetry.tracing import Tracer
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.node.archive.deltas import StateRef
-from lastgood_server.node.archive.rebuild import Past
+from lastgood_server.node.archive.step import Past
 from lastgood_server.node.reads.pinned import PinnedVersion
 
 if TYPE_CHECKING:
@@ -433,8 +432,7 @@ class PeerHistory:
                 page = piece[at : at + size].ljust(size, b"\0")
                 if page != live.pages([((start + at) // size, 1)]):
                     pages[(start + at) // size] = page
-        seen = StateRef(live.uid, space, live.lvc, live.epoch, live.size, 0, live.heap, live.leaves)
-        return Past(seen, then["lvc"], then["epoch"], then["size"], pages)
+        return Past(live.as_base(space), then["lvc"], then["epoch"], then["size"], pages)
 
     async def _ask(self, peer: str, op: str, args: requests.Request) -> Any:
         """Returns the body of a successful answer, else None."""

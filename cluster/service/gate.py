@@ -11,9 +11,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from lastgood_server.cluster.answer import Answer, Reply, problem
+from lastgood_server.cluster.consensus.replica import Replica
+from lastgood_server.cluster.consensus.succession import Succession
 from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.node.log.levels import AUTHORS
+from lastgood_server.node.machine import StateMachine
 
 # Operations that read nothing of the state outside apply. Any other one waits, also one that is added later.
 UNPLANNED: Final = frozenset({"putData", "postTx", "stagePart", "reportHolders", "reportWriters", "moveLeader"})
@@ -23,14 +26,24 @@ WAITING_MAX: Final = 16_384
 class Gate:
     """Requests that wait for the leader's state, in the order of their arrival. Loop thread only."""
 
-    def __init__(self, host: NodeParts, barrier: Barrier) -> None:
-        self._host, self._barrier = host, barrier
+    def __init__(
+        self,
+        barrier: Barrier,
+        *,
+        machine: StateMachine,
+        pipeline: WritePipeline,
+        replica: Replica,
+        succession: Succession,
+    ) -> None:
+        self._machine, self._pipeline, self._replica = machine, pipeline, replica
+        self._succession = succession
+        self._barrier = barrier
         self._open_term = 0  # in which this node has led with everything applied
         self._waiting: list[tuple[Callable[[], object], Reply]] = []
 
     def holds(self, op: str, args: Any) -> bool:
         """Tells whether a request to this node has to wait. No request overtakes one that waits."""
-        replica = self._host.replica
+        replica = self._replica
         if self._open_term == replica.term or not replica.accepting_writes:
             return False
         return bool(self._waiting) or op not in UNPLANNED or getattr(args, "if_match", None) is not None
@@ -38,13 +51,12 @@ class Gate:
     def is_clear(self) -> bool:
         """Tells whether a write may go straight into this node's pipeline: none of the reasons applies for which the
         service holds one back, passes it on, refuses it, or removes its author."""
-        host = self._host
-        if self._open_term != host.replica.term or not host.replica.accepting_writes:
+        if self._open_term != self._replica.term or not self._replica.accepting_writes:
             return False
         return (
-            host.succession.halts_for is None
-            and host.machine.registry.level >= AUTHORS
-            and not host.pipeline.overloaded
+            self._succession.halts_for is None
+            and self._machine.of_cluster.level >= AUTHORS
+            and not self._pipeline.overloaded
         )
 
     def wait(self, again: Callable[[], object], reply: Reply) -> None:
@@ -54,7 +66,7 @@ class Gate:
             return
         self._waiting.append((again, reply))
         if len(self._waiting) == 1:
-            term = self._host.replica.term
+            term = self._replica.term
             self._barrier.run("linearizable", lambda: self._open(term), self._refuse)
 
     def _open(self, term: int) -> None:

@@ -18,10 +18,8 @@ from lastgood.answers import Happening, HappeningStep, TouchedSpace
 from lastgood.api.events import NAMED, rollback_text
 from lastgood.routes.state import ROUTES, service_prefix
 from lastgood_server.cluster.answer import rfc3339
-from lastgood_server.node.log.results import KeptKeys, UpdateInfo
-from lastgood_server.node.snapshots.take import UPDATE
-from lastgood_server.node.tables.events import EventRecord
-from lastgood_server.node.tables.updates import OPEN, UpdateBook
+from lastgood_server.node.log.commands import UPDATE
+from lastgood_server.node.log.results import OPEN, EventRecord, KeptKeys, UpdateInfo
 
 STEPS_MAX: Final = 100  # of a release
 EVENTS_A_TICK: Final = 1_000  # in one tick of the loop: about a millisecond
@@ -69,7 +67,7 @@ class _Row(Struct):
 
 
 async def recent_activity(
-    events: Iterable[EventRecord], updates: UpdateBook, own: Sequence[dict[str, Any]], limit: int
+    events: Iterable[EventRecord], updates: list[UpdateInfo], own: Sequence[dict[str, Any]], limit: int
 ) -> list[Happening]:
     """Returns the newest entries, newest first. `events`: replicated ones; `own`: those of this node; both oldest
     first."""
@@ -90,9 +88,8 @@ async def recent_activity(
 class _Summary:
     """Makes entries of the replicated events, which `add` gets newest first."""
 
-    def __init__(self, updates: UpdateBook, limit: int, rolled_back: dict[int, list[TouchedSpace]]) -> None:
+    def __init__(self, infos: list[UpdateInfo], limit: int, rolled_back: dict[int, list[TouchedSpace]]) -> None:
         """`rolled_back`: index of each rollback of many spaces -> list for the first of these spaces."""
-        infos = updates.newest(None, before=None, limit=limit)
         self.updates = {info.id: _row_of(info) for info in infos}
         self.rows: list[_Row] = []  # entries other than updates
         self.taken_back: list[_Row] = []  # updates that were rolled back later

@@ -28,13 +28,13 @@ from lastgood_server.cluster.answer import (
     ReportHolders,
     problem,
 )
+from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import about_of, space_answer, unwrap, update_answer
-from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.cluster.transfer.wire import acknowledged_bytes
-from lastgood_server.node.log.results import UpdateInfo
-from lastgood_server.node.tables.updates import OPEN
+from lastgood_server.node.log.results import OPEN, UpdateInfo
+from lastgood_server.node.machine import StateMachine
 
 CHECK_S: Final = 0.1  # interval at which the runtime calls `check`
 KNOWN_S: Final = 10.0  # a source of reports that is silent for so long is forgotten
@@ -234,26 +234,25 @@ def _given_bytes(sock: Any) -> int | None:
 class Holding:
     """One method for each operation, named like it."""
 
-    def __init__(self, host: NodeParts, barrier: Barrier) -> None:
-        self._host = host
+    def __init__(self, barrier: Barrier, *, holders: Holders, machine: StateMachine, replica: Replica) -> None:
+        self._holders, self._machine, self._replica = holders, machine, replica
         self._barrier = barrier
 
     def report_holders(self, args: ReportHolders, reply: Reply) -> None:
-        host = self._host
-        host.holders.hear(args.node, args.updates, lambda: reply(Answer(200, None)), host.replica.now())
+        self._holders.hear(args.node, args.updates, lambda: reply(Answer(200, None)), self._replica.now())
 
     def hold_update(self, args: requests.HoldUpdate, reply: Reply) -> None:
         space = args.space if isinstance(args, requests.HoldSpaceUpdate) else None
 
         def look() -> None:
-            info = unwrap(self._host.machine.update(args.id, space))
+            info = unwrap(self._machine.of_updates.one(args.id, space))
             if info.state != OPEN:
                 raise ProblemError("conflict", f"update {info.id} is {info.state}, nobody can hold it any more")
             if info.holder is UNSET:
                 raise ProblemError("conflict", f"update {info.id} was opened without a holder: its deadline ends it")
-            about = None if space is None else about_of(self._host, unwrap(self._host.machine.space(space)))
+            about = None if space is None else about_of(self._machine, unwrap(self._machine.space(space)))
             answer = Answer(200, update_answer(info, space), about=about)
-            self._host.holders.hear(f"update {info.id}", [info.id], lambda: reply(answer), self._host.replica.now())
+            self._holders.hear(f"update {info.id}", [info.id], lambda: reply(answer), self._replica.now())
 
         self._barrier.run("linearizable", look, reply)
 
@@ -264,14 +263,12 @@ class Holding:
         aborts that update. `alive`: an update whose holder was just reported alive."""
 
         def look() -> None:
-            info = unwrap(self._host.machine.space(args.space))
-            registry = self._host.machine.registry
-            space = registry.by_name.get(args.space)
-            update = None if space is None else registry.updates.open.get(registry.update_over(space))
+            info = unwrap(self._machine.space(args.space))
+            update = self._machine.of_updates.over(args.space)
             if update is None or update.id == alive or update.holder is UNSET or update.holder.id == args.holder:
-                reply(Answer(200, space_answer(info), about=about_of(self._host, info)))
+                reply(Answer(200, space_answer(info), about=about_of(self._machine, info)))
             else:
-                self._host.holders.ask(update.id, lambda leads: again(update.id, leads), self._host.replica.now())
+                self._holders.ask(update.id, lambda leads: again(update.id, leads), self._replica.now())
 
         def again(update: int, leads: bool) -> None:
             if leads:

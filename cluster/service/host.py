@@ -1,36 +1,39 @@
-"""Parts of a running node in one object, which `cluster.runtime` fills and the service uses."""
+"""Parts of a running node in one object, which `cluster.runtime` fills. `NodeService` gives each handler those that
+it uses."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from lastgood_server.cluster.config import NodeConfig
-    from lastgood_server.cluster.consensus.address_book import AddressBook
-    from lastgood_server.cluster.consensus.replica import Replica
-    from lastgood_server.cluster.consensus.succession import Succession
-    from lastgood_server.cluster.integrity.repairs import NodeRepairs
-    from lastgood_server.cluster.service.feed import EventFeed
-    from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
-    from lastgood_server.cluster.service.holders import HolderConnections, Holders
-    from lastgood_server.cluster.service.pipeline import WritePipeline
-    from lastgood_server.cluster.service.reachability import Reachability
-    from lastgood_server.cluster.service.recent_writers import Writers
-    from lastgood_server.cluster.service.rollback.searches import SearchSandbox
-    from lastgood_server.cluster.service.skips import Skips
-    from lastgood_server.cluster.service.write_leases import WriteLeases
-    from lastgood_server.cluster.storage.archivist import Archivist
-    from lastgood_server.cluster.storage.disk_space import DiskWatch
-    from lastgood_server.cluster.storage.lost_state import LostState
-    from lastgood_server.cluster.telemetry.metrics import Metrics
-    from lastgood_server.cluster.transfer.registry import TransferRegistry
-    from lastgood_server.node.machine import StateMachine
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.address_book import AddressBook
+from lastgood_server.cluster.consensus.replica import Replica
+from lastgood_server.cluster.consensus.succession import Succession
+from lastgood_server.cluster.service.feed import EventFeed
+from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
+from lastgood_server.cluster.service.holders import HolderConnections, Holders
+from lastgood_server.cluster.service.levels import LevelCheck
+from lastgood_server.cluster.service.phase import Phase
+from lastgood_server.cluster.service.pipeline import WritePipeline
+from lastgood_server.cluster.service.reachability import Reachability
+from lastgood_server.cluster.service.recent_writers import Writers
+from lastgood_server.cluster.service.repairs import Repairs
+from lastgood_server.cluster.service.rollback.searches import SearchSandbox
+from lastgood_server.cluster.service.roster import Roster
+from lastgood_server.cluster.service.skips import Skips
+from lastgood_server.cluster.service.timeline import Timeline
+from lastgood_server.cluster.service.write_leases import WriteLeases
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.cluster.storage.disk_space import DiskWatch
+from lastgood_server.cluster.storage.lost_state import LostState
+from lastgood_server.cluster.telemetry.metrics import Metrics
+from lastgood_server.cluster.transfer.registry import TransferRegistry
+from lastgood_server.node.machine import StateMachine
 
 
-@dataclass
+@dataclass(frozen=True)
 class NodeParts:
     """Parts of one running node. Loop thread only."""
 
@@ -51,12 +54,14 @@ class NodeParts:
     lost_state: LostState
     disks: DiskWatch
     peer_history: PeerHistory
-    repairs: NodeRepairs
+    repairs: Repairs
+    timeline: Timeline
+    levels: LevelCheck
+    roster: Roster
+    phase: Phase
     succession: Succession
     skips: Skips
     rng: random.Random
     session_rng: random.Random
     search_sandbox: Callable[[], SearchSandbox]
     archivist: Archivist | None = None  # None: this node has no archive
-    caught_up: bool = False  # this node has applied everything that was committed when it started
-    draining: bool = False  # the node was told to stop

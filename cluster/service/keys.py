@@ -11,8 +11,6 @@ from itertools import accumulate
 from math import inf
 from typing import Any, Final
 
-from msgspec import UNSET
-
 from lastgood import requests
 from lastgood.answers import Found, KeyBack, KeyChange, KeyEntry, RouteChoice
 from lastgood.api.fleet import is_map
@@ -31,13 +29,10 @@ from lastgood.routes.state import (
 )
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, rfc3339
 from lastgood_server.cluster.service.barrier import Barrier, behind_barrier
-from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.waits import Question, Waiter, Waits
 from lastgood_server.node.log.results import KeptKeys, KvRow, UpdateInfo
-from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.tables.keys import KvBook
-from lastgood_server.node.tables.lineage import recoveries
-from lastgood_server.node.writes.keys import changes, has_fleet_map
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.keys import KeyReader
 
 FOUND_BYTES_MAX: Final = 8 << 20  # of an answer with all keys below a prefix
 LIST_BYTES: Final = 1 << 20  # of an answer with the next keys of a list
@@ -50,23 +45,28 @@ class KeyReads:
     """Operations that read keys and routes. `waits`: clients that wait for changes of keys."""
 
     def __init__(
-        self, host: NodeParts, barrier: Barrier, sliced: Callable[[Callable[[], Iterator[Any]]], Awaitable[Any]]
+        self,
+        barrier: Barrier,
+        sliced: Callable[[Callable[[], Iterator[Any]]], Awaitable[Any]],
+        *,
+        machine: StateMachine,
     ) -> None:
         """`sliced`: runs a long read."""
-        self._host, self._sliced = host, sliced
+        self._machine = machine
+        self._sliced = sliced
         self._barrier = barrier
         self.waits = Waits(barrier, "keys", self._has_changed, self._answer)
-        host.machine.on_keys(self.waits.changed)
+        machine.on_keys(self.waits.changed)
 
     def _index(self, question: Question) -> int:
         """Log index of the last change of these keys."""
-        book = self._host.machine.registry.kv
+        book = self._machine.of_keys
         return book.index_of(question.text) if question.exact else book.index_below(question.text)
 
     def _has_changed(self, question: Question, index: int) -> bool:
         """An index from before a recovery may be that of a lost change, and so be higher than the key's."""
-        now, newest = self._index(question), self._host.machine.registry.kv.meta.newest
-        return now > index or (now < index and recoveries(index) < recoveries(newest))
+        now = self._index(question)
+        return now > index or (now < index and self._machine.of_keys.is_before_recovery(index))
 
     def list_keys(self, args: requests.ListKeys, reply: Reply) -> Waiter | None:
         exact = args.key is not None
@@ -82,12 +82,12 @@ class KeyReads:
     async def list_key_changes(self, args: requests.ListKeyChanges, reply: Reply) -> None:
         if (refused := await self._barrier.passed(args.consistency)) is not None:
             raise ProblemError.of(refused)
-        registry = self._host.machine.registry
-        made = await self._sliced(partial(changes, registry.kv, args.prefix, args.limit))
+        keys = self._machine.of_keys
+        made = await self._sliced(partial(keys.change_slices, args.prefix, args.limit))
         found = [
             KeyChange(
                 change.key, change.index, rfc3339(change.at_ms) or "", row.value, row.flags,
-                *registry.authors.facts(registry.kv.authors.rows.get(change.index, 0)),
+                *keys.author_of(change.index),
             )
             for change, row in made
         ]  # fmt: skip
@@ -98,7 +98,7 @@ class KeyReads:
         reply(Answer(200, found))
 
     def _answer(self, question: Question, index: int = 0) -> Answer:
-        book = self._host.machine.registry.kv
+        book = self._machine.of_keys
         text, exact, with_values = question
         row = book.get(text)
         rows = ([] if row is None else [(text, row)]) if exact else book.below(text)
@@ -109,7 +109,7 @@ class KeyReads:
     def _list_after(self, question: Question, after: str) -> Answer:
         """Lists the next keys after `after`, at least one and about as many as LIST_BYTES hold. An empty list: there
         are no more."""
-        book = self._host.machine.registry.kv
+        book = self._machine.of_keys
         rows = ((key, row) for key, row in book.below(question.text, after) if key != after)
         return Answer(200, Found(self._index(question), _entries(rows, question.with_values, LIST_BYTES)[0]))
 
@@ -117,7 +117,7 @@ class KeyReads:
 
     @behind_barrier
     def get_route(self, args: requests.GetRoute) -> Answer:
-        book, service = self._host.machine.registry.kv, args.service
+        book, service = self._machine.of_keys, args.service
         current = book.get(current_key(service))
         if current is None or current.value is None:
             raise ProblemError("not_found", f"there is no route {service!r}")
@@ -164,13 +164,13 @@ def first_shown(backs: Sequence[KeyBack]) -> list[KeyBack]:
     return [one for one, size in zip(first, sizes, strict=True) if size <= SHOWN_BYTES_MAX]
 
 
-def check_fleet_stays(book: KvBook, steps: Iterable[requests.KeyStep]) -> None:
+def check_fleet_stays(book: KeyReader, steps: Iterable[requests.KeyStep]) -> None:
     """Raises ProblemError for a step that deletes the keys of a fleet without naming them, or replaces its map by
     something else. Without the map, clients would take this cluster for the whole service."""
     for step in steps:
-        if step.key == FLEET_MAP and step.verb in ("set", "cas") and has_fleet_map(book) and not is_map(step.value):
+        if step.key == FLEET_MAP and step.verb in ("set", "cas") and book.has_fleet_map() and not is_map(step.value):
             raise ProblemError("bad_request", f"{FLEET_MAP} is the map of the fleet, and this value is no map")
-        if step.verb == "delete-tree" and FLEET_KEYS[:-1].startswith(step.key) and has_fleet_map(book):
+        if step.verb == "delete-tree" and FLEET_KEYS[:-1].startswith(step.key) and book.has_fleet_map():
             detail = f"the fleet needs its own keys, {FLEET_KEYS}…: name a prefix that they don't begin with"
             raise ProblemError("bad_request", detail)
 
@@ -212,7 +212,7 @@ def check_routes(steps: Iterable[requests.KeyStep]) -> None:
 # ------------------------------------------------------------ effects of a change on a route
 
 
-def check_route_has_rules(book: KvBook, steps: Sequence[requests.KeyStep]) -> None:
+def check_route_has_rules(book: KeyReader, steps: Sequence[requests.KeyStep]) -> None:
     """Raises ProblemError for steps after which a route names a version without rules, although others have some.
 
     A service without any rules may use `current` as an ordinary setting.
@@ -241,7 +241,7 @@ def may_split_route(prefix: str, *, undo: bool) -> bool:
     return undo and ROUTES.startswith(prefix)
 
 
-def check_rules_stay(book: KvBook, backs: Iterable[KeyBack]) -> None:
+def check_rules_stay(book: KeyReader, backs: Iterable[KeyBack]) -> None:
     """Raises ProblemError for a rollback that leaves a working route at a version without rules, although others have
     some."""
     by_service: dict[str, list[requests.KeyStep]] = {}
@@ -261,36 +261,23 @@ def check_rules_stay(book: KvBook, backs: Iterable[KeyBack]) -> None:
             raise ProblemError("bad_request", f"{detail}: roll all of {service_prefix(service)!r} back to a time")
 
 
-def check_no_release(registry: Registry, steps: Sequence[requests.KeyStep]) -> None:
+def check_no_release(book: KeyReader, steps: Sequence[requests.KeyStep]) -> None:
     """Raises ProblemError for steps that change the routing while a release controls it. Otherwise the release would
     abort at its next step, and roll back the old version's writes since then."""
     for step in steps:
         if step.verb == "delete-tree" and step.key.count("/") < 2:  # covers the routes of many services
-            check_no_release_below(registry, step.key)
+            check_no_release_below(book, step.key)
     for service in _services(steps):
-        release = _open_release(registry, service_prefix(service))
-        if release is not None and _routing_after(registry.kv, (), service) != _routing_after(
-            registry.kv, steps, service
-        ):
+        release = book.open_release(service_prefix(service))
+        if release is not None and _routing_after(book, (), service) != _routing_after(book, steps, service):
             raise _refused_by_release(release, service_prefix(service))
 
 
-def check_no_release_below(registry: Registry, prefix: str) -> None:
+def check_no_release_below(book: KeyReader, prefix: str) -> None:
     """Raises ProblemError for a rollback of keys while a release controls some of them."""
-    release = _open_release(registry, prefix)
+    release = book.open_release(prefix)
     if release is not None:
         raise _refused_by_release(release, prefix)
-
-
-def _open_release(registry: Registry, prefix: str) -> UpdateInfo | None:
-    """Returns the open release whose keys overlap `prefix`. Only updates with a holder count, because the holding
-    program continues on its own and would not notice other changes of these keys."""
-    for info in registry.updates.open.values():
-        if isinstance(info.keys, KeptKeys) and info.holder is not UNSET:
-            kept = info.keys.prefix
-            if kept.startswith(ROUTES) and (kept.startswith(prefix) or prefix.startswith(kept)):
-                return info
-    return None
 
 
 def _refused_by_release(release: UpdateInfo, prefix: str) -> ProblemError:
@@ -308,7 +295,7 @@ def _services(steps: Iterable[requests.KeyStep]) -> set[str]:
     return {parts[1] for parts in writing if parts[0] == "route" and len(parts) > 2}
 
 
-def _value_after(book: KvBook, steps: Sequence[requests.KeyStep], key: str) -> bytes | None:
+def _value_after(book: KeyReader, steps: Sequence[requests.KeyStep], key: str) -> bytes | None:
     """Value of a key after the steps."""
     for step in reversed(steps):
         if step.key == key and step.verb in ("set", "cas"):
@@ -321,7 +308,7 @@ def _value_after(book: KvBook, steps: Sequence[requests.KeyStep], key: str) -> b
     return None if row is None else row.value
 
 
-def _versions_with_rules(book: KvBook, steps: Sequence[requests.KeyStep], service: str) -> set[str]:
+def _versions_with_rules(book: KeyReader, steps: Sequence[requests.KeyStep], service: str) -> set[str]:
     """Versions that have rules after the steps."""
     keys = {key for key, _ in book.below(service_prefix(service))} | {step.key for step in steps}
     places = {key: place for key in keys if (place := parse_key(key)) is not None and place.service == service}
@@ -330,7 +317,7 @@ def _versions_with_rules(book: KvBook, steps: Sequence[requests.KeyStep], servic
     }
 
 
-def _routing_after(book: KvBook, steps: Sequence[requests.KeyStep], service: str) -> object:
+def _routing_after(book: KeyReader, steps: Sequence[requests.KeyStep], service: str) -> object:
     """Returns the values that decide which user gets which version, as they are after the steps."""
     version = _value_after(book, steps, current_key(service))
     if version is None:

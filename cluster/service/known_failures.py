@@ -2,10 +2,6 @@
 
 A fix of apply takes effect only at the level that came with it. While an upgrade runs, or `level_max` allows a
 downgrade, every release still has the bug, and the entry would halt all nodes.
-
-Below level WHOLE_ENTRIES apply drops old bulk operations in the middle of an entry, once their table is full. It fails
-if it drops the bulk snapshot that a rollback goes back to, or one that the entry has just added. The leader does not
-know the state that an entry will meet, so it counts upper bounds of what the entries before it may add.
 """
 
 from __future__ import annotations
@@ -13,20 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from msgspec import UNSET
-
 from lastgood_server.cluster.service.batcher import Reply
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import OWN_UPDATE, WHOLE_ENTRIES
+from lastgood_server.node.log.levels import WHOLE_ENTRIES
 from lastgood_server.node.log.results import Outcome, Refusal
-from lastgood_server.node.snapshots.take import UPDATE
-from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.tables.bulk import BulkSnapshot
-from lastgood_server.node.writes.keys import ROUTES
+from lastgood_server.node.machine import StateMachine
 
-DUE_SOON_MS: Final = 10_000  # an update may expire before an entry that is submitted so long before its deadline
-# These succeed however full the table is, so they are only counted.
-NEVER_FAIL: Final = (ops.ConfirmUpdateOp, ops.AbortUpdateOp, ops.RollbackKvOp, ops.UndoKvOp)
 CROWDED: Final = Refusal("rate_limited", "other snapshots, updates or rollbacks of many spaces are on their way")
 
 
@@ -34,22 +22,20 @@ class KnownFailures:
     """Screens the operations that the leader submits. `refuse(level, what)` returns the refusal of something that needs
     a higher level."""
 
-    def __init__(
-        self, registry: Callable[[], Registry], now_ms: Callable[[], int], refuse: Callable[[int, str], Refusal]
-    ) -> None:
-        self._registry, self._now_ms, self._refuse = registry, now_ms, refuse
+    def __init__(self, machine: StateMachine, now_ms: Callable[[], int], refuse: Callable[[int, str], Refusal]) -> None:
+        self._cluster, self._now_ms, self._refuse = machine.of_cluster, now_ms, refuse
         self._under_way = 0  # bulk operations that submitted entries may add
 
     def screen(self, operation: ops.LogOperation, reply: Reply) -> Reply | None:
         """Refuses the operation and returns None, or returns the reply to submit it with."""
-        registry = self._registry()
-        if registry.level >= WHOLE_ENTRIES or not (places := _places(registry, operation)):
+        cluster = self._cluster
+        if cluster.level >= WHOLE_ENTRIES or not (places := cluster.places_of(operation)):
             return reply
-        if not _is_decided(registry, operation):
-            if (what := failure_of(registry, operation, self._now_ms())) is not None:
+        if not cluster.is_decided(operation):
+            if (what := cluster.failure_of(operation, self._now_ms())) is not None:
                 reply(self._refuse(WHOLE_ENTRIES, what))
                 return None
-            if failure_of(registry, operation, self._now_ms(), self._under_way) is not None:
+            if cluster.failure_of(operation, self._now_ms(), self._under_way) is not None:
                 reply(CROWDED)
                 return None
         self._under_way += places
@@ -59,66 +45,3 @@ class KnownFailures:
             reply(outcome)
 
         return decided
-
-
-def failure_of(registry: Registry, operation: ops.LogOperation, now_ms: int, under_way: int = 0) -> str | None:
-    """Names the request if apply may fail on it after `under_way` further bulk operations; None if it can't."""
-    if registry.level >= WHOLE_ENTRIES or isinstance(operation, NEVER_FAIL):
-        return None
-    bulk, opened = registry.bulk, registry.updates.open
-    expiring = sum(len(bulk.of_update(one.id)) for one in opened.values() if one.due_ms <= now_ms + DUE_SOON_MS)
-    wanted = _places(registry, operation) + under_way + expiring
-    if wanted > bulk.room(opened):
-        return "keeping more open updates, pinned snapshots and rolled-back prefixes"
-    takes = _targets(registry, operation) if isinstance(operation, ops.RollbackSpacesOp) else []
-    if any(take.pin is None and wanted > bulk.room(opened, before=take.seq) for take in takes):
-        return "a rollback to one of the oldest snapshots of many spaces"
-    return None
-
-
-def _places(registry: Registry, operation: ops.LogOperation) -> int:
-    """Returns the most bulk operations that the operation adds, or keeps from being dropped. A snapshot for an update
-    counts twice, because the update's end adds another."""
-    match operation:
-        case ops.TakeSnapshotsOp():
-            many = len(operation.spaces) if operation.spaces is not None else registry.count(operation.prefix or "")
-            labelled = operation.prefix is not None and operation.label is not None
-            return int(labelled or many > registry.limits.update_spaces_max)
-        case ops.BulkSnapshotOp():
-            return 1
-        case ops.OpenUpdateOp() | ops.OpenHeldUpdateOp():
-            return 2 if operation.prefix is not None else 0
-        case ops.ExtendUpdateOp():
-            info = registry.updates.open.get(operation.update)
-            return 2 if operation.spaces and info is not None and info.prefix is not UNSET else 0
-        case ops.GrowUpdateOp():
-            return 4
-        case ops.ConfirmUpdateOp() | ops.AbortUpdateOp():
-            return len(registry.bulk.of_update(operation.update))
-        case ops.RollbackSpacesOp():  # for each target the way back, its end, and the target itself; then a fence
-            return 3 * max(1, len(_targets(registry, operation))) + 1
-        case ops.ReplaceSpacesOp():
-            return 2
-        case ops.RollbackKvOp() | ops.UndoKvOp():  # a fence for the old and the new spaces of each route
-            return 2 * sum(key.endswith("/spaces") for key, _ in registry.kv.below(ROUTES))
-    return 0
-
-
-def _targets(registry: Registry, asked: ops.RollbackSpacesOp) -> list[BulkSnapshot]:
-    """Returns the bulk snapshots that a rollback goes back to."""
-    bulk = registry.bulk
-    if asked.then is not None:
-        take = bulk.at(asked.then.snapshot_index)
-        return [] if take is None else [take]
-    if not asked.to.startswith(UPDATE):
-        return bulk.labelled(asked.to[1:], asked.prefix)
-    info = registry.updates.named(asked.to.removeprefix(UPDATE), asked.prefix if registry.level >= OWN_UPDATE else None)
-    return [] if info is None else bulk.takes(bulk.of_update(info.id), None)
-
-
-def _is_decided(registry: Registry, operation: ops.LogOperation) -> bool:
-    """Tells whether this is a retry, for which apply only repeats the outcome."""
-    ident = getattr(operation, "ident", None)
-    if isinstance(ident, ops.Authored | ops.WithCaller):
-        ident = ident.ident
-    return ident is not None and registry.idempotency.peek(ident, registry.now_ms) is not None

@@ -25,13 +25,11 @@ from lastgood_server.cluster.security.rights import has_update, with_limits
 from lastgood_server.cluster.security.tokens import Prefixes
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import about_space, unwrap, update_answer
-from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.writes import below_level
-from lastgood_server.node.apply.updates import unknown_update
+from lastgood_server.cluster.service.levels import LevelCheck
+from lastgood_server.node.log.commands import UPDATE, is_undo
 from lastgood_server.node.log.levels import DRAWN
-from lastgood_server.node.log.results import UpdateInfo
-from lastgood_server.node.rollback.resolve import is_undo
-from lastgood_server.node.snapshots.take import UPDATE
+from lastgood_server.node.log.results import UpdateInfo, unknown_update
+from lastgood_server.node.machine import StateMachine
 
 NAMING: Final = ("archive_space", "archive_changes_space", "archive_minutes_space")  # members of the cluster's status
 LOOKED_UP: Final = (requests.PostRollbacks, requests.PostKeysRollback, requests.OpenSession)
@@ -45,8 +43,16 @@ Waiting = asyncio.Future[Any] | None
 class Limited:
     """Loop thread only. `dispatch`: executes a request as for a token without limits."""
 
-    def __init__(self, host: NodeParts, barrier: Barrier, dispatch: Callable[[str, Any, Reply], Waiting]) -> None:
-        self._host, self._barrier, self._dispatch = host, barrier, dispatch
+    def __init__(
+        self,
+        barrier: Barrier,
+        dispatch: Callable[[str, Any, Reply], Waiting],
+        *,
+        levels: LevelCheck,
+        machine: StateMachine,
+    ) -> None:
+        self._levels, self._machine = levels, machine
+        self._barrier, self._dispatch = barrier, dispatch
 
     def dispatch(self, prefixes: Prefixes, args: Any, reply: Reply) -> Coroutine[Any, Any, None] | Waiting:
         """Returns a coroutine if the request needs a look-up. It raises ProblemError."""
@@ -70,9 +76,9 @@ class Limited:
     async def _look_up(self, prefixes: Prefixes, args: Any, reply: Reply) -> None:
         if (refused := await self._barrier.passed(getattr(args, "consistency", "linearizable"))) is not None:
             raise ProblemError.of(refused)
-        registry = self._host.machine.registry
+        updates = self._machine.of_updates
         if args.operation.reach == "update":
-            if registry.updates.find(args.id) is None and getattr(args, "consistency", None) == "stale":
+            if updates.find(args.id) is None and getattr(args, "consistency", None) == "stale":
                 return await self._look_up(prefixes, replace(args, consistency="linearizable"), reply)
             if not self._has_update(prefixes, args.id):
                 unknown = unknown_update(args.id, getattr(args, "space", None)).detail
@@ -81,11 +87,10 @@ class Limited:
             self._check_moments(prefixes, args)
         elif isinstance(args, requests.PostKeysRollback):
             self._check_routes(prefixes, args.prefix)
-        elif isinstance(args, requests.OpenSession) and registry.level < DRAWN:
-            unwrap(below_level(self._host, DRAWN, "a session of a limited token"))
+        elif isinstance(args, requests.OpenSession):
+            self._levels.need(DRAWN, "a session of a limited token")
         for update in _releases(args):  # a rollback of the route acts on these, whoever asks for it
-            is_forgotten = update <= registry.updates.seq and registry.updates.find(update) is None
-            if not is_forgotten and not self._has_update(prefixes, update):
+            if not updates.is_forgotten(update) and not self._has_update(prefixes, update):
                 raise ProblemError("forbidden", with_limits(prefixes, "`steps` has a release of another's update"))
         if (waiting := self._dispatch(args.operation.id, args, reply)) is not None:
             try:
@@ -95,13 +100,13 @@ class Limited:
         return None
 
     def _has_update(self, prefixes: Prefixes, update: int) -> bool:
-        info = self._host.machine.registry.updates.find(update)
+        info = self._machine.of_updates.find(update)
         return info is not None and has_update(prefixes, info)
 
     def _check_routes(self, prefixes: Prefixes, below: str) -> None:
         """Raises ProblemError if a rollback of these keys could give foreign spaces new epochs, through their route."""
         route = "/".join(below.split("/")[:2])
-        for key, row in self._host.machine.registry.kv.below(route) if overlap(below, ROUTES) else ():
+        for key, row in self._machine.of_keys.below(route) if overlap(below, ROUTES) else ():
             place = parse_key(key)
             if row.value is not None and place and place.part == "spaces":
                 is_own = row.value.decode("utf-8", "replace").startswith(prefixes.spaces)
@@ -126,18 +131,12 @@ class Limited:
     def _owns(self, prefixes: Prefixes, moment: str) -> set[bool]:
         """Returns True if an undo or an id of an update covers some of the token's spaces, and False if it covers other
         data: both, one, or neither for an unknown or another kind of moment."""
-        registry, names, below = self._host.machine.registry, list[str](), list[str]()
+        names, below = list[str](), list[str]()
         if is_undo(moment):
-            for take in registry.bulk.labelled(moment[1:], None):
-                is_below = take.prefix.startswith(prefixes.spaces)
-                # An update may also list spaces that are not below its prefix, but only few.
-                if not take.uids or (is_below and len(take.uids) > registry.limits.update_spaces_max):
-                    below.append(take.prefix)
-                    continue
-                names += [space.name for space in map(registry.look_up, take.uids) if space is not None]
-                if is_below and not all(name.startswith(prefixes.spaces) for name in names):
-                    return {False}  # a prefix in the request would not confine its undo
-        elif (by_id := _UPDATE_ID.fullmatch(moment)) and (info := registry.updates.find(int(by_id[1]))):
+            if (covered := self._machine.of_rollbacks.undo_scope(moment, prefixes.spaces)) is None:
+                return {False}
+            names, below = covered
+        elif (by_id := _UPDATE_ID.fullmatch(moment)) and (info := self._machine.of_updates.find(int(by_id[1]))):
             names, below = [part.space for part in info.parts], [] if info.prefix is UNSET else [info.prefix]
         wider = {True for prefix in below for own in prefixes.spaces if own.startswith(prefix)}
         return {name.startswith(prefixes.spaces) for name in (*names, *below)} | wider
@@ -146,13 +145,15 @@ class Limited:
 
     def _updates(self, prefixes: Prefixes, args: requests.ListUpdates) -> Answer:
         """Lists the token's updates; of a space also the others that cover it."""
-        machine, space = self._host.machine, args.space if isinstance(args, requests.ListSpaceUpdates) else None
-        every = len(machine.registry.updates)
-        infos = unwrap(machine.updates(space, before=args.before, limit=every, only_open=args.state == "open"))
+        machine, space = self._machine, args.space if isinstance(args, requests.ListSpaceUpdates) else None
+        every = machine.of_updates.newest_id
+        infos = unwrap(
+            machine.of_updates.newest(space, before=args.before, limit=every, only_open=args.state == "open")
+        )
         infos = [info for info in infos if space is not None or has_update(prefixes, info)]
         following = f"before={infos[args.limit - 1].id}" if len(infos) > args.limit else None
         body = [_shown(prefixes, info, space) for info in infos[: args.limit]]
-        return Answer(200, body, about=about_space(self._host, space), next=following)
+        return Answer(200, body, about=about_space(self._machine, space), next=following)
 
 
 def _shown(prefixes: Prefixes, info: UpdateInfo, space: str | None) -> answers.Update:

@@ -4,31 +4,32 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from itertools import combinations
 from typing import Final
 
 from lastgood import answers, requests
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
-from lastgood_server.cluster.config import ConfigError, Peer, check_peer
+from lastgood_server.cluster.config import ConfigError, NodeConfig, Peer, check_peer
 from lastgood_server.cluster.consensus.replica import (
     EntryCommitted,
     LeaderUnknown,
     NotLeader,
     NotSubmitted,
     Outcome,
-    PeerStatus,
+    Replica,
     Unknown,
 )
 from lastgood_server.cluster.consensus.seams import Declined, Done
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import refusal, unwrap
-from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.forward import Forwarder
 from lastgood_server.cluster.service.pipeline import SEQ_REUSED
+from lastgood_server.cluster.service.roster import HANDOVER_LAG_MAX, Roster
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log import results
 from lastgood_server.node.log.members import MemberRecord
+from lastgood_server.node.machine import StateMachine
 
 log = get_log("cluster.members")
 
@@ -38,61 +39,16 @@ RETRY_S: Final = 0.02
 HANDOVER_S: Final = 1.0  # longest pause of writes for a handover
 SUCCESSOR_S: Final = 2.0  # further time until this node knows the new leader
 SUCCESSOR_POLL_S: Final = 0.005
-HANDOVER_LAG_MAX: Final = 10_000  # entries; a follower with a larger lag would keep writes paused while it catches up
-
-
-def member_of(host: NodeParts, member_id: str) -> answers.Member | None:
-    """Role and addresses of a member; None if there is no such member."""
-    known = host.replica.configuration
-    member = known.find(member_id) if known is not None else None
-    if member is None:
-        return None
-    role, incarnation = "voter" if member.voter else "learner", member.incarnation or None
-    # The log has no addresses of the initial members, but each node's own file does.
-    place = next((peer for peer in (host.addresses.me, *host.addresses.others) if peer.id == member_id), member)
-    return answers.Member(member_id, place.http, place.raft, place.bulk, role, incarnation)
-
-
-def restart_risk(host: NodeParts, member_id: str) -> str | None:
-    """Reason why writes would stop while that member restarts; None if they would not. Leader only."""
-    replica, own = host.replica, host.config.id
-    # Voter -> why it can't store writes, None if it can.
-    unfit: dict[str, str | None] = {own: "has no room on its disk" if host.disks.own.full else None}
-    for peer in replica.peers():
-        if peer.voter:
-            unfit[peer.id] = _unfitness(peer, replica.last_index)
-            if member_id == own and host.skips.has_halted(peer.id):  # it stores entries, but can't serve as leader
-                unfit[peer.id] = "has halted at a log entry"
-    if member_id not in unfit:
-        return None  # a learner
-    del unfit[member_id]
-    fit, voters = [name for name, why in unfit.items() if why is None], len(unfit) + 1
-    # This leader has a connection to all that are fit. Its successor needs as many.
-    apart = [] if own in fit else [pair for pair in combinations(fit, 2) if not host.reachability.are_linked(*pair)]
-    most = max((len(fit) - sum(name in pair for pair in apart) for name in fit), default=0)
-    if 2 * most > voters:
-        return None
-    reasons = "".join(f"; {name} {why}" for name, why in unfit.items() if why is not None)
-    reasons += "".join(f"; {one} and {other} have no connection to each other" for one, other in apart)
-    return f"without {member_id} only {most} of {voters} voters can store writes, which is no majority{reasons}"
-
-
-def _unfitness(peer: PeerStatus, last_index: int) -> str | None:
-    if not peer.reachable or not peer.counts:
-        return "can't be reached"
-    if peer.news is not None and peer.news.disk.full:
-        return "has no room on its disk"
-    if peer.does_not_acknowledge:
-        return "acknowledges nothing: its /readyz tells why"
-    lag = last_index - (peer.match_index or 0)
-    return f"is {lag} entries behind" if peer.installing or lag > HANDOVER_LAG_MAX else None
 
 
 class MemberChanges:
     """Operations on members and leadership. Each method replies once, or raises ProblemError."""
 
-    def __init__(self, host: NodeParts) -> None:
-        self._host = host
+    def __init__(
+        self, *, config: NodeConfig, forwarder: Forwarder, machine: StateMachine, replica: Replica, roster: Roster
+    ) -> None:
+        self._config, self._forwarder, self._machine = config, forwarder, machine
+        self._replica, self._roster = replica, roster
 
     # ------------------------------------------------------------ members
 
@@ -103,9 +59,7 @@ class MemberChanges:
         if await self._was_done(ident):
             reply(self._member_answer(args.id, 201, replayed=True))
             return
-        outcome = await self._submit(
-            lambda done: self._host.replica.add_member(member, done, conditions.authored(args))
-        )
+        outcome = await self._submit(lambda done: self._replica.add_member(member, done, conditions.authored(args)))
         if not isinstance(outcome, EntryCommitted):
             raise _problem_of(outcome)
         if outcome.index:
@@ -118,9 +72,7 @@ class MemberChanges:
         if await self._was_done(conditions.identity(args)):
             reply(self._member_answer(args.id, 200, replayed=True))
             return
-        outcome = await self._submit(
-            lambda done: self._host.replica.update_member(member, done, conditions.authored(args))
-        )
+        outcome = await self._submit(lambda done: self._replica.update_member(member, done, conditions.authored(args)))
         if not isinstance(outcome, EntryCommitted):
             raise _problem_of(outcome)
         log.info("member.updated", id=args.id, raft=args.raft, bulk=args.bulk, http=args.http)
@@ -129,7 +81,7 @@ class MemberChanges:
     def _checked(self, args: requests.AddMember | requests.UpdateMember) -> MemberRecord:
         """Raises ProblemError for addresses that the setting `peers` would not take."""
         try:
-            check_peer(self._host.config, Peer(args.id, args.raft, args.bulk, args.http))
+            check_peer(self._config, Peer(args.id, args.raft, args.bulk, args.http))
         except ConfigError as error:
             raise ProblemError("bad_request", str(error)) from None
         return MemberRecord(args.id, "", args.raft, args.bulk, args.http)
@@ -140,12 +92,10 @@ class MemberChanges:
         if await self._was_done(ident):
             reply(Answer(204, None, replayed=True))
             return
-        outcome = await self._submit(
-            lambda done: self._host.replica.remove_member(args.id, done, conditions.authored(args))
-        )
+        outcome = await self._submit(lambda done: self._replica.remove_member(args.id, done, conditions.authored(args)))
         if isinstance(outcome, Declined) and outcome.code == "leads":
             await self._hand_over(None)
-            self._host.forwarder.call(self._host.replica.leader or "", "removeMember", args, reply)
+            self._forwarder.call(self._replica.leader or "", "removeMember", args, reply)
         elif isinstance(outcome, EntryCommitted):
             log.info("member.removed", id=args.id)
             reply(Answer(204, None))
@@ -159,12 +109,11 @@ class MemberChanges:
             return False
         # A new leader may have earlier changes in its log, but learns their request ids only when it applies them.
         try:
-            await self._host.replica.read_index()
+            await self._replica.read_index()
         except LeaderUnknown:
             detail = "this node is not sure any more that it leads; nothing was submitted"
             raise ProblemError("no_leader", detail) from None
-        registry = self._host.machine.registry
-        found = unwrap(registry.idempotency.peek(ident, registry.now_ms))
+        found = unwrap(self._machine.of_cluster.outcome_of(ident))
         if found is not None and not isinstance(found.result, results.NoResult):
             raise ProblemError.of(refusal(SEQ_REUSED))
         return found is not None
@@ -180,16 +129,16 @@ class MemberChanges:
             await asyncio.sleep(RETRY_S)
 
     def _member_answer(self, member_id: str, status: int, *, replayed: bool = False) -> Answer:
-        found = member_of(self._host, member_id)
+        found = self._roster.member_of(member_id)
         if found is None:
             raise ProblemError("conflict", f"{member_id} was removed again meanwhile")
         return Answer(status, found, replayed=replayed)
 
     def safe_to_restart(self, args: requests.SafeToRestart, reply: Reply) -> None:
         """Replies 200 if that member may restart, or 409 with the reason."""
-        if member_of(self._host, args.id) is None:
+        if self._roster.member_of(args.id) is None:
             raise ProblemError("not_found", f"there is no member {args.id!r}")
-        risk = restart_risk(self._host, args.id)
+        risk = self._roster.restart_risk(args.id)
         if risk is not None:
             raise ProblemError("conflict", risk)
         reply(Answer(200, answers.SafeRestart(args.id)))
@@ -198,8 +147,8 @@ class MemberChanges:
 
     async def move_leader(self, args: requests.MoveLeader, reply: Reply) -> None:
         """Hands the leadership over. Replies 200 with the new leader; 409 if that failed and nothing has changed."""
-        replica = self._host.replica
-        if args.id != self._host.config.id:
+        replica = self._replica
+        if args.id != self._config.id:
             await self._hand_over(args.id)
         if args.id is not None and replica.leader != args.id:
             raise ProblemError("conflict", f"{replica.leader} leads now, not {args.id}")
@@ -208,24 +157,22 @@ class MemberChanges:
     async def _hand_over(self, to: str | None) -> None:
         """Hands the leadership over to `to`, or to any voter if that is None. Returns once another member leads. Raises
         ProblemError with the reason if none does."""
-        replica = self._host.replica
+        replica = self._replica
         self._check_successor(to)
         moved = await replica.move_leadership(HANDOVER_S, to=to)
         if not moved:
-            detail = (
-                f"{to or 'no other voter'} did not take over within {HANDOVER_S:g} s; {self._host.config.id} leads on"
-            )
+            detail = f"{to or 'no other voter'} did not take over within {HANDOVER_S:g} s; {self._config.id} leads on"
             raise ProblemError("conflict", detail)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SUCCESSOR_S
-        while replica.leader in (None, self._host.config.id):
+        while replica.leader in (None, self._config.id):
             if loop.time() >= deadline:
                 raise ProblemError("unknown_outcome", "the leadership was given away, and no new leader is known yet")
             await asyncio.sleep(SUCCESSOR_POLL_S)
 
     def _check_successor(self, to: str | None) -> None:
         """Raises ProblemError unless `to`, or any other member if it is None, can take over."""
-        replica = self._host.replica
+        replica = self._replica
         if replica.moving:
             raise ProblemError("conflict", "the leadership is on its way already")
         found = replica.configuration

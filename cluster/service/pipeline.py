@@ -17,7 +17,6 @@ from lastgood.api.operation import Author
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, Unknown
 from lastgood_server.cluster.consensus.seams import Outcome as ProposalResult
 from lastgood_server.cluster.service.batcher import Batch, Batcher, Overloaded, Reply, Stamper
-from lastgood_server.node.apply.disk_reserve import takes_room
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import (
     COMMAND_BYTES_MAX,
@@ -25,6 +24,7 @@ from lastgood_server.node.log.commands import (
     LogOperation,
     decode_command,
     encode_command,
+    takes_room,
 )
 from lastgood_server.node.log.results import (
     KvDone,

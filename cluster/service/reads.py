@@ -12,34 +12,30 @@ from msgspec import UNSET, UnsetType
 
 from lastgood import answers, requests
 from lastgood.api.operation import READ_PAGES_BYTES_MAX, Consistency
-from lastgood_server.cluster.answer import About, Answer, DataStream, ProblemError, Reply, is_problem, problem, rfc3339
+from lastgood_server.cluster.answer import About, Answer, DataStream, ProblemError, Reply, is_problem, rfc3339
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.barrier import JOB_POLL_S, Barrier, behind_barrier
+from lastgood_server.cluster.service.barrier import Barrier, behind_barrier
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, unwrap
 from lastgood_server.cluster.service.decoding import MemoryBudget
 from lastgood_server.cluster.service.fleet import FleetView
-from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.members import member_of
+from lastgood_server.cluster.service.forward import PeerHistory
 from lastgood_server.cluster.service.ranges import Span, live_etag, parse_page_ranges, plan_read, snapshot_etag
-from lastgood_server.cluster.service.timeline import with_time
-from lastgood_server.cluster.threads import called_back, drained, joined
-from lastgood_server.node.archive.deltas import changed_pages
-from lastgood_server.node.archive.runs import Authored, add_authors
-from lastgood_server.node.archive.step import Back
+from lastgood_server.cluster.service.repairs import Repairs
+from lastgood_server.cluster.service.roster import Roster
+from lastgood_server.cluster.service.slicer import Slicer
+from lastgood_server.cluster.service.timeline import Timeline
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.cluster.threads import called_back, joined
+from lastgood_server.node.archive.step import STEPS_MAX, Authored, Back, add_authors
 from lastgood_server.node.log.commands import RollbackOp
 from lastgood_server.node.log.results import Refusal, VersionRow, WalRow
+from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import RottenPage
-from lastgood_server.node.pages.digest import root_of_data
-from lastgood_server.node.reads.at_index import AtIndex
-from lastgood_server.node.reads.at_time import Unwritten, had, lvc_at
-from lastgood_server.node.reads.long_reads import STEPS_MAX
-from lastgood_server.node.reads.pinned import PinnedVersion, pin_live, pin_snapshot
+from lastgood_server.node.reads.pinned import AtIndex, PinnedVersion
 from lastgood_server.node.reads.queries import Glance, Order
-from lastgood_server.node.reads.small_spaces import read_small
-from lastgood_server.node.rollback.catch_up import find, pending_authors
-from lastgood_server.node.tables.lineage import JUMP
-from lastgood_server.node.tables.log_clock import EVER, shown
-from lastgood_server.node.undo.record import SMALL_BYTES
+from lastgood_server.node.reads.versions import unknown_changes
 
 Found = TypeVar("Found")
 Versioned: TypeAlias = tuple[Found | Refusal, About | None]  # a result, and the version of the space
@@ -67,15 +63,31 @@ class Reads:
     """One method for each operation, named like it, and others that pin a version of a space for the rest of the
     service. Loop thread only. `spawn`: runs a task until the node stops."""
 
-    def __init__(self, host: NodeParts, barrier: Barrier, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
-        self._host = host
+    def __init__(
+        self,
+        barrier: Barrier,
+        fleet: FleetView,
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+        *,
+        archivist: Archivist | None,
+        config: NodeConfig,
+        machine: StateMachine,
+        peer_history: PeerHistory,
+        repairs: Repairs,
+        replica: Replica,
+        roster: Roster,
+        timeline: Timeline,
+    ) -> None:
+        self._archivist, self._config, self._machine = archivist, config, machine
+        self._peer_history, self._repairs, self._replica = peer_history, repairs, replica
+        self._roster, self._timeline = roster, timeline
         self._barrier = barrier
         self.memory = MemoryBudget()  # for everything that is loaded with `content`
-        self._slicer = Slicer(host, self._barrier, spawn)
+        self._slicer = Slicer(self._barrier, spawn, replica=replica)
         self._live_cache: dict[str, tuple[PinnedVersion, str, About]] = {}  # for reads in this tick of the loop
         # Order of spaces that was listed last, and until when it may be used.
         self._order: tuple[tuple[object, ...], float, Order] = (), 0, Order([], 0)
-        self._fleet = FleetView(host, barrier)
+        self._fleet = fleet
 
     # ------------------------------------------------------------ bytes
 
@@ -86,12 +98,12 @@ class Reads:
         return None
 
     def _get_data(self, args: requests.GetData, reply: Reply) -> None:
-        machine = self._host.machine
+        machine = self._machine
         is_plain = not args.offset and args.range is args.if_match is args.if_none_match is None
-        small = read_small(machine.registry, args.space) if is_plain else None
+        small = machine.of_versions.read_small(args.space) if is_plain else None
         if small is not None:
             content, uid, epoch, lvc = small.content, small.uid, small.epoch, small.lvc
-            etag, settled = live_etag(uid, epoch, lvc), not machine.registry.updates.is_over(uid, args.space)
+            etag, settled = live_etag(uid, epoch, lvc), machine.of_versions.is_settled(uid, args.space)
             index = machine.applied_index
             reply(
                 Answer(
@@ -105,19 +117,19 @@ class Reads:
             reply(span)
             return
         if span.stop - span.start > READ_WHOLE_BYTES_MAX:
-            frozen = pin_live(self._host.machine.registry, args.space, for_long=True)
+            frozen = self._machine.of_versions.pin_live(args.space, for_long=True)
             pinned = pinned if isinstance(frozen, Refusal) else frozen
-        settled = not machine.registry.updates.is_over(pinned.uid, args.space)
+        settled = machine.of_versions.is_settled(pinned.uid, args.space)
         reply(self._data_answer(pinned, span, etag, settled=settled))
 
     def _live(self, space: str) -> tuple[PinnedVersion, str, About]:
         """Returns the space's present state with its ETag. Reads often come in dozens, so only the first one after an
         entry looks it up."""
         seen = self._live_cache.get(space)
-        if seen is None or seen[2].index != self._host.machine.applied_index:
+        if seen is None or seen[2].index != self._machine.applied_index:
             if not self._live_cache:
                 asyncio.get_running_loop().call_soon(self._live_cache.clear)
-            pinned = unwrap(pin_live(self._host.machine.registry, space, for_long=False))
+            pinned = unwrap(self._machine.of_versions.pin_live(space, for_long=False))
             seen = pinned, live_etag(pinned.uid, pinned.epoch, pinned.lvc), self.about(pinned)
             self._live_cache[space] = seen
         return seen
@@ -143,27 +155,23 @@ class Reads:
     async def pin(self, space: str, at: str | None, consistency: Consistency) -> PinnedVersion:
         """Pins the state of a space at a moment (`conditions.moment_of`), for a long read. If this node does not have
         it, others are asked, except with `stale`. Raises ProblemError."""
-        at = None if at is None else await with_time(self._host, at)
-        registry, moment = self._host.machine.registry, conditions.moment_of(at)
+        at = None if at is None else await self._timeline.with_time(at)
+        moment = conditions.moment_of(at)
         live = await self._find_version(
-            consistency, lambda: unwrap(pin_live(registry, self.key_at(space, moment), for_long=True))
+            consistency,
+            lambda: unwrap(self._machine.of_versions.pin_live(self.key_at(space, moment), for_long=True)),
         )
         try:
             return await self._pin_here(live.space, moment, live)
         except ProblemError as refused:
-            archivist, found = self._host.archivist, self._host.machine.registry.look_up(live.uid)
-            if consistency == "stale" or archivist is None or found is None or not _is_outside(refused.answer):
+            archivist, name = self._archivist, self._machine.of_versions.name_of(live.uid)
+            if consistency == "stale" or archivist is None or name is None or not _is_outside(refused.answer):
                 raise
-            if found.name != live.space and moment.at_ms is None:  # other nodes find a deleted space only by a time
+            if name != live.space and moment.at_ms is None:  # other nodes find a deleted space only by a time
                 raise
-            index = 0 if moment.at_ms is None else self._index_after(moment.at_ms)
-            past = await self._host.peer_history.find(found.name, at or "live", live, refused.answer, index)
+            index = 0 if moment.at_ms is None else self._machine.of_versions.index_after(moment.at_ms)
+            past = await self._peer_history.find(name, at or "live", live, refused.answer, index)
             return unwrap(await archivist.take(past))
-
-    def _index_after(self, at_ms: int) -> int:
-        """Returns a log entry after which all is applied that had happened by that time."""
-        machine = self._host.machine
-        return min(machine.registry.clock.when(at_ms).stop >> 12, machine.applied_index)
 
     async def pin_at_time(self, space: str, at_ms: int) -> PinnedVersion:
         """Pins the state of a space at a time. Asks other nodes if this one does not have it. Raises ProblemError."""
@@ -180,14 +188,11 @@ class Reads:
 
     async def _own_lvc_at(self, space: str, at_ms: int) -> int | Refusal:
         """Version of a space at a time, as far as this node knows it."""
-        if (archivist := self._host.archivist) is not None:
+        if (archivist := self._archivist) is not None:
             return await archivist.lvc_at(space, at_ms)
-        found: int | Unwritten | Refusal = await self.sliced(lambda: lvc_at(self._host.machine.registry, space, at_ms))
-        if not isinstance(found, Unwritten):
-            return found
-        when, node = shown(at_ms), self._host.config.id
-        detail = f"the undo log no longer has space {space!r} as it was at {when}, and node {node} has no archive"
-        return Refusal("outside_window", detail, {"after_lvc": found.lvc_max})
+        slices = partial(self._machine.of_versions.lvc_at_slices, space, at_ms, self._config.id)
+        found: int | Refusal = await self.sliced(slices)
+        return found
 
     async def pin_or_before(self, space: str, at: str, consistency: Consistency) -> PinnedVersion:
         """Pins the state at a moment; if that is not stored, the nearest one before it."""
@@ -197,34 +202,30 @@ class Reads:
             before = before_lvc(refused)
             if before is None:
                 raise
-        moment = conditions.moment_of(await with_time(self._host, at))
+        moment = conditions.moment_of(await self._timeline.with_time(at))
         return await self.pin(self.key_at(space, moment), f"lvc:{before}", consistency)
 
     async def log_elsewhere(self, args: requests.LogState, lvc: int) -> answers.FieldLog | None:
         """Returns older values of a field, before that LVC, from a node that goes further back."""
-        registry = self._host.machine.registry
-        space = registry.look_up(registry.spaces.uid_of(args.space))
-        return await self._host.peer_history.log(args, lvc, 0 if space is None else self._index_after(space.created_ms))
+        return await self._peer_history.log(args, lvc, self._machine.of_versions.index_after_creation(args.space))
 
     def key_at(self, name: str, moment: conditions.Moment) -> str:
         """Key by which to find the space that had this name at that moment: its name, or another key if it was deleted
         since. Raises ProblemError."""
         if moment.at_ms is None or self._means_label(name, moment):
             return name
-        return unwrap(had(self._host.machine.registry, name, moment.at_ms))
+        return unwrap(self._machine.of_versions.key_at(name, moment.at_ms))
 
     def _means_label(self, name: str, moment: conditions.Moment) -> bool:
         """True if a moment with both a label and a time means the label: a label that the space knows never means a
         time."""
-        space, label = find(self._host.machine.registry, name), moment.snapshot
-        return space is not None and label is not None and space.knows(label)
+        return moment.snapshot is not None and self._machine.of_versions.knows_label(name, moment.snapshot)
 
     async def _pin_here(self, space: str, moment: conditions.Moment, live: PinnedVersion) -> PinnedVersion:
-        registry = self._host.machine.registry
         moment = await self.without_time(space, moment)
         if moment.snapshot is not None:
             ref = moment.snapshot
-            return await self._find_version("stale", lambda: unwrap(pin_snapshot(registry, space, ref)))
+            return await self._find_version("stale", lambda: unwrap(self._machine.of_versions.pin_snapshot(space, ref)))
         return live if moment.lvc in (None, live.lvc) else await self._pin_lvc(space, moment.lvc or 0)
 
     async def get_moment(self, args: requests.GetMoment, reply: Reply) -> None:
@@ -237,49 +238,49 @@ class Reads:
 
     async def origin(self, name: str, lvc: int) -> tuple[str | None, ...]:
         """Returns the time, transaction and author (token, program, address) of a version. Unknown parts are None."""
-        if (pending := self.pending_authors(name).get(lvc)) is not None:
-            return None, None, *self.author(pending)
-        rows = await self.sliced(partial(self._host.machine.version_slices, name, before=lvc + 1, limit=1))
-        by = self.rolled_back_by(name).get(lvc)
+        if (pending := self._machine.of_versions.pending_authors(name).get(lvc)) is not None:
+            return None, None, *self._machine.of_versions.author(pending)
+        rows = await self.sliced(partial(self._machine.of_versions.version_slices, name, before=lvc + 1, limit=1))
+        by = self._machine.of_versions.rolled_back_by(name).get(lvc)
         for row in unwrap(rows):
             if row.lvc == lvc:
-                return rfc3339(row.at_ms), row.tx_id, *self.author(row.author, by)
-        archivist, space = self._host.archivist, self._host.machine.registry.by_name.get(name)
-        if archivist is None or space is None:
-            return None, None, *self.author(0, by)
-        for row in await archivist.versions(space.uid, range(lvc, lvc - 1, -1)):
-            return rfc3339(row.at_ms), row.tx_id, *self.author(row.author, by)
-        made_ms, author = await archivist.origin(space.uid, lvc)
-        return rfc3339(made_ms), None, *self.author(author, by)
-
-    def author(self, number: int, by: str | None = None) -> tuple[str | None, str | None, str | None]:
-        """Author with this number; see `AuthorBook.facts`."""
-        return self._host.machine.registry.authors.facts(number, by)
+                return rfc3339(row.at_ms), row.tx_id, *self._machine.of_versions.author(row.author, by)
+        archivist, uid = self._archivist, self._machine.of_versions.uid_of(name)
+        if archivist is None or uid is None:
+            return None, None, *self._machine.of_versions.author(0, by)
+        for row in await archivist.versions(uid, range(lvc, lvc - 1, -1)):
+            return rfc3339(row.at_ms), row.tx_id, *self._machine.of_versions.author(row.author, by)
+        made_ms, author = await archivist.origin(uid, lvc)
+        return rfc3339(made_ms), None, *self._machine.of_versions.author(author, by)
 
     async def authors(self, spans: Sequence[tuple[str, int, int]]) -> list[dict[Author, Authored]]:
         """Counts by token and program, for each (space, version, later version), the changes after the first version up
         to the second. An unknown author is (None, None)."""
-        archivist, uid_of = self._host.archivist, self._host.machine.registry.spaces.uid_of
+        archivist, uid_of = self._archivist, self._machine.of_versions.uid_of
         archived: list[dict[int, Authored]] = [{} for _ in spans]
         if archivist is not None and sum(upto - after for _, after, upto in spans) > LISTED_CHANGES_MAX:
             archived = await archivist.authors([(uid_of(name) or 0, after, upto) for name, after, upto in spans])
         found: list[dict[Author, Authored]] = []
         for (name, after, upto), known in zip(spans, archived, strict=True):
-            numbers = known if _unknown(known, after, upto) == 0 else await self._listed_authors(name, after, upto)
+            numbers = (
+                known if unknown_changes(known, after, upto) == 0 else await self._listed_authors(name, after, upto)
+            )
             found.append({})
-            add_authors(found[-1], ((self.author(number)[:2], one) for number, one in numbers.items()))
-            if unknown := _unknown(numbers, after, upto):
+            add_authors(
+                found[-1], ((self._machine.of_versions.author(number)[:2], one) for number, one in numbers.items())
+            )
+            if unknown := unknown_changes(numbers, after, upto):
                 add_authors(found[-1], [((None, None), Authored(unknown, after + 1, upto, 0, 0))])
         return found
 
     async def _listed_authors(self, name: str, after: int, upto: int) -> dict[int, Authored]:
         """Counts the changes of the undo window one by one, and asks the archive for older ones."""
-        pending = self.pending_authors(name)
-        slices = partial(self._host.machine.version_slices, name, before=upto + 1, limit=upto - after)
+        pending = self._machine.of_versions.pending_authors(name)
+        slices = partial(self._machine.of_versions.version_slices, name, before=upto + 1, limit=upto - after)
         listed = await self.sliced(slices)
         rows = [] if isinstance(listed, Refusal) else [row for row in listed if row.lvc > after]
         older, newest = (rows[-1].lvc - 1, rows[0].lvc) if rows else (upto, after)
-        archivist, uid, found = self._host.archivist, self._host.machine.registry.spaces.uid_of(name), {}
+        archivist, uid, found = self._archivist, self._machine.of_versions.uid_of(name), {}
         if older > after and archivist is not None and uid is not None:
             (found,) = await archivist.authors([(uid, after, older)])
         newest = max([newest, *(one.newest for one in found.values())])
@@ -287,26 +288,18 @@ class Reads:
         add_authors(found, ((who, Authored(1, lvc, lvc, 0, 0)) for lvc, who in pending.items() if newest < lvc <= upto))
         return found
 
-    def pending_authors(self, name: str) -> dict[int, int]:
-        """Authors of the rollbacks that the undo window of the space does not show yet, by LVC."""
-        return pending_authors(self._host.machine.registry, name)
-
-    def rolled_back_by(self, name: str) -> dict[int, str]:
-        """Returns the author of each rollback of the space, by the LVC that it made, as far back as events are kept."""
-        events = self._host.machine.registry.events.other_ring
-        rollbacks = (event.body for event in events if event.space == name and event.type == "rollback.confirmed")
-        return {body["lvc"]: body["by"] for body in rollbacks if body.get("by")}
-
     async def get_reach(self, args: requests.GetReach, reply: Reply) -> None:
-        archivist = self._host.archivist
+        archivist = self._archivist
         if archivist is None:
             raise ProblemError("not_found", "this node has no archive")
-        registry = self._host.machine.registry  # this node may lag behind the client
-        await self._find_version(args.consistency, lambda: unwrap(pin_live(registry, args.space, for_long=False)))
+        # This node may lag behind the client.
+        await self._find_version(
+            args.consistency, lambda: unwrap(self._machine.of_versions.pin_live(args.space, for_long=False))
+        )
         found = answers.Reach(*map(rfc3339, unwrap(await archivist.reach(args.space))))
         if args.consistency != "stale":  # other nodes may go further back
-            found = await self._host.peer_history.reach(args.space, found)
-        reply(Answer(200, found, about=about_space(self._host, args.space)))
+            found = await self._peer_history.reach(args.space, found)
+        reply(Answer(200, found, about=about_space(self._machine, args.space)))
 
     async def without_time(self, name: str, moment: conditions.Moment) -> conditions.Moment:
         """Replaces the time in a moment by a snapshot or an LVC. Raises ProblemError if that time is not stored; the
@@ -315,7 +308,7 @@ class Reads:
             return moment
         if self._means_label(name, moment):
             return conditions.Moment(snapshot=moment.snapshot)
-        at_ms = conditions.check_past(moment.at_ms, self._host.feed.wall_ms())
+        at_ms = self._timeline.check_past(moment.at_ms)
         return conditions.Moment(lvc=unwrap(await self._own_lvc_at(name, at_ms)))
 
     async def _find_version(self, consistency: Consistency, look: Callable[[], PinnedVersion]) -> PinnedVersion:
@@ -325,10 +318,10 @@ class Reads:
 
     async def _pin_lvc(self, space: str, lvc: int) -> PinnedVersion:
         """Pins the state right after that LVC, from the undo window or the archive. Raises ProblemError."""
-        archivist = self._host.archivist
+        archivist = self._archivist
         if archivist is not None and self._is_far_back(space, lvc) and (small := await archivist.pin_small(space, lvc)):
             return unwrap(small)
-        found = await self.sliced(partial(self._host.machine.past_slices, space, lvc))
+        found = await self.sliced(partial(self._machine.of_versions.past_slices, space, lvc))
         if isinstance(found, Refusal) and found.code == "outside_window" and archivist is not None:
             found = await archivist.pin(space, lvc) or await archivist.not_kept(space, lvc)
         pinned: PinnedVersion = unwrap(found)
@@ -336,9 +329,7 @@ class Reads:
 
     def _is_far_back(self, name: str, lvc: int) -> bool:
         """Tells whether the archive is the faster way to a version, if it has that yet."""
-        registry = self._host.machine.registry
-        space = None if self._host.machine.busy else registry.look_up(registry.spaces.uid_of(name))
-        return space is not None and space.size <= SMALL_BYTES and space.lvc - lvc > UNDONE_CHANGES_FEW
+        return not self._machine.busy and self._machine.of_versions.small_changes_since(name, lvc) > UNDONE_CHANGES_FEW
 
     async def caught_up(self) -> None:
         """Waits until this node has everything that was acknowledged before. Raises ProblemError."""
@@ -350,16 +341,21 @@ class Reads:
         can't read now."""
         return await result_of(lambda end: self._slicer.run(slices, lambda found, reply: reply(found), end))
 
+    async def found(self, slices: Callable[[], Iterator[Found | Refusal | None]]) -> Found:
+        """Does the same, and raises ProblemError for a refusal too."""
+        found: Found = unwrap(await self.sliced(slices))
+        return found
+
     async def back_from(self, pinned: PinnedVersion, *, steps_max: int = STEPS_MAX) -> list[Back]:
         """Returns some states before a pinned one, newest first; none if this node has no older one. Raises
         ProblemError."""
-        archivist, found = self._host.archivist, list[Back]()
+        archivist, found = self._archivist, list[Back]()
         if archivist is not None and self._is_far_back(pinned.space, pinned.lvc - steps_max):
             found = await archivist.single_steps_back(pinned, steps_max)
             if not found and (unarchived := pinned.lvc - await archivist.newest_lvc(pinned.uid)) > 0:
                 steps_max = min(steps_max, unarchived)  # the undo log is the slow way: leave the others to the archive
         if not found:
-            slices = partial(self._host.machine.back_slices, pinned.space, pinned.lvc, steps_max=steps_max)
+            slices = partial(self._machine.of_versions.back_slices, pinned.space, pinned.lvc, steps_max=steps_max)
             found = unwrap(await self.sliced(slices))
         if found or archivist is None:
             return found
@@ -368,9 +364,7 @@ class Reads:
             before, _ = await archivist.beside(pinned.space, pinned.lvc)
             if before is not None:
                 older = await self._pin_lvc(pinned.space, before.lvc)
-                pages = changed_pages(pinned.heap, pinned.leaves, older.leaves)
-                step = Back(pinned.lvc, before.until_ms, None, older.lvc, older.size, pages)
-                found = [await archivist.signed(pinned.uid, step)]
+                found = [await archivist.signed(pinned.uid, pinned.step_to(older, before.until_ms))]
         return found
 
     async def read_contents(self, args: requests.ReadContents, reply: Reply) -> None:
@@ -378,10 +372,12 @@ class Reads:
             raise ProblemError("bad_request", "exactly one of at_ms and label is needed")
         if (refused := await self._barrier.passed(args.consistency)) is not None:
             raise ProblemError.of(refused)
-        machine, uids = self._host.machine, [int(uid) for uid in args.uids.split(",")]
+        machine, uids = self._machine, [int(uid) for uid in args.uids.split(",")]
         if args.index > machine.applied_index:
             raise ProblemError("bad_request", f"index is {args.index}, the last entry is {machine.applied_index}")
-        found = await self.sliced(partial(machine.index_slices, uids, args.index, args.label or args.at_ms or 0))
+        found = await self.sliced(
+            partial(machine.of_versions.index_slices, uids, args.index, args.label or args.at_ms or 0)
+        )
         contents = []
         for one in found:
             contents.append(one and await self._content_of(one))
@@ -393,7 +389,7 @@ class Reads:
         pinned, data, root = one.pinned, None, None
         if one.small is not None:
             data = await self.content(one.small)
-            root = root_of_data(data, one.small.heap.page_size).hex()
+            root = one.small.root_of(data).hex()
         snapshot = pinned.snapshot.id if pinned and pinned.snapshot else None
         return answers.SpaceContent(data, root, pinned.lvc if pinned else 0, snapshot, one.epoch, one.holders)
 
@@ -428,9 +424,9 @@ class Reads:
         ref = conditions.snapshot_ref(args.snapshot)
 
         def look() -> None:
-            pinned = unwrap(pin_snapshot(self._host.machine.registry, args.space, ref))
+            pinned = unwrap(self._machine.of_versions.pin_snapshot(args.space, ref))
             snapshot = pinned.snapshot
-            if snapshot is None or not self._host.machine.on_root(pinned.uid, snapshot.id, partial(found, pinned)):
+            if snapshot is None or not self._machine.on_root(pinned.uid, snapshot.id, partial(found, pinned)):
                 raise ProblemError("not_found", f"snapshot {ref} of space {args.space!r} has just gone")
 
         def found(pinned: PinnedVersion, root: bytes) -> None:
@@ -464,7 +460,7 @@ class Reads:
         status: int = 200,
         settled: bool | UnsetType = UNSET,
     ) -> Answer:
-        index = self._host.machine.applied_index
+        index = self._machine.applied_index
         return Answer(
             status, answers.Read(piece, offset, pinned.size, pinned.lvc, pinned.epoch, index, pinned.uid, etag, settled)
         )
@@ -497,8 +493,8 @@ class Reads:
         """Returns when the page may be read again. Raises `rotten` if it can't be repaired, or not in time."""
         if rotten.cause is None:
             raise rotten
-        wait_s = self._host.config.repair_wait_ms / 1000
-        why_not: str | None = await called_back(partial(self._host.repairs.repairer.when_settled, rotten.cause, wait_s))
+        wait_s = self._config.repair_wait_ms / 1000
+        why_not: str | None = await called_back(partial(self._repairs.repairer.when_settled, rotten.cause, wait_s))
         if why_not is not None:
             raise rotten
 
@@ -506,17 +502,17 @@ class Reads:
 
     @behind_barrier
     def get_space(self, args: requests.GetSpace) -> Answer:
-        info = unwrap(self._host.machine.space(args.space))
+        info = unwrap(self._machine.space(args.space))
         return Answer(200, conditions.space_answer(info), about=self.about(info))
 
     @behind_barrier
     def list_spaces(self, args: requests.ListSpaces) -> Answer:
-        infos = self._host.machine.list_spaces(after=args.after, prefix=args.prefix, limit=args.limit + 1)
+        infos = self._machine.list_spaces(after=args.after, prefix=args.prefix, limit=args.limit + 1)
         following = f"after={infos[args.limit - 1].name}" if len(infos) > args.limit else None
         return Answer(200, [conditions.space_answer(info) for info in infos[: args.limit]], next=following)
 
     def browse_spaces(self, args: requests.BrowseSpaces, reply: Reply) -> None:
-        machine, now, asked = self._host.machine, self._host.replica.now, (args.contains, args.sort, args.only)
+        machine, now, asked = self._machine, self._replica.now, (args.contains, args.sort, args.only)
         wanted = self._fleet.is_misplaced if args.only else None
 
         def look() -> None:
@@ -543,63 +539,72 @@ class Reads:
 
     @behind_barrier
     def list_deleted_spaces(self, args: requests.ListDeletedSpaces) -> Answer:
-        machine = self._host.machine
+        machine = self._machine
         found = machine.deleted_spaces(args.prefix, start=args.from_, limit=args.limit + 1, only=args.uid)
         following = f"from={args.from_ + args.limit}" if len(found) > args.limit else None
-        body = [conditions.deleted_answer(machine.registry, space) for space in found[: args.limit]]
+        body = [conditions.deleted_answer(space) for space in found[: args.limit]]
         return Answer(200, body, next=following)
 
     @behind_barrier
     def get_pages(self, args: requests.GetPages) -> Answer:
-        rows = unwrap(self._host.machine.pages(args.space, start=args.from_, limit=args.limit + 1))
+        rows = unwrap(self._machine.pages(args.space, start=args.from_, limit=args.limit + 1))
         following = f"from={rows[args.limit].page}" if len(rows) > args.limit else None
         body = [
             answer_of(answers.PageState, row, digest=None if row.digest is None else row.digest.hex())
             for row in rows[: args.limit]
         ]
-        return Answer(200, body, about=about_space(self._host, args.space), next=following)
+        return Answer(200, body, about=about_space(self._machine, args.space), next=following)
 
     @behind_barrier
     def get_wal(self, args: requests.GetWal) -> Answer:
-        machine = self._host.machine
+        machine = self._machine
         rows = unwrap(machine.wal(args.space, from_seq=args.from_seq, limit=args.limit))
         after = rows[-1].log_seq + 1 if rows else 0
         following = f"from_seq={after}" if rows and machine.wal(args.space, from_seq=after, limit=1) else None
-        about = about_space(self._host, args.space)
-        return Answer(200, [_wal_answer(row, self.author(row.author)) for row in rows], about=about, next=following)
+        about = about_space(self._machine, args.space)
+        return Answer(
+            200,
+            [_wal_answer(row, self._machine.of_versions.author(row.author)) for row in rows],
+            about=about,
+            next=following,
+        )
 
     async def list_versions(self, args: requests.ListVersions, reply: Reply) -> None:
-        machine, archivist = self._host.machine, self._host.archivist
+        machine, archivist = self._machine, self._archivist
         if (refused := await self._barrier.passed(args.consistency)) is not None:
             raise ProblemError.of(refused)
 
         def begin() -> Iterator[Versioned[list[VersionRow]] | None]:
-            found = machine.version_slices(args.space, before=args.before, step=args.step, limit=args.limit)
+            found = machine.of_versions.version_slices(args.space, before=args.before, step=args.step, limit=args.limit)
             return self._with_version(args.space, found)
 
         listed, about = await self.sliced(begin)
         rows: list[VersionRow] = unwrap(listed)
         space = unwrap(machine.space(args.space))
-        below = rows[-1].lvc - args.step if rows else min(space.undo_from_lvc, (args.before or EVER) - 1)
+        newest = min(space.undo_from_lvc, args.before - 1) if args.before else space.undo_from_lvc
+        below = rows[-1].lvc - args.step if rows else newest
         has_more = below > space.undo_from_lvc
         if not has_more and archivist is not None:
             rows += await archivist.versions(space.uid, range(below, 0, -args.step)[: args.limit + 1 - len(rows)])
             has_more, rows = len(rows) > args.limit, rows[: args.limit]
         following = f"before={rows[-1].lvc - args.step + 1}" if has_more else None
-        found = [answer_of(answers.Version, row, **_author_members(self.author(row.author))) for row in rows]
+        found = [
+            answer_of(answers.Version, row, **_author_members(self._machine.of_versions.author(row.author)))
+            for row in rows
+        ]
         reply(Answer(200, found, about=about, next=following))
 
     # ------------------------------------------------------------ snapshots
 
     def list_snapshots(self, args: requests.ListSnapshots, reply: Reply) -> None:
         def look() -> None:
-            infos = unwrap(self._host.machine.snapshots(args.space, before=args.before, limit=args.limit + 1))
+            infos = unwrap(self._machine.snapshots(args.space, before=args.before, limit=args.limit + 1))
             following = f"before={infos[args.limit - 1].id}" if len(infos) > args.limit else None
 
             def send(found: list[answers.Snapshot]) -> None:
-                reply(Answer(200, found, about=about_space(self._host, args.space), next=following))
+                reply(Answer(200, found, about=about_space(self._machine, args.space), next=following))
 
-            conditions.with_roots(self._host, infos[: args.limit], send)
+            conditions.with_roots(self._machine, infos[: args.limit], send)
 
         self._barrier.run(args.consistency, look, reply)
 
@@ -607,9 +612,9 @@ class Reads:
         ref = conditions.snapshot_ref(args.snapshot)
 
         def look() -> None:
-            info = unwrap(self._host.machine.snapshot(args.space, ref))
+            info = unwrap(self._machine.snapshot(args.space, ref))
             conditions.with_roots(
-                self._host, [info], lambda found: reply(Answer(200, found[0], about=self.about(info)))
+                self._machine, [info], lambda found: reply(Answer(200, found[0], about=self.about(info)))
             )
 
         self._find(args.consistency, look, reply)
@@ -620,30 +625,32 @@ class Reads:
     def list_updates(self, args: requests.ListUpdates) -> Answer:
         space = args.space if isinstance(args, requests.ListSpaceUpdates) else None
         only_open = args.state == "open"
-        infos = unwrap(self._host.machine.updates(space, before=args.before, limit=args.limit + 1, only_open=only_open))
+        infos = unwrap(
+            self._machine.of_updates.newest(space, before=args.before, limit=args.limit + 1, only_open=only_open)
+        )
         following = f"before={infos[args.limit - 1].id}" if len(infos) > args.limit else None
         body = [conditions.update_answer(info, space) for info in infos[: args.limit]]
-        return Answer(200, body, about=about_space(self._host, space), next=following)
+        return Answer(200, body, about=about_space(self._machine, space), next=following)
 
     list_space_updates = list_updates
 
     @retried_if_missing
     def list_update_spaces(self, args: requests.ListUpdateSpaces) -> Answer:
-        found = unwrap(self._host.machine.update_parts(args.id, start=args.from_, limit=args.limit + 1))
+        found = unwrap(self._machine.of_updates.parts(args.id, start=args.from_, limit=args.limit + 1))
         following = f"from={args.from_ + args.limit}" if len(found) > args.limit else None
         return Answer(200, [conditions.part_answer(part) for part in found[: args.limit]], next=following)
 
     @retried_if_missing
     def get_update(self, args: requests.GetUpdate) -> Answer:
         space = args.space if isinstance(args, requests.GetSpaceUpdate) else None
-        info = self._host.machine.counted(unwrap(self._host.machine.update(args.id, space)))
-        return Answer(200, conditions.update_answer(info, space), about=about_space(self._host, space))
+        info = self._machine.of_updates.counted(unwrap(self._machine.of_updates.one(args.id, space)))
+        return Answer(200, conditions.update_answer(info, space), about=about_space(self._machine, space))
 
     get_space_update = get_update
 
     @retried_if_missing
     def get_member(self, args: requests.GetMember) -> Answer:
-        found = member_of(self._host, args.id)
+        found = self._roster.member_of(args.id)
         if found is None:
             raise ProblemError("not_found", f"there is no member {args.id!r}")
         return Answer(200, found)
@@ -655,7 +662,7 @@ class Reads:
         b = args.b if args.b == "live" else conditions.snapshot_ref(args.b)
 
         def begin() -> Iterator[Versioned[answers.Diff] | None]:
-            return self._with_version(args.space, self._host.machine.diff_slices(args.space, a, b))
+            return self._with_version(args.space, self._machine.of_versions.diff_slices(args.space, a, b))
 
         def look() -> None:
             started = [begin()]
@@ -671,7 +678,7 @@ class Reads:
         """Replies with the changes that a rollback would make. A linearizable read."""
 
         def look() -> None:
-            slices = partial(self._host.machine.dry_run_slices, rollback)
+            slices = partial(self._machine.of_rollbacks.dry_run_slices, rollback)
             self._slicer.run(lambda: self._with_version(space, slices()), _reply_found, reply)
 
         self._barrier.run("linearizable", look, reply)
@@ -698,12 +705,12 @@ class Reads:
     def _with_version(self, space: str, slices: Iterator[Found | Refusal | None]) -> Iterator[Versioned[Found] | None]:
         """Passes slices on, and adds the space's version at their start to the result, because they read that
         version."""
-        about = about_space(self._host, space)
+        about = about_space(self._machine, space)
         for found in slices:
             yield None if found is None else (found, about)
 
     def about(self, one: Any) -> About:
-        return about_of(self._host, one)
+        return about_of(self._machine, one)
 
 
 async def result_of(ask: Callable[[Callable[[Any], None]], object]) -> Any:
@@ -713,11 +720,6 @@ async def result_of(ask: Callable[[Callable[[Any], None]], object]) -> Any:
     if isinstance(found, Answer):
         raise ProblemError.of(found)
     return found
-
-
-def _unknown(authors: dict[int, Authored], after: int, upto: int) -> int:
-    """Counts the changes between two versions that these authors have not made."""
-    return (upto - after - sum(one.changes for one in authors.values())) % JUMP
 
 
 def _is_outside(refused: Answer) -> bool:
@@ -746,68 +748,3 @@ def _wal_answer(row: WalRow, author: tuple[str | None, str | None, str | None]) 
         {} if row.kind == "rollback" else dict.fromkeys(("from_lvc", "to_lvc", "snapshot", "left_snapshot"), UNSET)
     )
     return answer_of(answers.WalRecord, row, **to_and_from, **_author_members(author))
-
-
-# ------------------------------------------------------------------
-# Long reads on the loop, a few milliseconds at a time: states in the undo window, dry runs, differences.
-#
-# Between two slices the loop does other work: requests, applying entries, heartbeats. See node/reads/long_reads.py.
-
-RUNNING_MAX: Final = 2  # long reads at a time
-OPEN_MAX: Final = 64  # running and waiting ones; each running one pins a version of its space
-
-Begin = Callable[[], Iterator[Any]]
-Finish = Callable[[Any, Reply], None]
-
-
-class Slicer:
-    """Runs long reads in slices: iterators that yield None after each few milliseconds, and the result at the end. Loop
-    thread only."""
-
-    def __init__(self, host: NodeParts, barrier: Barrier, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
-        self._host = host
-        self._barrier = barrier
-        self._spawn = spawn
-        self._open = 0
-        self._places = asyncio.Semaphore(RUNNING_MAX)
-
-    def run(self, begin: Begin, finish: Finish, reply: Reply) -> None:
-        """Runs the slices that `begin` makes, and calls `finish` with their result. Calls `begin` again if the read
-        found rotten bytes that were then repaired. Replies 429 if too many long reads are open."""
-        if self._open >= OPEN_MAX:
-            reply(problem("rate_limited", f"{self._open} long reads are open on this node, that is the limit"))
-            return
-        self._open += 1
-
-        def end(answer: Answer) -> None:
-            self._open -= 1
-            reply(answer)
-
-        self._spawn(self._drain(begin, finish, end))
-
-    async def _drain(self, begin: Begin, finish: Finish, end: Reply) -> None:
-        """Makes no cycle of references: that would keep the result, maybe megabytes, until the collector runs."""
-        try:
-            async with self._places:
-                found = await drained(begin(), self._host.replica.now, self._until_applied, self._running)
-        except Exception as error:
-            failure = [error]
-
-            def attempt() -> None:
-                if failure:
-                    raise failure.pop()  # the barrier handles it
-                self._spawn(self._drain(begin, finish, end))
-
-            self._barrier.guard(attempt, end)
-        else:
-            if self._host.replica.state_invalid:  # the state was lost meanwhile, so an empty result may be wrong
-                end(self._barrier.unreadable())
-            else:
-                self._barrier.guard(lambda: finish(found, end), end)
-
-    def _running(self) -> int:
-        return min(self._open, RUNNING_MAX) or 1
-
-    async def _until_applied(self) -> None:
-        while self._host.replica.job_running:
-            await asyncio.sleep(JOB_POLL_S)

@@ -19,13 +19,12 @@ from lastgood.requests import PutState
 from lastgood_server.cluster.answer import About, Answer, ProblemError, Reply
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import fingerprint, refusal
-from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.ranges import parse_live
 from lastgood_server.cluster.service.reads import Reads, result_of
 from lastgood_server.node.log.levels import SAVE_KEYS
 from lastgood_server.node.log.results import Refusal, TxDone
+from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.pinned import PinnedVersion
-from lastgood_server.node.rollback.catch_up import find
 
 # A UUID or 32 hex digits, which no other client chooses too. Not the nil UUID: that is one that was never drawn.
 _UNIQUE: Final = re.compile(r"(?![0-]+\Z)[0-9a-f]{8}(-?)(?:[0-9a-f]{4}\1){3}[0-9a-f]{12}", re.IGNORECASE)
@@ -51,22 +50,27 @@ class Repeats:
     """Finds the first answer to a save. `holds(version, json)`: whether a save of that JSON made that content."""
 
     def __init__(
-        self, host: NodeParts, barrier: Barrier, reads: Reads, holds: Callable[[PinnedVersion, bytes], Awaitable[bool]]
+        self,
+        barrier: Barrier,
+        reads: Reads,
+        holds: Callable[[PinnedVersion, bytes], Awaitable[bool]],
+        *,
+        machine: StateMachine,
     ) -> None:
-        self._host, self._barrier, self._reads, self._holds = host, barrier, reads, holds
+        self._machine = machine
+        self._barrier, self._reads, self._holds = barrier, reads, holds
 
     # ------------------------------------------------------------ by an idempotency key
 
     def replay(self, args: PutState, reply: Reply) -> bool:
         """Replies with the answer that is stored for this key and request, and returns whether there is one. The space
         may be gone by now, or hold a state that refuses this JSON."""
-        registry = self._host.machine.registry
-        row = None if args.idempotency_key is None else registry.idempotency.keys.get(args.idempotency_key)
+        row = None if args.idempotency_key is None else self._machine.of_cluster.kept_under(args.idempotency_key)
         if row is None or row.fingerprint != _digest(args):
             return False
         if isinstance(done := row.result, TxDone):
             written = Written(done.lvc, done.epoch, done.log_seq, done.tx_id)
-            reply(self._again(written, registry.spaces.uids.get(args.space, 0)))
+            reply(self._again(written, self._machine.of_versions.uid_of(args.space) or 0))
         elif isinstance(done, Refusal):
             refused = refusal(done)
             refused.replayed = True
@@ -76,10 +80,9 @@ class Repeats:
     def digest_of(self, args: PutState) -> bytes | UnsetType:
         """Returns the digest by which apply is to compare the key of this save. UNSET: by the transaction's own, which
         is the one that a key from before level SAVE_KEYS has."""
-        registry = self._host.machine.registry
-        if args.idempotency_key is None or registry.level < SAVE_KEYS:
+        if args.idempotency_key is None or self._machine.of_cluster.level < SAVE_KEYS:
             return UNSET
-        digest, row = _digest(args), registry.idempotency.keys.get(args.idempotency_key)
+        digest, row = _digest(args), self._machine.of_cluster.kept_under(args.idempotency_key)
         return digest if row is None or row.fingerprint == digest else UNSET
 
     # ------------------------------------------------------------ by If-Match and tx_id (RFC 9110, 13.1.1)
@@ -108,13 +111,11 @@ class Repeats:
 
     def _version_after(self, args: PutState, tag: tuple[int, int, int]) -> Written:
         """Returns what the save was answered if it made that version. Raises ProblemError if the epoch has none."""
-        space, lvc = find(self._host.machine.registry, args.space), tag[2] + 1
-        if space is None or (space.uid, space.epoch) != tag[:2] or space.lvc < lvc:
+        now, lvc = self._machine.of_versions.present(args.space), tag[2] + 1
+        if now is None or now[:2] != tag[:2] or now[2] < lvc:
             raise ProblemError("not_found", f"this epoch has no version {lvc}")
-        following = space.window.find(lvc + 1)
-        log_seq = space.log_seq if lvc == space.lvc else None if following is None else following.seq - 1
-        return Written(lvc, space.epoch, log_seq, args.tx_id)
+        return Written(lvc, tag[1], self._machine.of_versions.log_seq_after(args.space, lvc), args.tx_id)
 
     def _again(self, written: Written, uid: int) -> Answer:
-        about = About(written.lvc, written.epoch, self._host.machine.applied_index, uid)
+        about = About(written.lvc, written.epoch, self._machine.applied_index, uid)
         return Answer(200, written, None, about, replayed=True)

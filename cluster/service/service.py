@@ -22,6 +22,7 @@ from lastgood_server.cluster.security.tokens import Prefixes
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import refusal
+from lastgood_server.cluster.service.events import EventReads
 from lastgood_server.cluster.service.fleet import FleetView
 from lastgood_server.cluster.service.gate import Gate
 from lastgood_server.cluster.service.holders import Holding
@@ -37,11 +38,11 @@ from lastgood_server.cluster.service.rollback.keys import KeyRollbacks
 from lastgood_server.cluster.service.rollback.many import Rollbacks
 from lastgood_server.cluster.service.rollback.one_space import OneSpace
 from lastgood_server.cluster.service.rollback.searches import Searches
+from lastgood_server.cluster.service.samples import Samples
 from lastgood_server.cluster.service.skips import halted_text
 from lastgood_server.cluster.service.staging import StageQueue, StageSender, tx_of_commit
 from lastgood_server.cluster.service.states import States
-from lastgood_server.cluster.service.timeline import time_ago
-from lastgood_server.cluster.service.views import Samples, Views
+from lastgood_server.cluster.service.views import Views
 from lastgood_server.cluster.service.watches import Watches
 from lastgood_server.cluster.service.write_leases import Leasing
 from lastgood_server.cluster.service.writes import Writes
@@ -65,30 +66,106 @@ CLUSTER_WAIT_S: Final = 1.0  # for the leader's view of the cluster
 
 
 class NodeService:
-    """All operations of one node. Called only on the event loop. `host`: the node's parts."""
+    """All operations of one node. Called only on the event loop."""
 
-    def __init__(self, host: NodeParts) -> None:
-        self._host = host
-        barrier = self._barrier = Barrier(host)
-        self._gate = Gate(host, barrier)
-        self._reads = Reads(host, barrier, self._spawn)
-        self._holding = Holding(host, barrier)
-        self.leader_waits = LeaderWaits(host)
-        self._keys, self._watches = KeyReads(host, barrier, self._reads.sliced), Watches(host, barrier)
-        self.views, self.fleet = Views(host), FleetView(host, barrier)
+    def __init__(self, parts: NodeParts) -> None:
+        self._parts = parts
+        config, machine, replica, pipeline = parts.config, parts.machine, parts.replica, parts.pipeline
+        barrier = self._barrier = Barrier(
+            config=config, lost_state=parts.lost_state, machine=machine, repairs=parts.repairs, replica=replica
+        )
+        self._gate = Gate(barrier, machine=machine, pipeline=pipeline, replica=replica, succession=parts.succession)
+        self.fleet = FleetView(
+            barrier,
+            addresses=parts.addresses,
+            config=config,
+            forwarder=parts.forwarder,
+            machine=machine,
+            phase=parts.phase,
+            replica=replica,
+        )
+        self._reads = Reads(
+            barrier,
+            self.fleet,
+            self._spawn,
+            archivist=parts.archivist,
+            config=config,
+            machine=machine,
+            peer_history=parts.peer_history,
+            repairs=parts.repairs,
+            replica=replica,
+            roster=parts.roster,
+            timeline=parts.timeline,
+        )
+        self._holding = Holding(barrier, holders=parts.holders, machine=machine, replica=replica)
+        self.leader_waits = LeaderWaits(phase=parts.phase, replica=replica, succession=parts.succession)
+        self._keys = KeyReads(barrier, self._reads.sliced, machine=machine)
+        self._watches = Watches(barrier, machine=machine)
+        self.views = Views(
+            addresses=parts.addresses,
+            archivist=parts.archivist,
+            config=config,
+            disks=parts.disks,
+            lost_state=parts.lost_state,
+            machine=machine,
+            metrics=parts.metrics,
+            phase=parts.phase,
+            reachability=parts.reachability,
+            repairs=parts.repairs,
+            replica=replica,
+            roster=parts.roster,
+            skips=parts.skips,
+            succession=parts.succession,
+            transfers=parts.transfers,
+        )
+        self._events = EventReads(barrier, feed=parts.feed, machine=machine, replica=replica)
         # Called by the API to report its clients.
         self.add_holder, self.wrote, self.left = (
-            host.holder_connections.add,
-            host.writers.wrote,
-            host.writers.left,
+            parts.holder_connections.add,
+            parts.writers.wrote,
+            parts.writers.left,
         )
-        self._writes = Writes(host)
-        self._staging, self._searches = StageQueue(host), Searches(host.search_sandbox)
-        one_space = OneSpace(host, self._reads, self._writes)
-        many = Rollbacks(host, self._reads, self._writes, self._staging, self._searches, self._spawn)
-        keys = KeyRollbacks(host, self._reads, self._writes)
-        self._stage_sender = StageSender(host)
-        age_ms = host.config.queue_age_ms_max
+        self._writes = Writes(
+            levels=parts.levels,
+            machine=machine,
+            pipeline=pipeline,
+            replica=replica,
+            session_rng=parts.session_rng,
+            write_leases=parts.write_leases,
+            writers=parts.writers,
+        )
+        self._staging = StageQueue(config=config, machine=machine, pipeline=pipeline, replica=replica)
+        self._searches = Searches(parts.search_sandbox)
+        one_space = OneSpace(
+            self._reads,
+            self._writes,
+            levels=parts.levels,
+            machine=machine,
+            pipeline=pipeline,
+            rng=parts.rng,
+            timeline=parts.timeline,
+        )
+        many = Rollbacks(
+            self._reads,
+            self._writes,
+            self._staging,
+            self._searches,
+            self._spawn,
+            archivist=parts.archivist,
+            config=config,
+            levels=parts.levels,
+            machine=machine,
+            pipeline=pipeline,
+            replica=replica,
+            timeline=parts.timeline,
+        )
+        keys = KeyRollbacks(self._reads, self._writes, levels=parts.levels, machine=machine, timeline=parts.timeline)
+        members = MemberChanges(
+            config=config, forwarder=parts.forwarder, machine=machine, replica=replica, roster=parts.roster
+        )
+        leasing = Leasing(barrier, machine=machine, replica=replica, write_leases=parts.write_leases)
+        self._stage_sender = StageSender(config=config, forwarder=parts.forwarder, replica=replica)
+        age_ms = config.queue_age_ms_max
         self._overloaded = problem(
             "rate_limited", f"queued writes have waited for more than {age_ms} ms, that is the limit"
         )
@@ -99,18 +176,42 @@ class NodeService:
             "commitStaged": self._commit_staged,
             "reportHolders": self._holding.report_holders,
             "reportWriters": self._writes.report_writers,
-            **_handlers(self._writes, one_space, many, keys, self._holding, MemberChanges(host)),
-            **_handlers(Leasing(host, barrier)),
+            **_handlers(self._writes, one_space, many, keys, self._holding, members, leasing),
         }
         self._states = States(
-            host, barrier, self._gate, self._reads, self.dispatch, self._writes.submit_tx, self._start
+            barrier,
+            self._gate,
+            self._reads,
+            self.dispatch,
+            self._writes.submit_tx,
+            self._start,
+            config=config,
+            machine=machine,
+            replica=replica,
         )
-        self._samples = Samples(host)
-        changes = ChangeReads(host, self._reads, self._searches)
+        self._samples = Samples(
+            feed=parts.feed,
+            machine=machine,
+            metrics=parts.metrics,
+            phase=parts.phase,
+            replica=replica,
+            transfers=parts.transfers,
+        )
+        changes = ChangeReads(
+            self._reads, self._searches, archivist=parts.archivist, machine=machine, timeline=parts.timeline
+        )
         self._local = _handlers(
-            self._reads, self._keys, self._watches, self._states, self.views, self._samples, changes, self.leader_waits
+            self._reads,
+            self._keys,
+            self._watches,
+            self._states,
+            self.views,
+            self._events,
+            self._samples,
+            changes,
+            self.leader_waits,
         )
-        self._limited = Limited(host, barrier, self.dispatch)
+        self._limited = Limited(barrier, self.dispatch, levels=parts.levels, machine=machine)
         self._dry_runs: dict[str, Handler] = {
             "postRollback": one_space.dry_run,
             "postRollbacks": many.post_rollbacks,
@@ -124,7 +225,7 @@ class NodeService:
         caller cancels it when the client disconnects, and then `reply` is not called.
         """
         if op in MEASURED and not getattr(args, "dry_run", False):
-            reply = measured(self._host, op, reply)
+            reply = measured(self._parts.metrics, op, reply, leads=self._parts.replica.role == "leader")
         return self._dispatch(op, args, reply, forwarded)
 
     def dispatch_limited(self, prefixes: Prefixes, args: Any, reply: Reply) -> asyncio.Future[Any] | None:
@@ -149,7 +250,7 @@ class NodeService:
             elif op == "getCluster":
                 self._cluster(args, reply, forwarded)
             elif op == "skipEntry":
-                self._start(op, self._host.skips.skip_entry(args, reply, forwarded=forwarded), reply)
+                self._start(op, self._parts.skips.skip_entry(args, reply, forwarded=forwarded), reply)
             elif self._gate.holds(op, args):
                 self._gate.wait(partial(self._dispatch, op, args, reply, forwarded), reply)
             elif op in self._on_leader:
@@ -169,7 +270,7 @@ class NodeService:
         resume point is no longer kept. The iterator ends when this node gets no more events; the reader resumes at
         another node after the last `seq` that it saw. Raises FallenBehind if the next events are no longer kept.
         """
-        return await self.views.subscribe(args)
+        return await self._events.subscribe(args)
 
     async def _dry_run(self, op: str, args: Any, reply: Reply) -> None:
         """Any node answers a dry run, once it has applied all that the leader has."""
@@ -179,16 +280,16 @@ class NodeService:
 
     def _change(self, op: str, handler: Handler, args: Any, reply: Reply, forwarded: bool) -> None:
         """Calls `handler` on the leader; on another node passes the request on to it."""
-        replica = self._host.replica
-        if (successor := self._host.succession.halts_for) is not None:
+        replica = self._parts.replica
+        if (successor := self._parts.succession.halts_for) is not None:
             reply(problem("no_leader", f"this cluster was recovered as {successor}: nothing is written here any more"))
             return
-        if (level := self._host.machine.registry.level) < AUTHORS and isinstance(args, requests.Seated):
+        if (level := self._parts.machine.of_cluster.level) < AUTHORS and isinstance(args, requests.Seated):
             args.author = UNSET  # a member of an older release would refuse it, or record other events
             if level < HOLDERS and isinstance(args, requests.Accountable):
                 args.by = UNSET
         if replica.accepting_writes:
-            if op in DATA_WRITES and self._host.pipeline.overloaded:
+            if op in DATA_WRITES and self._parts.pipeline.overloaded:
                 reply(self._overloaded)  # before any other work, which under overload is most of the cost
                 return
             waiting = handler(args, reply)
@@ -196,30 +297,30 @@ class NodeService:
                 self._start(op, waiting, reply)
         elif replica.role == "leader":
             if replica.state_invalid:
-                reply(problem("installing", f"{self._host.config.id} has no state and hands its leadership over"))
+                reply(problem("installing", f"{self._parts.config.id} has no state and hands its leadership over"))
             elif replica.halted_at:
                 reply(problem("no_leader", f"the leader {halted_text(replica.halted_at)}"))
-            elif self._host.draining:
+            elif self._parts.phase.draining:
                 reply(problem("no_leader", "this node stops, and its leadership moves to another one"))
             else:
                 why = "the leadership moves, or not every member has the cluster's first entry yet"
                 reply(problem("no_leader", why))
         elif forwarded:
-            reply(problem("no_leader", f"{self._host.config.id} was taken for the leader and is not"))
+            reply(problem("no_leader", f"{self._parts.config.id} was taken for the leader and is not"))
         elif replica.leader is None:
             why = replica.outside or replica.lost_disk or "no leader is known at the moment"
             reply(problem("no_leader", why))
         elif op == "postTx" and self._needs_stage(args, _total_bytes(args)):
             self._spawn(self._stage_sender.run(replica.leader, args, reply))
         else:
-            self._host.forwarder.call(replica.leader, op, args, reply)
+            self._parts.forwarder.call(replica.leader, op, args, reply)
 
     def _stage_part(self, args: PassedPart, reply: Reply) -> None:
         """Stages a part of a transaction that another node passes on."""
         writes = [(write.offset, memoryview(write.data)) for write in args.writes]
         size = sum(len(block) for _, block in writes)
-        if size > self._host.config.batch_bytes_max:
-            raise ProblemError("too_large", f"a part of {size} bytes, at most {self._host.config.batch_bytes_max}")
+        if size > self._parts.config.batch_bytes_max:
+            raise ProblemError("too_large", f"a part of {size} bytes, at most {self._parts.config.batch_bytes_max}")
 
         def decided(outcome: object) -> None:
             reply(refusal(outcome) if isinstance(outcome, Refusal) else Answer(200, None))
@@ -228,7 +329,7 @@ class NodeService:
 
     def _commit_staged(self, args: CommitStaged, reply: Reply) -> None:
         if args.parts:
-            self._commit_stage(tx_of_commit(args, self._host.machine.registry), reply)
+            self._commit_stage(tx_of_commit(args, self._parts.machine.of_versions), reply)
         else:
             self._staging.end(args.stage)
             reply(Answer(200, None))
@@ -243,8 +344,8 @@ class NodeService:
 
     def _cluster(self, args: Any, reply: Reply, forwarded: bool) -> None:
         """Replies with the leader's view of the cluster, or this node's own if the leader does not answer in time."""
-        leader = self._host.replica.leader or self._host.replica.unfollowed
-        if forwarded or leader is None or leader == self._host.config.id:
+        leader = self._parts.replica.leader or self._parts.replica.unfollowed
+        if forwarded or leader is None or leader == self._parts.config.id:
             self.views.own_view(args, reply)
             return
 
@@ -262,14 +363,14 @@ class NodeService:
                 self.views.own_view(args, reply)
 
         timer = asyncio.get_running_loop().call_later(CLUSTER_WAIT_S, relay, None)
-        self._host.forwarder.call(leader, "getCluster", args, relay)
+        self._parts.forwarder.call(leader, "getCluster", args, relay)
 
     async def _time(self, args: requests.GetTime, reply: Reply, forwarded: bool) -> None:
-        reply(Answer(200, ClusterTime(await time_ago(self._host, args.ago_ms, forwarded=forwarded))))
+        reply(Answer(200, ClusterTime(await self._parts.timeline.time_ago(args.ago_ms, forwarded=forwarded))))
 
     def _post_tx(self, args: requests.PostTx, reply: Reply) -> None:
         total = _total_bytes(args)
-        tx = conditions.tx_of_post(args, self._host.machine.registry)
+        tx = conditions.tx_of_post(args, self._parts.machine.of_versions)
         if args.turn is not UNSET:
             reply = self._with_lease(args.turn, tx, reply)
         if self._needs_stage(args, total):
@@ -285,7 +386,7 @@ class NodeService:
         If another client has the lease, the transaction gets a condition that apply refuses, because only refusals of
         apply are repeated when the request comes again.
         """
-        leases, now = self._host.write_leases, self._host.replica.now
+        leases, now = self._parts.write_leases, self._parts.replica.now
         if not leases.take_if_free(tx.space, holder, now()):
             tx.lvc = NO_LVC
 
@@ -297,7 +398,7 @@ class NodeService:
 
     def _needs_stage(self, args: requests.PostTx, total: int) -> bool:
         """True if a transaction is too large for one command, or for one tick of the event loop."""
-        return total > self._host.config.batch_bytes_max or len(args.writes) > RANGES_A_TICK_MAX
+        return total > self._parts.config.batch_bytes_max or len(args.writes) > RANGES_A_TICK_MAX
 
     def _start(self, op: str, work: Coroutine[Any, Any, None], reply: Reply) -> asyncio.Task[None]:
         """Runs `work` in a task. It replies itself; if it raises, its error is the reply."""
@@ -320,7 +421,7 @@ class NodeService:
     @property
     def introduction(self) -> str:
         """Value of the header NODE."""
-        return f"{self._host.config.id} {self.leader_waits.led_term}"
+        return f"{self._parts.config.id} {self.leader_waits.led_term}"
 
     async def is_worth_repeating(self, answer: Answer, waited_s: float) -> bool:
         """See `LeaderWaits.is_worth_repeating`."""
@@ -328,7 +429,7 @@ class NodeService:
 
     def contact_ms(self) -> int | None:
         """Time since this node last heard from the leader; None if it knows no leader."""
-        silent_s = self._host.replica.leader_silent_s
+        silent_s = self._parts.replica.leader_silent_s
         return None if silent_s is None else round(silent_s * 1000)
 
     def end_waits(self) -> None:

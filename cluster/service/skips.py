@@ -259,7 +259,7 @@ class Skips:
             raise ProblemError("conflict", f"entry {entry} sets the cluster's members: only another release helps")
         updates = {halt.update for halt in halted.values()} - {0}
         if args.all_updates:
-            updates |= self._machine.registry.updates.open.keys()
+            updates |= self._machine.of_updates.open.keys()
         known = self._machine.skips.get(entry)
         skip = _joined(Skip(entry, term, tuple(sorted(updates))), known)
         if skip == known:
@@ -278,7 +278,7 @@ class Skips:
             f"{type(one).__name__.removesuffix('Op')} {getattr(one, 'space', None) or ''}".strip()
             for one in operations[:NAMED_MAX]
         ]
-        find = self._machine.registry.updates.find
+        find = self._machine.of_updates.find
         labels = {number: info.label if (info := find(number)) else "" for number in skip.updates}
         kept = [answers.KeptUpdate(number, label) for number, label in labels.items()]
         return answers.SkippedEntry(skip.entry, action, halted or [], len(operations), named, kept)

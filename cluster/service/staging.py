@@ -16,14 +16,18 @@ import msgspec
 
 from lastgood import requests
 from lastgood_server.cluster.answer import Answer, CommitStaged, PassedPart, Reply, problem
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import refusal
-from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.forward import Forwarder
+from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import StagePart, drop_stage
 from lastgood_server.node.log.results import Outcome, Refusal
-from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.versions import VersionReader
 
 Send = Callable[[int, list[tuple[int, memoryview]]], Awaitable[Any]]
 PART_BYTES: Final = 256 << 10  # a part with so many takes no further range: each is copied without a pause
@@ -35,19 +39,17 @@ PARTS_AHEAD: Final = 4
 class StageSender:
     """Sends large transactions from a follower to the leader: the parts, then the commit."""
 
-    def __init__(self, host: NodeParts) -> None:
-        self._host = host
+    def __init__(self, *, config: NodeConfig, forwarder: Forwarder, replica: Replica) -> None:
+        self._config, self._forwarder, self._replica = config, forwarder, replica
         self._count = 0
 
     async def run(self, leader: str, args: requests.PostTx, reply: Reply) -> None:
         """Replies with the leader's answer to the commit, or the refusal of a part."""
         self._count += 1
-        nonce = int(self._host.replica.random() * 2**64)
-        stage = f"{self._host.config.id}.{nonce:016x}.{self._count}"
+        nonce = int(self._replica.random() * 2**64)
+        stage = f"{self._config.id}.{nonce:016x}.{self._count}"
         ident = conditions.identity(args)
-        parts = cut(
-            [(write.offset, memoryview(write.data)) for write in args.writes], self._host.config.batch_bytes_max
-        )
+        parts = cut([(write.offset, memoryview(write.data)) for write in args.writes], self._config.batch_bytes_max)
         refused = await send_all(parts, partial(self._send, leader, stage))
         if refused is not None:
             discard = CommitStaged(tx=msgspec.structs.replace(args, writes=[]), stage=stage, parts=0)
@@ -65,8 +67,8 @@ class StageSender:
     def _call(self, leader: str, op: str, args: Any, reply: Reply) -> None:
         """Calls the leader, unless another node leads by now. Calling a former leader would close the connections to
         its successor, and fail the other requests on them."""
-        if self._host.replica.leader == leader:
-            self._host.forwarder.call(leader, op, args, reply)
+        if self._replica.leader == leader:
+            self._forwarder.call(leader, op, args, reply)
         else:
             reply(problem("no_leader", f"{leader} leads no more, and the parts were staged there; nothing was changed"))
 
@@ -83,9 +85,9 @@ class StageSender:
         return Refusal(str(body.get("code", "internal")), str(body.get("detail", "the leader refused a part")))
 
 
-def tx_of_commit(args: CommitStaged, registry: Registry) -> ops.Tx:
+def tx_of_commit(args: CommitStaged, versions: VersionReader) -> ops.Tx:
     """Makes the operation that commits a stage for another node."""
-    tx = conditions.tx_of_post(args.tx, registry)
+    tx = conditions.tx_of_post(args.tx, versions)
     ident, key = tx.ident, args.tx.idempotency_key
     if key is not None and args.fingerprint is not None:
         named = ops.Key(key, args.fingerprint)
@@ -164,21 +166,22 @@ class Staging:
 class StageQueue:
     """Large transactions on this node while it leads. Loop thread only."""
 
-    def __init__(self, host: NodeParts) -> None:
-        self._host = host
+    def __init__(self, *, config: NodeConfig, machine: StateMachine, pipeline: WritePipeline, replica: Replica) -> None:
+        self._config, self._machine, self._pipeline = config, machine, pipeline
+        self._replica = replica
         self._running: dict[str, Staging] = {}
         self._queue: dict[str, Staging] = {}  # waiting transactions, oldest first
         self._dropping: set[str] = set()
         self._count = 0
-        self._wait_s_max = WAIT_SHARE * host.config.request_timeout_ms / 1000
+        self._wait_s_max = WAIT_SHARE * config.request_timeout_ms / 1000
 
     async def run(self, tx: ops.Tx, commit: Callable[[ops.Tx, Reply], None], reply: Reply, *, prefix: str = "") -> None:
         """Splits `tx.writes` into parts and stages them, then calls `commit` with a transaction that names them.
         Replies with the refusal of a part, which refuses the whole transaction. `prefix`: of the stage's name."""
         self._count += 1
         # Unique in the cluster: a term has one leader, and the leader counts its stages.
-        stage = f"{prefix}{self._host.replica.term}.{self._host.config.id}.{self._count}"
-        parts = cut(tx.writes, self._host.config.batch_bytes_max)
+        stage = f"{prefix}{self._replica.term}.{self._config.id}.{self._count}"
+        parts = cut(tx.writes, self._config.batch_bytes_max)
         refused = await send_all(parts, partial(self._send, stage))
         if refused is not None:
             self.end(stage)
@@ -207,7 +210,7 @@ class StageQueue:
 
         def answered(answer: Answer) -> None:
             # If apply has refused the transaction, its parts are gone.
-            has_parts = stage in self._host.machine.registry.stages.stages
+            has_parts = stage in self._machine.of_cluster.stages
             if answer.status == 429 and has_parts and _now_s() < until_s:
                 asyncio.get_running_loop().call_later(AGAIN_S, submit, answered)
             else:
@@ -229,7 +232,7 @@ class StageQueue:
         """Refuses transactions that waited too long, and drops parts that are left over. The runtime calls it
         periodically on every node."""
         now_s = _now_s()
-        leads = self._host.replica.role == "leader"
+        leads = self._replica.role == "leader"
         for stage, staging in list(self._queue.items()):
             if not leads or now_s - staging.since_s > self._wait_s_max:
                 del self._queue[stage]
@@ -241,7 +244,7 @@ class StageQueue:
         for stage, staging in list(self._running.items()):
             if not staging.busy and now_s - staging.since_s > IDLE_S_MAX:
                 self.end(stage)
-        for stage in list(self._host.machine.registry.stages.stages):
+        for stage in list(self._machine.of_cluster.stages):
             if stage not in self._running:
                 self._drop(stage)
 
@@ -270,12 +273,12 @@ class StageQueue:
             else:
                 reply(outcome)
 
-        self._host.pipeline.submit(part, sum(len(block) for _, block in part.writes), decided)
+        self._pipeline.submit(part, sum(len(block) for _, block in part.writes), decided)
 
     def _drop(self, stage: str) -> None:
-        if stage in self._host.machine.registry.stages.stages and stage not in self._dropping:
+        if stage in self._machine.of_cluster.stages and stage not in self._dropping:
             self._dropping.add(stage)
-            self._host.pipeline.submit(drop_stage(stage), 0, lambda outcome: self._dropping.discard(stage))
+            self._pipeline.submit(drop_stage(stage), 0, lambda outcome: self._dropping.discard(stage))
 
 
 def _now_s() -> float:

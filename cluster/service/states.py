@@ -21,6 +21,8 @@ from lastgood.api.operation import Consistency
 from lastgood.memento import exact, small
 from lastgood.memento.offenders import shown as abridged
 from lastgood_server.cluster.answer import About, Answer, Dispatch, ProblemError, Reply, is_problem, problem, rfc3339
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.sandbox import sql
 from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.sandbox.new_json import checked_at_once
@@ -30,17 +32,15 @@ from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import is_snapshot, unwrap
 from lastgood_server.cluster.service.decoding import Decoders
 from lastgood_server.cluster.service.gate import Gate
-from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.pace import Places
 from lastgood_server.cluster.service.ranges import ANY, if_none_match_holds, live_etag, snapshot_etag
 from lastgood_server.cluster.service.reads import Reads, result_of
 from lastgood_server.cluster.service.repeats import Repeats, with_digest
-from lastgood_server.node.archive.step import Back
+from lastgood_server.node.archive.step import STEPS_MAX, Back
 from lastgood_server.node.log.commands import Authored, Key, Tx
 from lastgood_server.node.log.results import Refusal
-from lastgood_server.node.reads.long_reads import STEPS_MAX
-from lastgood_server.node.reads.pinned import PinnedVersion, pin_live
-from lastgood_server.node.reads.small_spaces import SmallSpace, read_small, read_small_snapshot
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.pinned import PinnedVersion, SmallSpace
 
 JSON_HEADERS: Final = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages are half empty
@@ -70,18 +70,22 @@ class States:
 
     def __init__(
         self,
-        host: NodeParts,
         barrier: Barrier,
         gate: Gate,
         reads: Reads,
         dispatch: Dispatch,
         submit: Callable[[Tx, int, Reply], None],
         start: Callable[[str, Work, Reply], object],
+        *,
+        config: NodeConfig,
+        machine: StateMachine,
+        replica: Replica,
     ) -> None:
-        self._host, self._barrier, self._gate, self._reads = host, barrier, gate, reads
+        self._config, self._machine, self._replica = config, machine, replica
+        self._barrier, self._gate, self._reads = barrier, gate, reads
         self._dispatch, self._submit, self._start = dispatch, submit, start
         self._decoders = Decoders()
-        self._repeats = Repeats(host, barrier, reads, self._holds)
+        self._repeats = Repeats(barrier, reads, self._holds, machine=machine)
         self._sql = [Sandbox(memory_bytes_max=MEMORY_BYTES_MAX, module=sql.__name__) for _ in range(PROCESSES)]
         self._queries = Places(OPEN_MAX, "queries are open on this node, that is the limit")
 
@@ -103,14 +107,14 @@ class States:
         return None
 
     def _show_present(self, args: requests.GetState, reply: Reply) -> None:
-        registry = self._host.machine.registry
-        found = read_small(registry, args.space)
+        versions = self._machine.of_versions
+        found = versions.read_small(args.space)
         if found is None or not self._show_at_once(args, reply, found, _etag(found), found.content):
-            pinned = unwrap(pin_live(registry, args.space, for_long=True))
+            pinned = unwrap(versions.pin_live(args.space, for_long=True))
             self._show(args, reply, pinned, _etag(pinned))
 
     def _show_snapshot(self, args: requests.GetState, at: str, reply: Reply) -> None:
-        found = read_small_snapshot(self._host.machine.registry, args.space, at)
+        found = self._machine.of_versions.read_small_snapshot(args.space, at)
         if found is None or not self._show_at_once(args, reply, found[0], snapshot_etag(found[1]), found[0].content):
             wanted = requests.GetSnapshotData(space=args.space, snapshot=at, consistency="stale")  # after the barrier
             self._reads.with_snapshot(
@@ -135,7 +139,7 @@ class States:
         content: bytes | list[memoryview] | None,
     ) -> bool:
         """Replies if that needs no sandboxed process, and returns whether it did. `content`: None if it is long."""
-        about = About(version.lvc, version.epoch, self._host.machine.applied_index)
+        about = About(version.lvc, version.epoch, self._machine.applied_index)
         if args.if_none_match is not None and not if_none_match_holds(args.if_none_match, etag):
             reply(Answer(304, None, {"ETag": etag}, about))
         elif content and (shown := sandbox.show_at_once(content, args.path)) is not None:
@@ -180,12 +184,12 @@ class States:
         did."""
         if len(args.data) > small.PAYLOAD_BYTES_MAX or args.owner is not UNSET:
             return False
-        registry = self._host.machine.registry
-        if not (self._barrier.is_free() and self._gate.is_clear()) or (old := read_small(registry, args.space)) is None:
+        versions = self._machine.of_versions
+        if not (self._barrier.is_free() and self._gate.is_clear()) or (old := versions.read_small(args.space)) is None:
             return False
         whole = self._writes_whole(args, 1, old.uid)
-        change = sandbox.replace_at_once(old.content, args.data, registry.spaces.page_size(old.uid), whole=whole)
-        if change is None or change[0] > self._host.config.batch_bytes_max or args.author is UNSET:
+        change = sandbox.replace_at_once(old.content, args.data, versions.page_size(old.uid), whole=whole)
+        if change is None or change[0] > self._config.batch_bytes_max or args.author is UNSET:
             return False
         key = None
         if args.idempotency_key is not None:
@@ -195,7 +199,7 @@ class States:
         writes = [(offset, memoryview(data)) for offset, data in change[1]]
         tx = Tx(args.space, writes, Authored(args.author, key), args.epoch, None, None, None, change[0], args.tx_id)
         if args.if_match is not None:
-            tx.etag = conditions.live_etag(args, registry)
+            tx.etag = conditions.live_etag(args, versions)
         if not whole:
             tx.lvc, tx.epoch = old.lvc, old.epoch if args.epoch is None else args.epoch
             reply = partial(self._again_if_overtaken, args, reply, 1)
@@ -218,13 +222,13 @@ class States:
         """A leader saves the usual state without a ReadIndex round: if the write commits, it was still the leader."""
         if self._gate.holds("putState", args):
             self._gate.wait(partial(self._put_when_readable, args, reply), reply)
-        elif not (self._host.replica.accepting_writes and self._put_at_once(args, reply, 1)):
+        elif not (self._replica.accepting_writes and self._put_at_once(args, reply, 1)):
             self._put_confirmed(args, reply, 1)
 
     def _put_confirmed(self, args: requests.PutState, reply: Reply, attempt: int) -> None:
         def put() -> None:
             if not self._repeats.replay(args, reply) and not self._put_at_once(args, reply, attempt):
-                pinned = unwrap(pin_live(self._host.machine.registry, args.space, for_long=True))
+                pinned = unwrap(self._machine.of_versions.pin_live(args.space, for_long=True))
                 whole = self._writes_whole(args, attempt, pinned.uid)
                 self._start("putState", self._put_decoded(args, reply, attempt, pinned, whole=whole), reply)
 
@@ -232,8 +236,8 @@ class States:
 
     def _put_at_once(self, args: requests.PutState, reply: Reply, attempt: int) -> bool:
         """Saves the state if that needs no sandboxed process, and returns whether it did."""
-        registry = self._host.machine.registry
-        old = read_small(registry, args.space) or pin_live(registry, args.space, for_long=False)
+        versions = self._machine.of_versions
+        old = versions.read_small(args.space) or versions.pin_live(args.space, for_long=False)
         if isinstance(old, Refusal) or len(args.data) > PLACED_BYTES_MAX:
             return False
         content = old.content if isinstance(old, SmallSpace) else _content_at_once(old, PLACED_BYTES_MAX)
@@ -241,7 +245,7 @@ class States:
             return False
         content = content if isinstance(content, bytes) else b"".join(content)
         whole = self._writes_whole(args, attempt, old.uid)
-        change = sandbox.replace_at_once(content, args.data, registry.spaces.page_size(old.uid), whole=whole)
+        change = sandbox.replace_at_once(content, args.data, versions.page_size(old.uid), whole=whole)
         if change is not None:
             self._write(args, reply, attempt, None if whole else old, *change)
         return change is not None
@@ -260,7 +264,7 @@ class States:
             return True
         if args.epoch is not None or args.if_match not in (None, ANY):
             return False
-        return bool(self._host.machine.registry.spaces.policy(uid).conditional)  # apply must see that it has none
+        return self._machine.of_versions.is_conditional(uid)  # apply must see that it has none
 
     def _write(
         self,
@@ -327,8 +331,11 @@ class States:
         reads, until_s = self._reads, asyncio.get_running_loop().time() + LOG_S
         pinned = await reads.pin_or_before(args.space, args.from_, args.consistency)
         about = reads.about(pinned)
-        by, values, following = reads.rolled_back_by(args.space), list[FieldValue](), None
-        pending, author_of = reads.pending_authors(args.space), cache(reads.author)
+        by, values, following = self._machine.of_versions.rolled_back_by(args.space), list[FieldValue](), None
+        pending, author_of = (
+            self._machine.of_versions.pending_authors(args.space),
+            cache(self._machine.of_versions.author),
+        )
         anchor: PinnedVersion | None = pinned
         if args.anchor is not UNSET:
             anchor = await reads.pin(args.space, f"lvc:{args.anchor}", args.consistency)

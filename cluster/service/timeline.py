@@ -13,8 +13,14 @@ from typing import Any, Final
 from lastgood import requests
 from lastgood.names import ago_of
 from lastgood_server.cluster.answer import Answer, ProblemError, rfc3339
-from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.replica import Replica
+from lastgood_server.cluster.service.feed import EventFeed
+from lastgood_server.cluster.service.forward import Forwarder
+from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.threads import called_back
+from lastgood_server.node.log.commands import CLOCKS_MS
+from lastgood_server.node.machine import StateMachine
 
 SET_BACK: Final = (
     "the leader's clock was set back since, and has shown the same time again: name a snapshot, or an LVC as "
@@ -22,27 +28,47 @@ SET_BACK: Final = (
 )
 
 
-async def time_ago(host: NodeParts, ago_ms: int, *, forwarded: bool = False) -> str:
-    """Returns the time that the leader's clock showed so long ago (RFC 3339). Without a known leader, or with one of an
-    older release, this node's own view counts. Raises ProblemError."""
-    leader = host.replica.leader
-    if not forwarded and leader not in (None, host.config.id):
-        asked = requests.GetTime(ago_ms=ago_ms)
-        answer: Answer = await called_back(partial(host.forwarder.call, leader, "getTime", asked))
-        body: Any = answer.body
-        if answer.status == 200:
-            return str(body["at"])
-        if body["code"] == "outside_window":
-            raise ProblemError.of(answer)
-    clock, now_ms = host.machine.registry.jumps, host.pipeline.stamper.stamp()
-    at_ms = clock.ago(ago_ms, now_ms, host.feed.wall_ms())
-    if at_ms is None:
-        raise ProblemError("outside_window", SET_BACK)
-    return rfc3339(max(0, at_ms)) or ""
+class Timeline:
+    """Loop thread only."""
 
+    def __init__(
+        self,
+        *,
+        config: NodeConfig,
+        feed: EventFeed,
+        forwarder: Forwarder,
+        machine: StateMachine,
+        pipeline: WritePipeline,
+        replica: Replica,
+    ) -> None:
+        self._config, self._feed, self._forwarder = config, feed, forwarder
+        self._machine, self._pipeline, self._replica = machine, pipeline, replica
 
-async def with_time(host: NodeParts, moment: str) -> str:
-    """Adds to `10m ago` the time that it means, because it may also be a label. Returns any other moment unchanged.
-    Raises ProblemError."""
-    ago = ago_of(moment)
-    return moment if ago is None else f"{moment}={await time_ago(host, ago // timedelta(milliseconds=1))}"
+    async def time_ago(self, ago_ms: int, *, forwarded: bool = False) -> str:
+        """Returns the time that the leader's clock showed so long ago (RFC 3339). Without a known leader, or with one
+        of an older release, this node's own view counts. Raises ProblemError."""
+        leader = self._replica.leader
+        if not forwarded and leader not in (None, self._config.id):
+            asked = requests.GetTime(ago_ms=ago_ms)
+            answer: Answer = await called_back(partial(self._forwarder.call, leader, "getTime", asked))
+            body: Any = answer.body
+            if answer.status == 200:
+                return str(body["at"])
+            if body["code"] == "outside_window":
+                raise ProblemError.of(answer)
+        at_ms = self._machine.of_cluster.time_ago(ago_ms, self._pipeline.stamper.stamp(), self._feed.wall_ms())
+        if at_ms is None:
+            raise ProblemError("outside_window", SET_BACK)
+        return rfc3339(max(0, at_ms)) or ""
+
+    async def with_time(self, moment: str) -> str:
+        """Adds to `10m ago` the time that it means, because it may also be a label. Returns any other moment
+        unchanged. Raises ProblemError."""
+        ago = ago_of(moment)
+        return moment if ago is None else f"{moment}={await self.time_ago(ago // timedelta(milliseconds=1))}"
+
+    def check_past(self, at_ms: int) -> int:
+        """Returns the time. Raises ProblemError if it is in the future: a mistake that would otherwise mean "now"."""
+        if at_ms > (now_ms := self._feed.wall_ms()) + CLOCKS_MS:
+            raise ProblemError("bad_request", f"{rfc3339(at_ms)} is still to come: here it is {rfc3339(now_ms)}")
+        return at_ms

@@ -10,11 +10,9 @@ from lastgood import requests
 from lastgood.answers import SpacesWatched, SpaceVersion
 from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.waits import Question, Waiter, Waits
-from lastgood_server.node.log.levels import WATCH_JUMPS
 from lastgood_server.node.log.results import Refusal
-from lastgood_server.node.tables.lineage import JUMP, recoveries
+from lastgood_server.node.machine import StateMachine
 
 CHANGES_KEPT: Final = 16_384  # names of spaces, each with its last change
 NAMED_MAX: Final = 1_000  # spaces in one answer
@@ -24,24 +22,17 @@ class Watches:
     """Index of the last change of each space, in memory, from the first request on. If a client asks for older changes,
     the answer names no spaces, and the client must read all of its spaces once."""
 
-    def __init__(self, host: NodeParts, barrier: Barrier) -> None:
-        self._host = host
+    def __init__(self, barrier: Barrier, *, machine: StateMachine) -> None:
+        self._machine = machine
         self._barrier = barrier
         self._changes: OrderedDict[str, int] = OrderedDict()  # name -> index of its last change, newest last
         self._complete_from: int | None = None  # all changes after that index are known
-        self.waits = Waits(barrier, "spaces", self._has_changed, self._answer, self._index)
-
-    def _index(self) -> int:
-        """Returns the index of the present state. A recovered cluster uses the log indexes of lost entries again, so
-        each recovery adds JUMP: then an index from before it is older than all known changes."""
-        machine = self._host.machine
-        jumps = recoveries(machine.registry.counter) if machine.registry.level >= WATCH_JUMPS else 0
-        return machine.applied_index + jumps * JUMP
+        self.waits = Waits(barrier, "spaces", self._has_changed, self._answer, machine.of_cluster.watch_index)
 
     def watch_spaces(self, args: requests.WatchSpaces, reply: Reply) -> Waiter | None:
         if self._complete_from is None:
-            self._host.machine.on_spaces(self._changed)
-            self._complete_from = self._index()
+            self._machine.on_spaces(self._changed)
+            self._complete_from = self._machine.of_cluster.watch_index()
         exact = args.space is not None
         question = Question((args.space if exact else args.prefix) or "", exact)
         if args.index is not None:
@@ -50,7 +41,7 @@ class Watches:
         return None
 
     def _changed(self, names: Collection[str] | None) -> None:
-        index = self._index()
+        index = self._machine.of_cluster.watch_index()
         if names is None or len(names) > CHANGES_KEPT:
             self._changes.clear()
             self._complete_from = index
@@ -85,10 +76,10 @@ class Watches:
         elif question.exact:
             names = [question.text]
         spaces = None if names is None or len(names) > NAMED_MAX else [self._version(name) for name in names]
-        return Answer(200, SpacesWatched(self._index(), spaces))
+        return Answer(200, SpacesWatched(self._machine.of_cluster.watch_index(), spaces))
 
     def _version(self, name: str) -> SpaceVersion:
-        found = self._host.machine.space(name)
+        found = self._machine.space(name)
         if isinstance(found, Refusal):
             return SpaceVersion(name, 0, 0, 0, "deleted")
         return SpaceVersion(name, found.uid, found.epoch, found.lvc, found.state)

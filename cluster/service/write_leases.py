@@ -19,10 +19,11 @@ from lastgood_server.cluster.answer import (
     Reply,
     problem,
 )
+from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import about_of, unwrap
 from lastgood_server.cluster.service.holders import CHECK_S, PAUSE_S
-from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.node.machine import StateMachine
 
 # A waiting client gets an answer after this time at most, and asks again: so the leader knows that it still waits.
 ANSWER_S: Final = 0.3
@@ -151,12 +152,12 @@ class WriteLeases:
 class Leasing:
     """The operation on write leases, on the leader."""
 
-    def __init__(self, host: NodeParts, barrier: Barrier) -> None:
-        self._host = host
+    def __init__(self, barrier: Barrier, *, machine: StateMachine, replica: Replica, write_leases: WriteLeases) -> None:
+        self._machine, self._replica, self._write_leases = machine, replica, write_leases
         self._barrier = barrier
 
     def take_turn(self, args: requests.TakeTurn, reply: Reply) -> None:
-        leases, replica = self._host.write_leases, self._host.replica
+        leases, replica = self._write_leases, self._replica
         now_s, term, last_index = replica.now(), replica.term, replica.last_index
 
         def answer(taken: bool | None) -> None:
@@ -168,8 +169,10 @@ class Leasing:
             self._barrier.run("stale" if confirmed or not taken else "linearizable", lambda: send(taken), reply)
 
         def send(taken: bool) -> None:
-            info = unwrap(self._host.machine.space(args.space))
-            reply(Answer(200, Turn(taken, info.lvc, info.epoch, info.uid, info.size), about=about_of(self._host, info)))
+            info = unwrap(self._machine.space(args.space))
+            reply(
+                Answer(200, Turn(taken, info.lvc, info.epoch, info.uid, info.size), about=about_of(self._machine, info))
+            )
 
         if args.state == "ended":
             leases.end(args.space, args.holder, now_s)

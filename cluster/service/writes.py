@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import random
+from collections.abc import Callable, Iterable
 from functools import partial
 from time import perf_counter
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from msgspec import UNSET
@@ -13,19 +14,24 @@ from msgspec import UNSET
 from lastgood import answers, requests
 from lastgood.routes.rules import PARTS
 from lastgood_server.cluster.answer import About, Answer, Reply, ReportWriters, problem
+from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.security.rights import has_update
 from lastgood_server.cluster.security.tokens import Prefixes
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, operation_of
-from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.keys import (
     check_fleet_stays,
     check_no_release,
     check_no_release_below,
     check_route_has_rules,
 )
+from lastgood_server.cluster.service.levels import LevelCheck
+from lastgood_server.cluster.service.pipeline import WritePipeline
+from lastgood_server.cluster.service.recent_writers import Writers
+from lastgood_server.cluster.service.write_leases import WriteLeases
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log import results
+from lastgood_server.node.log.commands import DRAWN_SESSIONS
 from lastgood_server.node.log.levels import (
     CLOSING,
     CONDITIONS,
@@ -39,94 +45,99 @@ from lastgood_server.node.log.levels import (
     WIDE,
 )
 from lastgood_server.node.log.results import Outcome, Refusal, Replayed
-from lastgood_server.node.reads.at_time import change
-from lastgood_server.node.rollback.catch_up import resolved
-from lastgood_server.node.snapshots.take import before_update
-from lastgood_server.node.state.idempotency import DRAWN_SESSIONS
-from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.state.space import SpaceState
-
-LAST_CHANGES: Final = 8  # among which a former owner's write is looked for
+from lastgood_server.node.machine import StateMachine
 
 
 class Writes:
     """Handlers of changes, each named like its operation. All run on the leader's loop."""
 
-    def __init__(self, host: NodeParts) -> None:
-        self._host = host
+    def __init__(
+        self,
+        *,
+        levels: LevelCheck,
+        machine: StateMachine,
+        pipeline: WritePipeline,
+        replica: Replica,
+        session_rng: random.Random,
+        write_leases: WriteLeases,
+        writers: Writers,
+    ) -> None:
+        self._levels, self._machine, self._pipeline = levels, machine, pipeline
+        self._replica, self._session_rng, self._write_leases = replica, session_rng, write_leases
+        self._writers = writers
 
     # ------------------------------------------------------------ bytes
 
     def put_data(self, args: requests.PutData, reply: Reply) -> None:
-        self.submit_tx(conditions.tx_of_put(args, self._host.machine.registry), len(args.data), reply)
+        self.submit_tx(conditions.tx_of_put(args, self._machine.of_versions), len(args.data), reply)
 
     def submit_tx(self, tx: ops.Tx, data_bytes: int, reply: Reply) -> None:
         """Submits a transaction that fits into one command, or whose parts are already staged."""
         if type(tx) is ops.OwnedTx:
-            self.need(OWNED, "an owner")
+            self._levels.need(OWNED, "an owner")
 
-        self._host.pipeline.submit(tx, data_bytes, partial(self._tx_decided, tx.space, reply))
+        self._pipeline.submit(tx, data_bytes, partial(self._tx_decided, tx.space, reply))
 
     def _tx_decided(self, space: str, reply: Reply, outcome: Outcome) -> None:
-        if self._host.write_leases.wanted(space):
-            self._host.write_leases.changed(space, self._host.replica.now())
+        if self._write_leases.wanted(space):
+            self._write_leases.changed(space, self._replica.now())
         if type(outcome) is results.TxDone:
             reply(self._tx_answer(space, outcome))
         else:
             self._answer(outcome, partial(self._tx_answer, space), reply)
 
     def _tx_answer(self, space: str, done: results.TxDone) -> Answer:
-        machine = self._host.machine
+        machine = self._machine
         # If the name has another space by now, or none, the tag matches no state: epochs are never used again.
-        about = About(done.lvc, done.epoch, machine.applied_index, machine.registry.spaces.uids.get(space, 0))
+        about = About(done.lvc, done.epoch, machine.applied_index, machine.of_versions.uid_of(space) or 0)
         return Answer(200, answers.Written(done.lvc, done.epoch, done.log_seq, done.tx_id), None, about)
 
     # ------------------------------------------------------------ spaces
 
     def create_space(self, args: requests.PutSpace, reply: Reply, source: dict[str, str] | None = None) -> None:
         if args.policy is not None and args.policy.labelled is not None:
-            self.need(HOLDERS, "policy.labelled")
+            self._levels.need(HOLDERS, "policy.labelled")
         if args.policy is not None and args.policy.conditional is not None:
-            self.need(CONDITIONS, "policy.conditional")
+            self._levels.need(CONDITIONS, "policy.conditional")
 
         self._submit(conditions.create_space(args, source), self._space_answer, reply)
 
     def _space_answer(self, done: results.SpaceDone) -> Answer:
         found = conditions.space_answer(done.info, done.notice)
-        return Answer(201 if done.created else 200, found, about=about_of(self._host, found))
+        return Answer(201 if done.created else 200, found, about=about_of(self._machine, found))
 
     def patch_space(self, args: requests.PatchSpace, reply: Reply) -> None:
-        self.need(HOLDERS, "a change of a policy")
+        self._levels.need(HOLDERS, "a change of a policy")
         if args.policy.conditional is not None:
-            self.need(CONDITIONS, "policy.conditional")
+            self._levels.need(CONDITIONS, "policy.conditional")
         operation = operation_of(ops.SetPolicyOp, args, policy=conditions.policy_members(args.policy))
         self._submit(operation, self._space_answer, reply)
 
     def delete_space(self, args: requests.DeleteSpace, reply: Reply) -> None:
-        etag = conditions.live_etag(args, self._host.machine.registry)
+        etag = conditions.live_etag(args, self._machine.of_versions)
         if etag is None:
             operation = operation_of(ops.DeleteSpaceOp, args)
         else:
-            self.need(CLOSING, "a delete with a condition")
+            self._levels.need(CLOSING, "a delete with a condition")
             operation = operation_of(ops.DeleteUnchangedOp, args, etag=etag)
         self._submit(operation, lambda done: Answer(204, None), reply)
 
     def delete_copy(self, args: requests.DeleteCopy, reply: Reply) -> None:
-        self.need(FLEETS, "to split a cluster")
+        self._levels.need(FLEETS, "to split a cluster")
         self._submit(operation_of(ops.DeleteCopyOp, args), lambda done: Answer(204, None), reply)
 
     def restore_space(self, args: requests.RestoreSpace, reply: Reply) -> None:
-        self.need(WIDE, "to bring a space back")
+        self._levels.need(WIDE, "to bring a space back")
         self._submit(operation_of(ops.RestoreSpaceOp, args), self._space_answer, reply)
 
     def take_over(self, args: requests.TakeOver, reply: Reply) -> None:
-        self.need(OWNED, "an owner")
-        before = self._host.machine.space(args.space)
+        self._levels.need(OWNED, "an owner")
+        before = self._machine.space(args.space)
         had_owner = not isinstance(before, Refusal) and before.owner is not UNSET
 
         def answer(done: results.TxDone) -> Answer:
             owned = answers.Owned(None if args.leave else done.epoch, done.epoch, done.lvc)
-            return Answer(200, owned, None, about_of(self._host, done))
+            return Answer(200, owned, None, about_of(self._machine, done))
 
         def taken(owned: Answer) -> None:
             guard = self._guard_of_other(args) if owned.status == 200 and had_owner and not args.leave else None
@@ -137,58 +148,47 @@ class Writes:
                 is_alone = guard.prefix is UNSET and len(guard.parts) == 1
                 which = f"space {args.space!r}" if is_alone else "one of its spaces"
                 abort = ops.AbortUpdateOp(guard.id, reason=f"{which} was taken over")
-                self._host.pipeline.submit(abort, 0, partial(self._guard_ended, args.space, owned, reply))
+                self._pipeline.submit(abort, 0, partial(self._guard_ended, args.space, owned, reply))
 
         self._submit(operation_of(ops.TakeOverOp, args), answer, taken)
 
     def _guard_of_other(self, args: requests.TakeOver) -> results.UpdateInfo | None:
-        """Returns the update that another process held over the space when it got its present owner, unless
-        it is over a prefix and of another program than the former owner: such a one guards the change of owners."""
-        registry = self._host.machine.registry
-        space = registry.by_name.get(args.space)
-        update = None if space is None else registry.updates.open.get(space.update)
-        update = update or registry.updates.covering(args.space)
-        if space is None or update is None or update.holder is UNSET or update.keys:
+        """Returns the update that another process held over the space when it got its present owner."""
+        update = self._machine.of_updates.guard_of_former_owner(args.space)
+        if update is None or update.holder is UNSET:
             return None
         if args.within is not UNSET and not has_update(Prefixes(args.within), update):
             return None
-        for take in map(registry.bulk.operations.__getitem__, registry.bulk.of_update(update.id)):
-            holder = registry.authors.get(take.by) if isinstance(take.by, int) else None
-            writer = registry.authors.get(_last_writer(registry, space))
-            if holder is not None and writer is not None and holder.program != writer.program:
-                return None
         # Clients of 0.4.0 have a session and name no holder, so the guard may be their own.
         may_be_own = update.holder.id == args.holder or (args.holder is UNSET and args.session is not None)
-        before = before_update(registry, resolved(registry, space), str(update.id))
-        is_later = not isinstance(before, Refusal) and before.facts.epoch >= space.owner
-        return None if may_be_own or is_later else update
+        return None if may_be_own else update
 
     def _guard_ended(self, space: str, owned: Answer, reply: Reply, outcome: Outcome) -> None:
-        now, body = self._host.machine.space(space), owned.body
+        now, body = self._machine.space(space), owned.body
         if isinstance(outcome, Refusal) and outcome.code != "conflict":  # conflict: it has ended by itself
             reply(problem("unknown_outcome", f"the former owner's guard may be open: {outcome.detail}; ask again"))
         elif isinstance(now, Refusal) or not isinstance(body, answers.Owned):
             reply(owned)
         else:
-            reply(Answer(200, answers.Owned(body.owner, now.epoch, now.lvc), None, about_of(self._host, now)))
+            reply(Answer(200, answers.Owned(body.owner, now.epoch, now.lvc), None, about_of(self._machine, now)))
 
     # ------------------------------------------------------------ snapshots
 
     def create_snapshot(self, args: requests.CreateSnapshot, reply: Reply) -> None:
         operation = conditions.take_snapshots(args)
-        self._host.pipeline.submit(operation, 0, lambda outcome: self._snapshot_answer(outcome, 201, reply))
+        self._pipeline.submit(operation, 0, lambda outcome: self._snapshot_answer(outcome, 201, reply))
 
     def create_snapshots(self, args: requests.CreateSnapshots, reply: Reply) -> None:
         operation = conditions.take_snapshots(args)
-        self._host.pipeline.submit(operation, 0, lambda outcome: self._snapshot_answer(outcome, 201, reply, cut=True))
+        self._pipeline.submit(operation, 0, lambda outcome: self._snapshot_answer(outcome, 201, reply, cut=True))
 
     def delete_snapshot(self, args: requests.DeleteSnapshot, reply: Reply) -> None:
         operation = operation_of(ops.DeleteSnapshotOp, args, snapshot=conditions.snapshot_ref(args.snapshot))
-        self._submit(operation, lambda done: Answer(204, None, about=about_space(self._host, args.space)), reply)
+        self._submit(operation, lambda done: Answer(204, None, about=about_space(self._machine, args.space)), reply)
 
     def pin_snapshot(self, args: requests.PinSnapshot, reply: Reply, *, pin: bool = True) -> None:
         operation = operation_of(ops.PinSnapshotOp, args, snapshot=conditions.snapshot_ref(args.snapshot), pin=pin)
-        self._host.pipeline.submit(operation, 0, lambda outcome: self._snapshot_answer(outcome, 200, reply))
+        self._pipeline.submit(operation, 0, lambda outcome: self._snapshot_answer(outcome, 200, reply))
 
     def unpin_snapshot(self, args: requests.UnpinSnapshot, reply: Reply) -> None:
         self.pin_snapshot(args, reply, pin=False)
@@ -208,17 +208,17 @@ class Writes:
                 reply(Answer(status, body, replayed=replayed))
             else:
                 one = msgspec.structs.replace(found[0], notice=result.notice)
-                reply(Answer(status, one, about=about_of(self._host, one), replayed=replayed))
+                reply(Answer(status, one, about=about_of(self._machine, one), replayed=replayed))
 
         conditions.with_roots(
-            self._host, result.snapshots if isinstance(result, results.SnapshotsDone) else [result], send
+            self._machine, result.snapshots if isinstance(result, results.SnapshotsDone) else [result], send
         )
 
     # ------------------------------------------------------------ rollback
 
     def post_adopt(self, args: requests.PostAdopt, reply: Reply) -> None:
         if args.owner is not UNSET:
-            self.need(OWNED, "an owner")
+            self._levels.need(OWNED, "an owner")
         snapshot = conditions.snapshot_ref(args.from_.snapshot)
         self.roll_back(
             conditions.adopt_op(args, args.owner, from_space=args.from_.space, from_snapshot=snapshot), reply
@@ -234,15 +234,11 @@ class Writes:
             def told(done: results.RollbackDone) -> Answer:
                 took = None if isinstance(outcome, Replayed) else round(took_ms, 3)
                 body = answer_of(answers.RolledBack, done, took_ms=took, writers=self.writers_of([operation.space]))
-                return Answer(200, body, about=about_of(self._host, done))
+                return Answer(200, body, about=about_of(self._machine, done))
 
             self._answer(outcome, told, reply)
 
-        self._host.pipeline.submit(operation, 0, decided)
-
-    def need_many(self) -> None:
-        """Raises ProblemError if the cluster's feature level has no rollbacks of many spaces yet."""
-        self.need(WIDE, "a rollback of many spaces")
+        self._pipeline.submit(operation, 0, decided)
 
     def roll_back_spaces(
         self,
@@ -252,12 +248,15 @@ class Writes:
         nbytes: int = 0,
     ) -> None:
         """Rolls many spaces back. `args`: the request that asks for it."""
-        self.need_many()
+        self._levels.need_many()
         started = perf_counter()
 
         def told(done: results.SpacesRolledBack) -> Answer:
             below = done.prefix if isinstance(operation, ops.RollbackSpacesOp) else None
-            writers = self.writers_of([] if below is not None else self._written_in(done.epoch), below)
+            writers = self.writers_of(
+                [] if below is not None else self._machine.of_rollbacks.covered_by(done.epoch, self._writers.spaces),
+                below,
+            )
             body = answer_of(answers.SpacesRolledBack, done, undo=f"@{done.undo}", writers=writers)
             return Answer(200, msgspec.structs.replace(body, took_ms=round((perf_counter() - started) * 1000, 3)))
 
@@ -268,24 +267,24 @@ class Writes:
 
     def open_update(self, args: requests.OpenUpdate | requests.OpenUpdates, reply: Reply) -> None:
         if isinstance(args, requests.OpenUpdates) and args.keys is not msgspec.UNSET:
-            self.need(RELEASES, "an update over keys")
+            self._levels.need(RELEASES, "an update over keys")
             if not self.replayed(args):
-                check_no_release_below(self._host.machine.registry, args.keys)
+                check_no_release_below(self._machine.of_keys, args.keys)
         self._update(
-            conditions.open_update(args, with_holder=self._host.machine.registry.level >= HOLDERS), 201, args, reply
+            conditions.open_update(args, with_holder=self._machine.of_cluster.level >= HOLDERS), 201, args, reply
         )
 
     open_updates = open_update
 
     def extend_update(self, args: requests.ExtendUpdate, reply: Reply) -> None:
-        self.need(RELEASES, "an update that grows")
+        self._levels.need(RELEASES, "an update that grows")
         if not self.replayed(args):
-            check_route_has_rules(self._host.machine.registry.kv, args.steps)
+            check_route_has_rules(self._machine.of_keys, args.steps)
         rest = {"deadline_ms": round(args.deadline_s * 1000), "steps": conditions.steps(args.steps)}
         if args.prefix is msgspec.UNSET:
             self._update(operation_of(ops.ExtendUpdateOp, args, update=args.id, **rest), 200, args, reply)
             return
-        self.need(WIDE, "an update that grows by a share")
+        self._levels.need(WIDE, "an update that grows by a share")
         parts = round(args.percent * PARTS / 100)
         self._update(operation_of(ops.GrowUpdateOp, args, update=args.id, parts=parts, **rest), 200, args, reply)
 
@@ -310,34 +309,25 @@ class Writes:
         space: str | None = getattr(args, "space", None)  # the space that the request named, if any
 
         def told(info: results.UpdateInfo) -> Answer:
-            return Answer(status, conditions.update_answer(info, space), about=about_space(self._host, space))
+            return Answer(status, conditions.update_answer(info, space), about=about_space(self._machine, space))
 
         self._submit(operation, told, reply)
 
     # ------------------------------------------------------------ recent writers
 
     def report_writers(self, args: ReportWriters, reply: Reply) -> None:
-        self._host.writers.hear(args)
+        self._writers.hear(args)
         reply(Answer(200, None))
-
-    def _written_in(self, epoch: int) -> Iterator[str]:
-        """Yields the recently written spaces that were rolled back by the rollback with this epoch."""
-        registry = self._host.machine.registry
-        operations = [one for one in registry.bulk.operations.values() if one.fence == epoch]
-        for name in self._host.writers.spaces:
-            uid = registry.spaces.uids.get(name)
-            if uid is not None and any(one.may_cover(uid, name) for one in operations):
-                yield name
 
     def writers_of(self, spaces: Iterable[str], prefix: str | None = None) -> list[answers.Writer] | msgspec.UnsetType:
         """Programs that have lately written to these spaces, or to any space below the prefix."""
-        reachable = {peer.id for peer in self._host.replica.peers() if peer.reachable}
-        return self._host.writers.of(spaces, reachable, prefix)
+        reachable = {peer.id for peer in self._replica.peers() if peer.reachable}
+        return self._writers.of(spaces, reachable, prefix)
 
     # ------------------------------------------------------------ keys
 
     def post_keys(self, args: requests.PostKeys, reply: Reply) -> None:
-        self.need(KV, "a change of keys")
+        self._levels.need(KV, "a change of keys")
 
         def told(done: results.KvDone) -> Answer:
             entries = [
@@ -355,26 +345,26 @@ class Writes:
     def check_steps(self, args: requests.PostKeys | requests.PostRollbacks) -> None:
         """Raises ProblemError for steps that would break a fleet or a route, or change one that a release controls."""
         if not self.replayed(args):
-            check_fleet_stays(self._host.machine.registry.kv, args.steps)
-            check_route_has_rules(self._host.machine.registry.kv, args.steps)
-            check_no_release(self._host.machine.registry, args.steps)
+            check_fleet_stays(self._machine.of_keys, args.steps)
+            check_route_has_rules(self._machine.of_keys, args.steps)
+            check_no_release(self._machine.of_keys, args.steps)
 
     def roll_back_keys(self, args: requests.PostKeysRollback, index: int, reply: Reply) -> None:
         """Rolls keys back. `index`: the change after which the keys had the wanted state."""
-        self.need(KV, "a rollback of keys")
+        self._levels.need(KV, "a rollback of keys")
         if not self.replayed(args):
-            check_no_release_below(self._host.machine.registry, args.prefix)
+            check_no_release_below(self._machine.of_keys, args.prefix)
 
         def told(done: results.KvRolledBack) -> Answer:
-            can_undo = done.keys and self._host.machine.registry.level >= KEYS_UNDONE
+            can_undo = done.keys and self._machine.of_cluster.level >= KEYS_UNDONE
             return Answer(200, answer_of(answers.KeysRolledBack, done, undo=done.index if can_undo else UNSET))
 
         self._submit(operation_of(ops.UndoKvOp if args.undo else ops.RollbackKvOp, args, index=index), told, reply)
 
     def replayed(self, args: requests.Seated) -> bool:
         """True if the log has the outcome of this request. A retry gets that outcome, regardless of later changes."""
-        registry, ident = self._host.machine.registry, conditions.identity(args)
-        return ident is not None and registry.idempotency.peek(ident, registry.now_ms) is not None
+        ident = conditions.identity(args)
+        return ident is not None and self._machine.of_cluster.outcome_of(ident) is not None
 
     # ------------------------------------------------------------ sessions
 
@@ -382,25 +372,19 @@ class Writes:
         def told(done: results.SessionDone) -> Answer:
             return Answer(201, answers.SessionOpened(done.session, done.window, done.idle_ms // 1000))
 
-        if self._host.machine.registry.level < DRAWN:
+        if self._machine.of_cluster.level < DRAWN:
             self._submit(operation_of(ops.OpenSessionOp, args), told, reply)
         else:
-            number = self._host.session_rng.randrange(DRAWN_SESSIONS.start, DRAWN_SESSIONS.stop)
+            number = self._session_rng.randrange(DRAWN_SESSIONS.start, DRAWN_SESSIONS.stop)
             self._submit(operation_of(ops.OpenDrawnSessionOp, args, number=number), told, reply)
 
     # ------------------------------------------------------------ shared
-
-    def need(self, level: int, what: str) -> None:
-        """Raises ProblemError while the cluster is below the feature level `level`, because members of older releases
-        would not understand the entry."""
-        if self._host.machine.registry.level < level:
-            conditions.unwrap(below_level(self._host, level, what))
 
     def _submit(
         self, operation: ops.LogOperation, to_answer: Callable[[Any], Answer], reply: Reply, nbytes: int = 0
     ) -> None:
         size = nbytes + sum(len(step.key) + len(step.value) for step in getattr(operation, "steps", ()))
-        self._host.pipeline.submit(operation, size, lambda outcome: self._answer(outcome, to_answer, reply))
+        self._pipeline.submit(operation, size, lambda outcome: self._answer(outcome, to_answer, reply))
 
     def _answer(self, outcome: Outcome, to_answer: Callable[[Any], Answer], reply: Reply) -> None:
         if isinstance(outcome, Replayed):
@@ -412,18 +396,3 @@ class Writes:
             reply(conditions.refusal(outcome))
         else:
             reply(to_answer(outcome))
-
-
-def _last_writer(registry: Registry, space: SpaceState) -> int:
-    """Returns the author of the newest write to the space; 0 if it is not known."""
-    records = (change(registry, space.window, space.lvc - back) for back in range(LAST_CHANGES))
-    return next((record.author for record in records if record is not None and record.rollback is None), 0)
-
-
-def below_level(host: NodeParts, level: int, what: str) -> Refusal:
-    """Returns the refusal of something that needs a higher feature level, with the members that keep it down."""
-    needs = f"{what} needs feature level {level}, and the cluster is at {host.machine.registry.level}"
-    members = (peer.id for peer in host.replica.peers())
-    if lacking := host.replica.config.levels.lacking(level, host.config.id, members):
-        return Refusal("conflict", f"{needs}: {', '.join(lacking)}")
-    return Refusal("no_leader", f"{needs}: it is raised when all members are there")

@@ -24,18 +24,18 @@ from lastgood_server.cluster.threads import Post, Threads
 from lastgood_server.node.archive import lookup, run_lookup
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import StateRef
-from lastgood_server.node.archive.rebuild import Past, Rebuild
+from lastgood_server.node.archive.rebuild import Rebuild
 from lastgood_server.node.archive.run_lookup import Between
-from lastgood_server.node.archive.runs import FINENESS, Authored, Newest, Runs, is_same_state
+from lastgood_server.node.archive.runs import FINENESS, Newest, Runs, is_same_state
 from lastgood_server.node.archive.sampling import Room, Samples
 from lastgood_server.node.archive.shelves import DAY_MS, FOREVER_MS, KEPT_MS, Fate
-from lastgood_server.node.archive.step import Back
+from lastgood_server.node.archive.step import STEPS_MAX, Authored, Back, Past
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.archive.worker import LEAST_BYTES, NOWHERE, Archive, Loss, some_steps
 from lastgood_server.node.log.results import Refusal, VersionRow
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads import at_time as pasts
-from lastgood_server.node.reads.long_reads import STEPS_BYTES_MAX, STEPS_MAX, finished
+from lastgood_server.node.reads.long_reads import STEPS_BYTES_MAX, finished
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
@@ -424,7 +424,7 @@ class Archivist:
             return small
         has_images = await self._of_changes(partial(run_lookup.has_images, uid=uid, lvc=lvc + 1), False)
         if has_images and (later := (await self.beside(name, lvc - 1))[1]) is not None and later.lvc > lvc:
-            pinned = await self._thread.drained(lambda: self._machine.past_slices(name, later.lvc))
+            pinned = await self._thread.drained(lambda: self._machine.of_versions.past_slices(name, later.lvc))
             if isinstance(pinned, Refusal) and pinned.code == "outside_window":
                 pinned = await self.pin(name, later.lvc)
             if not isinstance(pinned, PinnedVersion) or pinned.uid != uid:

@@ -17,8 +17,8 @@ from msgspec import UNSET
 
 from lastgood_server.cluster.storage.archive_thread import REST, REST_SHORT, ArchiveThread, Changed
 from lastgood_server.node.archive.deltas import Pair, StateRef
-from lastgood_server.node.archive.rebuild import Past
 from lastgood_server.node.archive.sampling import GAP_MS, Samples
+from lastgood_server.node.archive.step import Past
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.results import Refusal
@@ -328,7 +328,7 @@ class Sampler:
         """Returns a state that the undo window has."""
         lvc = present_lvc(space.window, place.lvc)
         name = space.name if space.gone is None else Deleted(space.name, space.uid)  # another space may have the name
-        pinned = await self._thread.drained(lambda: self._machine.past_slices(name, lvc))
+        pinned = await self._thread.drained(lambda: self._machine.of_versions.past_slices(name, lvc))
         if isinstance(pinned, Refusal) or pinned.uid != space.uid:
             return None
         return StateRef(

@@ -19,7 +19,7 @@ from lastgood_server.cluster.transfer.manifest import (
     leaf_row,
 )
 from lastgood_server.node.log.levels import KV, NAMES, WIDE
-from lastgood_server.node.log.results import AnyUpdate, KvRow
+from lastgood_server.node.log.results import AnyUpdate, EventRecord, KvRow
 from lastgood_server.node.pages.page_table import Leaf, Leaves
 from lastgood_server.node.state.image import (
     BLOB,
@@ -44,7 +44,6 @@ from lastgood_server.node.state.image import (
     WindowImage,
 )
 from lastgood_server.node.state.packed import AnyImage, Packed, SpaceImages, stored_images, summarize
-from lastgood_server.node.tables.events import EventRecord
 from lastgood_server.node.tables.keys import KvChange
 from lastgood_server.node.tables.rows import RowsImage, Table
 from lastgood_server.node.undo.record import Pieces

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from lastgood_server.node.apply.updates import Updater
 from lastgood_server.node.log.commands import (
     RESUMED,
+    UPDATE,
     AbortUpdateOp,
     AbsenceOp,
     AdoptOp,
@@ -83,7 +84,6 @@ from lastgood_server.node.rollback.many_spaces import ManySpaces
 from lastgood_server.node.rollback.new_content import replace_spaces
 from lastgood_server.node.rollback.revert import Reverter, outside_window
 from lastgood_server.node.snapshots.take import (
-    UPDATE,
     Moment,
     before_update,
     bound_labelled,

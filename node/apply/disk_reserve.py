@@ -11,20 +11,17 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple
 
-from lastgood.files.hidden_spaces import PREFIX
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
-    ExtendUpdateOp,
-    KvOp,
     LogOperation,
     PrepareSpacesOp,
     RecallSpacesOp,
     ReplaceSpacesOp,
     RollbackOp,
-    StagePart,
     Tx,
     decode_command,
     may_roll_back,
+    takes_room,
 )
 from lastgood_server.node.rollback.undo_records import slots_to_undo
 from lastgood_server.node.state.registry import Registry
@@ -35,20 +32,7 @@ UNDO_HEAD_BYTES: Final = 512  # of an undo record beside its before-images: head
 UNDO_RANGE_BYTES: Final = 96  # of each further range and its pages
 SMALL_BYTES: Final = 16 << 10  # a command up to that size finds room in the journal
 STAGED_BYTES: Final = 256 << 20  # with this much extra room, commits of staged parts need no estimate
-RESTORED: Final = f"{PREFIX}{'0' * 8}"
 """Hidden spaces and stages whose names begin so bring older states in, for a rollback: it must work on a full disk."""
-
-
-def takes_room(operation: LogOperation) -> bool:
-    """Tells whether the operation may need space of its own. All others free space, make it visible, or belong to a
-    rollback."""
-    if isinstance(operation, Tx) and operation.stage is not None and not operation.stage_parts:
-        return False  # see `drop_stage`
-    if isinstance(operation, KvOp | ExtendUpdateOp):
-        return any(step.value for step in operation.steps)
-    if isinstance(operation, StagePart):
-        return not operation.stage.startswith(RESTORED)
-    return isinstance(operation, Tx | CreateSpaceOp) and not operation.space.startswith(RESTORED)
 
 
 def slots_at_most(operations: list[LogOperation], raw_bytes: int) -> float:

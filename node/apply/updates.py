@@ -33,14 +33,21 @@ from lastgood_server.node.log.commands import (
     named,
 )
 from lastgood_server.node.log.levels import DOWNTIME, WIDE
-from lastgood_server.node.log.results import KeptKeys, Refusal, Result, UpdateInfo, UpdatePartRecord
+from lastgood_server.node.log.results import (
+    OPEN,
+    EventType,
+    KeptKeys,
+    Refusal,
+    Result,
+    UpdateInfo,
+    UpdatePartRecord,
+    unknown_update,
+)
 from lastgood_server.node.rollback.many_spaces import ManySpaces, made_under
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.node.snapshots.take import Moment, end_recreation, resolve_kind, settle_snapshot
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SnapshotState, SpaceState
-from lastgood_server.node.tables.events import EventType
-from lastgood_server.node.tables.updates import OPEN
 from lastgood_server.node.writes.catalogue import (
     Catalogue,
     check_label,
@@ -510,11 +517,6 @@ def _told(names: list[str], made: int, back: int) -> str:
 def _changed(part: UpdatePartRecord) -> bool:
     """Tells whether the space had changed before it went back."""
     return part.rollback is not None and part.rollback.from_lvc != part.rollback.to_lvc
-
-
-def unknown_update(identity: int, space: str | None) -> Refusal:
-    where = "" if space is None else f" over space {space!r}"
-    return Refusal("not_found", f"there is no update {identity}{where}, or it ended long ago")
 
 
 def _has_ended(info: UpdateInfo, wanted: str) -> Refusal:

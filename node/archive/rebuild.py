@@ -4,23 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple
 
 import numpy as np
 
 from lastgood_server.node.archive.deltas import BrokenDelta, Chain, Delta, StateRef, moved, pages_max
 from lastgood_server.node.archive.lookup import route
+from lastgood_server.node.archive.step import Past
 from lastgood_server.node.archive.store import Head, Store
-
-
-class Past(NamedTuple):
-    """An older state: these pages, and all others as in `base`."""
-
-    base: StateRef
-    lvc: int
-    epoch: int
-    size: int
-    pages: dict[int, bytes]
 
 
 class Rebuild:

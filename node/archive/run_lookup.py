@@ -8,7 +8,6 @@ from itertools import pairwise, takewhile
 from typing import Final, NamedTuple
 
 from lastgood_server.node.archive.deltas import I64, StateRef
-from lastgood_server.node.archive.rebuild import Past
 from lastgood_server.node.archive.records import (
     AT_MS,
     AUTHOR,
@@ -31,16 +30,14 @@ from lastgood_server.node.archive.runs import (
     ALL_STATES,
     HAS_IMAGES,
     HAS_STATE,
-    Authored,
     Newest,
     Run,
     Runs,
-    add_authors,
     authors_in,
     is_same_state,
 )
 from lastgood_server.node.archive.shelves import FOREVER_MS, SPANS_MS
-from lastgood_server.node.archive.step import Back
+from lastgood_server.node.archive.step import Authored, Back, Past, add_authors
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.log.results import VersionRow
 from lastgood_server.node.tables.log_clock import Then

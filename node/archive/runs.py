@@ -16,7 +16,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate, islice, pairwise
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -56,6 +56,7 @@ from lastgood_server.node.archive.shelves import (
     Fate,
     Shares,
 )
+from lastgood_server.node.archive.step import Authored, add_authors
 from lastgood_server.node.tables.lineage import JUMP
 from lastgood_server.node.undo.record import SMALL_BYTES
 
@@ -93,30 +94,8 @@ CACHED_BLOCKS_MAX: Final = 32
 CACHED_BYTES_MAX: Final = 4 << 20  # as they are stored
 ZSTD_LEVEL: Final = 3
 
-K = TypeVar("K")
 _pack: Final = msgspec.msgpack.Encoder().encode
 _unpack: Final = msgspec.msgpack.Decoder(list[int]).decode
-
-
-class Authored(NamedTuple):
-    """Changes of one author: how many, the oldest and the newest version, and when these were made; 0 if unknown."""
-
-    changes: int
-    oldest: int
-    newest: int
-    first_ms: int
-    last_ms: int
-
-    def __or__(self, other: Authored) -> Authored:
-        first = self if self.oldest <= other.oldest else other
-        last = self if self.newest > other.newest else other
-        return Authored(self.changes + other.changes, first.oldest, last.newest, first.first_ms, last.last_ms)
-
-
-def add_authors(authors: dict[K, Authored], more: Iterable[tuple[K, Authored]]) -> None:
-    """Adds other changes of the same space."""
-    for author, new in more:
-        authors[author] = authors[author] | new if author in authors else new
 
 
 def authors_in(heads: I64) -> dict[int, Authored]:

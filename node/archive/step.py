@@ -1,9 +1,18 @@
-"""One delta as its reader gets it. The reader may be another process, so this module does not depend on the node's
-storage."""
+"""What readers get of a space's past: deltas, authors and older states. The reader may be another process, so this
+module does not load the node's storage."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
 import msgspec
+
+if TYPE_CHECKING:
+    from lastgood_server.node.archive.deltas import StateRef
+
+K = TypeVar("K")
+STEPS_MAX: Final = 1_024  # told at once
 
 
 class Back(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -24,3 +33,34 @@ class Back(msgspec.Struct, array_like=True, frozen=True, gc=False):
         for _, content in self.pages:  # mostly one, for which `sum` takes four times as long
             nbytes += len(content)
         return nbytes
+
+
+class Authored(NamedTuple):
+    """Changes of one author: how many, the oldest and the newest version, and when these were made; 0 if unknown."""
+
+    changes: int
+    oldest: int
+    newest: int
+    first_ms: int
+    last_ms: int
+
+    def __or__(self, other: Authored) -> Authored:
+        first = self if self.oldest <= other.oldest else other
+        last = self if self.newest > other.newest else other
+        return Authored(self.changes + other.changes, first.oldest, last.newest, first.first_ms, last.last_ms)
+
+
+def add_authors(authors: dict[K, Authored], more: Iterable[tuple[K, Authored]]) -> None:
+    """Adds other changes of the same space."""
+    for author, new in more:
+        authors[author] = authors[author] | new if author in authors else new
+
+
+class Past(NamedTuple):
+    """An older state: these pages, and all others as in `base`."""
+
+    base: StateRef
+    lvc: int
+    epoch: int
+    size: int
+    pages: dict[int, bytes]

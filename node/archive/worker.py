@@ -23,11 +23,11 @@ from lastgood_server.node.archive.blocks import DamagedBlock
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import BrokenDelta, Chain, Pair, StateRef
 from lastgood_server.node.archive.forgetting import STEP_SHARE, Forgetting
-from lastgood_server.node.archive.rebuild import Past, Rebuild
-from lastgood_server.node.archive.runs import FINENESS, Authored, Gap, Runs, add_authors
+from lastgood_server.node.archive.rebuild import Rebuild
+from lastgood_server.node.archive.runs import FINENESS, Gap, Runs
 from lastgood_server.node.archive.sampling import GAP_MS, Room, Samples
 from lastgood_server.node.archive.shelves import DAYS, IMAGES, LEVELS, MINUTE_MS, Batch, Cut, Fate, Shares, Shelves
-from lastgood_server.node.archive.step import Back
+from lastgood_server.node.archive.step import Authored, Back, Past, add_authors
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.pages.digest import Buffer
 from lastgood_server.wal.disk import Disk

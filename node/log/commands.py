@@ -6,6 +6,7 @@ A command is a header and a msgpack array of operations. The leader stamps the h
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from struct import Struct as Layout
 from typing import Final, TypeAlias
@@ -14,10 +15,16 @@ from zlib import compress, decompress
 import msgspec
 
 from lastgood.api.operation import Author
+from lastgood.files.hidden_spaces import PREFIX
 from lastgood.routes.rules import hash_of
 from lastgood_server.node.log.levels import Build
 from lastgood_server.node.log.members import Configuration
 
+CLOCKS_MS: Final = 60_000  # by which the clocks of two leaders may differ
+UNDO: Final = "before-rollback-"  # begins the label of the snapshots that a rollback of many spaces leaves
+DRAWN_SESSIONS = range(2**52, 2**53)  # ids that the counter never reaches, and that JavaScript does not round
+UPDATE: Final = "update:"  # begins the name of the snapshot of an update, where a rollback names its target
+RESTORED: Final = f"{PREFIX}{'0' * 8}"
 EVERY: Final = 1 << 32  # above the hash of each name
 
 COMMAND_VERSION: Final = 1
@@ -722,3 +729,25 @@ def named(name: str, prefix: str, low: int, high: int) -> bool:
     """Tells whether the name is below the prefix and its hash lies from `low` to below `high`."""
     shown = name.startswith(prefix) and (prefix != "" or name[:1] != ".")  # lists hide spaces that receive a stream
     return shown and (high - low == EVERY or low <= hash_of(name) < high)
+
+
+def takes_room(operation: LogOperation) -> bool:
+    """Tells whether the operation may need space of its own. All others free space, make it visible, or belong to a
+    rollback."""
+    if isinstance(operation, Tx) and operation.stage is not None and not operation.stage_parts:
+        return False  # see `drop_stage`
+    if isinstance(operation, KvOp | ExtendUpdateOp):
+        return any(step.value for step in operation.steps)
+    if isinstance(operation, StagePart):
+        return not operation.stage.startswith(RESTORED)
+    return isinstance(operation, Tx | CreateSpaceOp) and not operation.space.startswith(RESTORED)
+
+
+def encode_replacements(replacements: Sequence[Replacement]) -> bytes:
+    """Encodes replacements for staging."""
+    return _encode(replacements)
+
+
+def is_undo(to: str) -> bool:
+    """Tells whether a moment is the label that a rollback of many spaces has left."""
+    return re.fullmatch(rf"@{UNDO}(fleet-)?[0-9]+", to) is not None

@@ -6,13 +6,16 @@ idempotency table, which is part of the replicated state. Field names are those 
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from enum import Enum
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from lastgood_server.node.log.commands import HolderRecord, named
 
+LABELLED_DEFAULT: Final = 64
+OPEN: Final = "open"
 Notice: TypeAlias = (
     str | UnsetType
 )  # names the labelled snapshots that the operation pushed out, see node/snapshots/take.py
@@ -392,3 +395,50 @@ class KvRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     flags: int
     create_index: int
     modify_index: int
+
+
+def unknown_update(identity: int, space: str | None) -> Refusal:
+    where = "" if space is None else f" over space {space!r}"
+    return Refusal("not_found", f"there is no update {identity}{where}, or it ended long ago")
+
+
+EventType = Literal[
+    "kv.rollback",
+    "member.added",
+    "member.removed",
+    "node.away",
+    "rollback.confirmed",
+    "route.changed",
+    "snapshot.created",
+    "snapshot.deleted",
+    "snapshot.expired",
+    "space.changed",
+    "space.deleted",
+    "space.restored",
+    "spaces.rolled_back",
+    "update.aborted",
+    "update.confirmed",
+    "update.expired",
+    "update.opened",
+]
+
+
+class EventRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One event. `at_ms` is wall time of the leader that stamped the command; `body` are the members of its type."""
+
+    seq: int
+    index: int
+    type: str
+    space: str
+    at_ms: int
+    body: dict[str, Any]
+
+
+class Spared(Enum):
+    """Reason why a space has no snapshot to go back to, although nothing was lost."""
+
+    UNCHANGED = "it has not changed since"
+    NOT_COVERED = "the moment is not about it"
+    MADE_LATER = "it was made later"
+    RESTORED = "the rollback has restored it"
+    UNLABELLED = "it never had a snapshot of that label"

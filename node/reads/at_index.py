@@ -3,32 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 from lastgood_server.node.reads.at_time import lvc_then, was_there
 from lastgood_server.node.reads.long_reads import finished, past_of
-from lastgood_server.node.reads.pinned import PinnedVersion, pin_live
+from lastgood_server.node.reads.pinned import AtIndex, PinnedVersion, pin_live
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.state.space_cache import Deleted
 
-STATE_BYTES_MAX: Final = 256 << 10
 ENOUGH_BYTES: Final = 1 << 20
-
-
-class AtIndex(NamedTuple):
-    """`pinned`: None if the state is no longer kept. `epoch`: of the space now, None if that is deleted. `holders`: of
-    all its snapshots."""
-
-    pinned: PinnedVersion | None
-    epoch: int | None
-    holders: list[str]
-
-    @property
-    def small(self) -> PinnedVersion | None:
-        return self.pinned if self.pinned and self.pinned.size <= STATE_BYTES_MAX else None
 
 
 def pin_at_index(

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from msgspec import UNSET
 
 from lastgood_server.node.archive.deltas import StateRef
-from lastgood_server.node.archive.rebuild import Past
 from lastgood_server.node.archive.sampling import GAP_MS
+from lastgood_server.node.archive.step import Past
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.log.results import Refusal, SnapshotInfo
 from lastgood_server.node.pages.damage import LocalCorruption

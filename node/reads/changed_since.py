@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterator
 from math import inf
 from typing import Final, NamedTuple
 
-from lastgood_server.node.log.commands import PastMoment
+from lastgood_server.node.log.commands import CLOCKS_MS, PastMoment
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.rollback.resolve import none
 from lastgood_server.node.state.packed import Brief, Packed
@@ -21,7 +21,6 @@ from lastgood_server.node.tables.bulk import NEVER, BulkSnapshot
 from lastgood_server.node.tables.log_clock import EVER, Then
 
 RECALLED_MAX: Final = 131_072  # most spaces changed since; the log must carry the old state of each
-CLOCKS_MS: Final = 60_000  # by which the clocks of two leaders may differ
 A_SLICE: Final = 128  # spaces of which only a number is looked at
 
 

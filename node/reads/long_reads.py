@@ -17,7 +17,7 @@ import numpy.typing as npt
 from lastgood.answers import Diff, DryRun
 from lastgood_server.node.apply.applier import check_rollback
 from lastgood_server.node.archive.deltas import StateRef, changed_pages
-from lastgood_server.node.archive.step import Back
+from lastgood_server.node.archive.step import STEPS_MAX, Back
 from lastgood_server.node.log.commands import RollbackOp
 from lastgood_server.node.log.results import Refusal, VersionRow
 from lastgood_server.node.pages.damage import RottenPage
@@ -259,7 +259,6 @@ def _bytes_differing(heap: Heap, a: npt.NDArray[np.uint32], b: npt.NDArray[np.ui
 # ------------------------------------------------------------------
 # Consecutive states of the undo window, newest first. The reader undoes one state step by step.
 
-STEPS_MAX: Final = 1_024  # told at once
 STEPS_BYTES_MAX: Final = 8 << 20  # of pages, or one step
 FEW_BYTES: Final = 64 << 10  # of a record that `few_back` undoes
 FEW_PAGES: Final = 64

@@ -5,20 +5,27 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct as Layout
-from typing import Final
+from typing import Final, NamedTuple
 
+from msgspec import Struct
+
+from lastgood_server.node.archive.deltas import StateRef, changed_pages, moved
+from lastgood_server.node.archive.step import Back
+from lastgood_server.node.log.commands import UPDATE
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.pages.damage import RottenPage
+from lastgood_server.node.pages.digest import root_of_data
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.pages.page_table import Leaves, read_leaves, sealed_pages
 from lastgood_server.node.rollback.catch_up import find, live
-from lastgood_server.node.snapshots.take import UPDATE, before_update, unknown_snapshot
+from lastgood_server.node.snapshots.take import before_update, unknown_snapshot
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.roots import hash_leaf
 from lastgood_server.node.state.space import SnapshotState
 from lastgood_server.node.writes.catalogue import unknown_space
 from lastgood_server.wal.checks import invariant
 
+STATE_BYTES_MAX: Final = 256 << 10
 DIGEST_ROW: Final = Layout(">Q4096s")  # leaf number, digests of its 256 pages (docs/format.md, "digest rows")
 invariant(DIGEST_ROW.size == 4104, "docs/format.md, table digest rows", size=DIGEST_ROW.size)
 
@@ -70,6 +77,22 @@ class PinnedVersion:
             rows.append(DIGEST_ROW.pack(number, self.heap.digests[leaf.slots].tobytes()))
         return b"".join(rows)
 
+    def root_of(self, content: bytes) -> bytes:
+        """Returns the root of all its bytes, which the caller has read."""
+        return root_of_data(content, self.heap.page_size)
+
+    def pages_unlike(self, other: PinnedVersion) -> list[int]:
+        """Returns those of its pages that may differ in another version."""
+        return [page for page, _, _ in moved(other.leaves, self.leaves) if page * self.heap.page_size < self.size]
+
+    def step_to(self, older: PinnedVersion, made_ms: int) -> Back:
+        """Returns one step back to an older version. Raises RottenSlot."""
+        return Back(self.lvc, made_ms, None, older.lvc, older.size, changed_pages(self.heap, self.leaves, older.leaves))
+
+    def as_base(self, name: str) -> StateRef:
+        """Returns it as the base of an older state of the space that has this name."""
+        return StateRef(self.uid, name, self.lvc, self.epoch, self.size, 0, self.heap, self.leaves)
+
     def _named(self, start: int, stop: int, error: RottenSlot) -> RottenPage:
         size = self.heap.page_size
         for page in range(start // size, -(-stop // size)):
@@ -109,3 +132,25 @@ def pin_snapshot(registry: Registry, name: str, ref: str) -> PinnedVersion | Ref
         return unknown_snapshot(space, ref)
     facts = snapshot.facts
     return PinnedVersion(name, space.uid, facts.size, facts.lvc, facts.epoch, snapshot, space.heap, snapshot.leaves)
+
+
+class SmallSpace(Struct, gc=False):
+    """Content and version of a space."""
+
+    content: bytes
+    uid: int
+    epoch: int
+    lvc: int
+
+
+class AtIndex(NamedTuple):
+    """`pinned`: None if the state is no longer kept. `epoch`: of the space now, None if that is deleted. `holders`: of
+    all its snapshots."""
+
+    pinned: PinnedVersion | None
+    epoch: int | None
+    holders: list[str]
+
+    @property
+    def small(self) -> PinnedVersion | None:
+        return self.pinned if self.pinned and self.pinned.size <= STATE_BYTES_MAX else None

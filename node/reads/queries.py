@@ -5,14 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from heapq import heappush, heappushpop, merge
-from itertools import chain, islice
+from itertools import islice
 from typing import Final, NamedTuple
 
 from isal.isal_zlib import crc32
-from msgspec import UNSET
 
 from lastgood.answers import Diff, DryRun
-from lastgood_server.node.apply.updates import unknown_update
 from lastgood_server.node.log.commands import RollbackOp
 from lastgood_server.node.log.results import (
     PageRow,
@@ -20,8 +18,6 @@ from lastgood_server.node.log.results import (
     Refusal,
     SnapshotInfo,
     SpaceRecord,
-    UpdateInfo,
-    UpdatePartRecord,
     WalRow,
 )
 from lastgood_server.node.pages.damage import RottenPage
@@ -30,14 +26,14 @@ from lastgood_server.node.pages.heap import HASHED, RottenSlot
 from lastgood_server.node.pages.page_table import Leaves, read_leaves
 from lastgood_server.node.reads import long_reads as slices
 from lastgood_server.node.reads.pinned import PinnedVersion
+from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.rollback.catch_up import find, live, resolved
 from lastgood_server.node.snapshots.take import unknown_snapshot
-from lastgood_server.node.state.image import SpaceMeta
+from lastgood_server.node.state.image import Gone, SpaceMeta
 from lastgood_server.node.state.packed import policy_of
-from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.state.registry import GONE_MS, Registry
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.tables.bulk import Absences
-from lastgood_server.node.tables.updates import OPEN
+from lastgood_server.node.tables.bulk import Absences, BulkSnapshot
 from lastgood_server.node.undo.record import ROLLBACK, SETS_SIZE, UndoRecord
 from lastgood_server.node.writes.catalogue import unknown_space
 
@@ -53,6 +49,19 @@ class _Unused(NamedTuple):
     seen: int
     taken: tuple[tuple[int, int], ...]
     away: Absences
+
+
+class DeletedRecord(NamedTuple):
+    """A deleted space, which can be restored until `until_ms`. `undo`: the label of the rollback that deleted it."""
+
+    name: str
+    uid: int
+    size: int
+    deleted_ms: int
+    until_ms: int
+    update: int | None
+    covered_by: int | None
+    undo: str | None
 
 
 def _record(meta: SpaceMeta, undo_from_lvc: int) -> SpaceRecord:
@@ -79,10 +88,8 @@ def _record(meta: SpaceMeta, undo_from_lvc: int) -> SpaceRecord:
     )
 
 
-class StateReader:
-    """Reads over one registry, on the thread that applies, between two entries."""
-
-    registry: Registry
+class StateReader(Reader):
+    """Questions about spaces, their snapshots, pages and before-images."""
 
     # ------------------------------------------------------------ catalogue
 
@@ -125,6 +132,16 @@ class StateReader:
                 found.append(self.at_a_glance(name))
         return found
 
+    def ordered_slices(
+        self, contains: str, sort: str, wanted: Callable[[str], bool] | None = None
+    ) -> Iterator[Order | None]:
+        """Finds the names of all spaces in that order."""
+        return self._of_present(lambda registry: ordered(registry, contains, sort, wanted))
+
+    def glance_slices(self, names: list[str]) -> Iterator[list[Glance] | None]:
+        """Makes the rows that lists show of these spaces."""
+        return self._of_present(lambda registry: glances(self, names))
+
     def snapshots(self, name: str, *, before: int | None = None, limit: int = 100) -> list[SnapshotInfo] | Refusal:
         """Returns living snapshots, newest first, only those with ids below `before`."""
         space = find(self.registry, name)
@@ -146,67 +163,25 @@ class StateReader:
         snapshot = space.find(ref)
         return snapshot.info() if snapshot is not None else unknown_snapshot(space, ref)
 
-    def updates(
-        self, name: str | None, *, before: int | None = None, limit: int = 100, only_open: bool = False
-    ) -> list[UpdateInfo] | Refusal:
-        """Returns updates that cover that space, or all, newest first, only those with ids below `before`."""
-        updates = self.registry.updates
-        if name is None:
-            return updates.newest(sorted(updates.open) if only_open else None, before=before, limit=limit)
-        space = self.registry.seen_by_update(name)
-        if space is None:
-            return unknown_space(name)
-        ids = [one for one in updates.over(space.name, space.uid) if not only_open or one in updates.open]
-        return updates.newest(ids, before=before, limit=limit)
-
     def deleted_spaces(
         self, prefix: str, *, start: int = 0, limit: int = 100, only: int | None = None
-    ) -> list[SpaceState]:
+    ) -> list[DeletedRecord]:
         """Returns the deleted spaces that can still be restored, newest first; or `only` the one with that uid."""
         if only is not None:
             space = self.registry.by_uid.get(only)
-            return [space][start:] if space is not None and space.gone and space.name.startswith(prefix) else []
+            is_meant = space is not None and space.gone and space.name.startswith(prefix)
+            return [self._deleted(only)][start:] if is_meant else []
         gone = (uid for _, uid, name in reversed(self.registry.gone) if name.startswith(prefix))
-        return [self.registry.by_uid[uid] for uid in islice(gone, start, start + limit)]
+        return [*map(self._deleted, islice(gone, start, start + limit))]
 
-    def update_parts(self, identity: int, *, start: int = 0, limit: int = 100) -> list[UpdatePartRecord] | Refusal:
-        """Returns spaces of an update with the snapshots that it took."""
-        info, registry = self.registry.updates.find(identity), self.registry
-        if info is None:
-            return unknown_update(identity, None)
-        if info.spaces is UNSET:
-            return list(info.parts[start : start + limit])
-        takes = registry.bulk.of_update(identity)
-        uids = chain.from_iterable(registry.bulk.taken[take] for take in takes)
-        parts = []
-        for uid in islice(uids, start, start + limit):
-            space = registry.by_uid.get(uid)
-            for take, snapshot in () if space is None else space.taken:
-                if space is not None and take in takes:
-                    parts.append(UpdatePartRecord(space.name, uid, snapshot))
-        return parts
-
-    def counted(self, info: UpdateInfo) -> UpdateInfo:
-        """Adds the present counts to an open update."""
-        if info.state != OPEN or info.prefix is UNSET:
-            return info
-        bulk = self.registry.bulk
-        if info.spaces is UNSET:
-            spaces = [(self.registry.by_uid[part.uid], part.snapshot) for part in info.parts]
-            touched = sum(space.lvc != space.snapshots[before].facts.lvc for space, before in spaces)
-        else:
-            touched = bulk.touched(bulk.of_update(info.id))
-        return info.wide(touched=touched, made=bulk.made.get(info.id, 0))
-
-    def update(self, identity: int, name: str | None) -> UpdateInfo | Refusal:
-        """Returns one update. It must cover that space, if one is named."""
-        space = self.registry.seen_by_update(name) if name is not None else None
-        if name is not None and space is None:
-            return unknown_space(name)
-        info = self.registry.updates.find(identity)
-        if info is None or (space is not None and not info.over(space.name, space.uid)):
-            return unknown_update(identity, name)
-        return info
+    def _deleted(self, uid: int) -> DeletedRecord:
+        space = self.registry.by_uid[uid]
+        gone, undo = space.gone or Gone(0, 0, 0), None
+        last = self.registry.bulk.operations.get(gone.followed)  # a rollback deletes right after its snapshots
+        if isinstance(last, BulkSnapshot) and last.reason == "rollback" and last.label and last.now_ms == gone.now_ms:
+            undo = f"@{last.label}"
+        times = gone.at_ms, gone.at_ms + GONE_MS
+        return DeletedRecord(space.name, uid, space.size, *times, gone.update or None, gone.covered_by or None, undo)
 
     # ------------------------------------------------------------ bytes
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from msgspec import Struct
-
 from lastgood.memento.small import BYTES_MAX
 from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.pages.digest import (
@@ -13,19 +11,11 @@ from lastgood_server.node.pages.digest import (
 )
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.pages.page_table import slot_of
+from lastgood_server.node.reads.pinned import SmallSpace
 from lastgood_server.node.state.packed import Row
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.tables.bulk import BulkOperation, BulkSnapshot
-
-
-class SmallSpace(Struct, gc=False):
-    """Content and version of a space."""
-
-    content: bytes
-    uid: int
-    epoch: int
-    lvc: int
 
 
 def read_small(registry: Registry, name: str) -> SmallSpace | None:

@@ -13,6 +13,7 @@ from msgspec import UNSET
 
 from lastgood_server.node.log.commands import (
     EVERY,
+    UNDO,
     BulkSnapshotOp,
     PastMoment,
     PrepareSpacesOp,
@@ -31,21 +32,12 @@ from lastgood_server.node.log.results import (
     SnapshotInfo,
     SnapshotsDone,
     SpacesRolledBack,
+    Spared,
     UpdateInfo,
 )
 from lastgood_server.node.rollback.catch_up import brief, live, resolved
 from lastgood_server.node.rollback.count import Counted, changes_since
-from lastgood_server.node.rollback.resolve import (
-    APART_MAX,
-    LOOKED_AT_A_SLICE,
-    UNDO,
-    Apart,
-    Spared,
-    Together,
-    lost,
-    none,
-    resolve,
-)
+from lastgood_server.node.rollback.resolve import APART_MAX, LOOKED_AT_A_SLICE, Apart, Together, lost, none, resolve
 from lastgood_server.node.snapshots.take import (
     PREPARING_MS,
     expire_snapshot,

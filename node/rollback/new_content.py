@@ -7,7 +7,7 @@ Each space changes when the log next writes to it, or as pending work (node/tabl
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -27,11 +27,6 @@ LOOKED_AT_A_SLICE: Final = 64
 STORED_A_SLICE: Final = 256
 _encode: Final = msgspec.msgpack.Encoder().encode
 _rows: Final = msgspec.msgpack.Decoder(list[Replacement])
-
-
-def encode_replacements(replacements: Sequence[Replacement]) -> bytes:
-    """Encodes replacements for staging."""
-    return _encode(replacements)
 
 
 def moved(registry: Registry, bases: list[tuple[int, int]]) -> Iterator[list[int] | None]:

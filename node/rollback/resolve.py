@@ -7,20 +7,19 @@ falls back to another meaning. "There was nothing" and "it is no longer known" a
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left
 from collections.abc import Generator, Iterator
-from enum import Enum
 from itertools import chain, islice
 from typing import Final, NamedTuple, TypeAlias
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from lastgood_server.node.log.commands import UPDATE, is_undo
 from lastgood_server.node.log.levels import DELETED_PARTS, NAMES, OWN_UPDATE, RESOLVED
-from lastgood_server.node.log.results import Refusal, SnapshotInfo, UpdateInfo
+from lastgood_server.node.log.results import Refusal, SnapshotInfo, Spared, UpdateInfo
 from lastgood_server.node.rollback.catch_up import brief, resolved
-from lastgood_server.node.snapshots.take import REMOVED_MAX, UPDATE, before_update, hint_at_time, unknown_snapshot
+from lastgood_server.node.snapshots.take import REMOVED_MAX, before_update, hint_at_time, unknown_snapshot
 from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
@@ -28,25 +27,9 @@ from lastgood_server.node.tables.bulk import BulkReplacePart, BulkSnapshot, Bulk
 
 LOOKED_AT_A_SLICE: Final = 256
 APART_MAX: Final = 16_384  # spaces that can go back to snapshots of their own
-UNDO: Final = "before-rollback-"  # begins the label of the snapshots that a rollback of many spaces leaves
-
-
-class Spared(Enum):
-    """Reason why a space has no snapshot to go back to, although nothing was lost."""
-
-    UNCHANGED = "it has not changed since"
-    NOT_COVERED = "the moment is not about it"
-    MADE_LATER = "it was made later"
-    RESTORED = "the rollback has restored it"
-    UNLABELLED = "it never had a snapshot of that label"
 
 
 Target: TypeAlias = SnapshotInfo | Spared | Refusal
-
-
-def is_undo(to: str) -> bool:
-    """Tells whether a moment is the label that a rollback of many spaces has left."""
-    return re.fullmatch(rf"@{UNDO}(fleet-)?[0-9]+", to) is not None
 
 
 def part_undone(registry: Registry, to: str) -> str | None:

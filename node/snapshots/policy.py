@@ -8,11 +8,10 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from lastgood_server.node.log.limits import RING_MAX
-from lastgood_server.node.log.results import PolicyRecord
+from lastgood_server.node.log.results import LABELLED_DEFAULT, PolicyRecord
 
 Reason = Literal["chain", "dirty_ratio", "lvc_delta"]
 
-LABELLED_DEFAULT: Final = 64
 LATELY_MS: Final = 3_600_000
 LATELY_DEFAULT: Final = 4
 POLICY_FIELDS: Final = frozenset(PolicyRecord.__struct_fields__)

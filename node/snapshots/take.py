@@ -11,8 +11,8 @@ import msgspec
 
 from lastgood_server.node.log.levels import FIRST, LAST_CHANGE, RESOLVED, THINNED, WIDE
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.log.results import Refusal, SnapshotInfo
-from lastgood_server.node.snapshots.policy import LABELLED_DEFAULT, LATELY_MS, decide_snapshot, lately_max
+from lastgood_server.node.log.results import LABELLED_DEFAULT, Refusal, SnapshotInfo
+from lastgood_server.node.snapshots.policy import LATELY_MS, decide_snapshot, lately_max
 from lastgood_server.node.state.image import Before, RemovedLabel
 from lastgood_server.node.state.packed import kept_policy, policy_in, say_policy
 from lastgood_server.node.state.registry import Registry
@@ -259,7 +259,6 @@ def end_recreation(
 REMOVED_MAX: Final = 16  # labels that a space remembers
 NAMED_MAX: Final = 3  # snapshots that one answer names
 SPACES_A_SLICE: Final = 64
-UPDATE: Final = "update:"  # begins the name of the snapshot of an update, where a rollback names its target
 KEEP: Final = "pin what must stay longer (--pin), or raise the policy's `labelled`"
 
 R = TypeVar("R", bound=msgspec.Struct)

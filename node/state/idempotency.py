@@ -17,7 +17,6 @@ NOT_STORED = frozenset({"bad_request", "too_large", "rate_limited", "no_leader",
 
 
 PINS_A_ROW = 8
-DRAWN_SESSIONS = range(2**52, 2**53)  # ids that the counter never reaches, and that JavaScript does not round
 
 
 def rows_of(result: Result) -> int:

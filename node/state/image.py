@@ -21,11 +21,19 @@ from lastgood.api.operation import Author
 from lastgood_server.node.log.levels import AUTHORS, FIRST, HOLDERS, KV, LAST_CHANGE, LINEAGE, NAMES, WIDE, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
-from lastgood_server.node.log.results import AnyUpdate, BasicPolicy, KvRow, PolicyRecord, Result, SnapshotInfo
+from lastgood_server.node.log.results import (
+    AnyUpdate,
+    BasicPolicy,
+    EventRecord,
+    KvRow,
+    PolicyRecord,
+    Result,
+    SnapshotInfo,
+)
 from lastgood_server.node.pages.digest import DigestTable
 from lastgood_server.node.pages.page_table import Leaves
 from lastgood_server.node.tables.bulk import Absences
-from lastgood_server.node.tables.events import RINGS, EventRecord
+from lastgood_server.node.tables.events import RINGS
 from lastgood_server.node.tables.keys import KvChange, KvMeta
 from lastgood_server.node.tables.lineage import Lineage
 from lastgood_server.node.tables.rows import BYTES, NUMBER, TEXT, RowsImage, Table

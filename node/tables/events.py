@@ -6,13 +6,11 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
-from typing import Any, Final, Literal
-
-import msgspec
+from typing import Any, Final
 
 from lastgood.api.operation import Author
 from lastgood_server.node.log.levels import WAYS_BACK
-from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.log.results import EventRecord, EventType, Refusal
 from lastgood_server.node.tables.lineage import recoveries
 from lastgood_server.node.tables.rows import NUMBER, Names, Rows
 
@@ -22,37 +20,7 @@ RINGS: Final = Names(
 )
 SPARED_MAX: Final = 16  # decides in apply: see `EventBook._pop`
 
-EventType = Literal[
-    "kv.rollback",
-    "member.added",
-    "member.removed",
-    "node.away",
-    "rollback.confirmed",
-    "route.changed",
-    "snapshot.created",
-    "snapshot.deleted",
-    "snapshot.expired",
-    "space.changed",
-    "space.deleted",
-    "space.restored",
-    "spaces.rolled_back",
-    "update.aborted",
-    "update.confirmed",
-    "update.expired",
-    "update.opened",
-]
 """All that are told: filters take these (cluster/api/checks.py)."""
-
-
-class EventRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One event. `at_ms` is wall time of the leader that stamped the command; `body` are the members of its type."""
-
-    seq: int
-    index: int
-    type: str
-    space: str
-    at_ms: int
-    body: dict[str, Any]
 
 
 class EventBook:

@@ -18,13 +18,12 @@ from msgspec import UNSET
 
 from lastgood_server.node.log.commands import named
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.log.results import UpdateInfo
+from lastgood_server.node.log.results import OPEN, UpdateInfo
 from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.node.tables.bulk import BulkOperation
 from lastgood_server.node.tables.lineage import JUMP
 from lastgood_server.node.tables.rows import Rows
 
-OPEN: Final = "open"
 STALE_DUE: Final = 64  # outdated deadlines that may stay in the heap before it is cleaned
 _CHAIN: Final = blake3(derive_key_context="lastgood v1 updates")
 _encode: Final = msgspec.msgpack.Encoder(order="sorted").encode

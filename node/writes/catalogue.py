@@ -24,7 +24,15 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
 )
 from lastgood_server.node.log.levels import FAIR, FLEETS, HOLDERS, WIDE
-from lastgood_server.node.log.results import NoResult, PolicyRecord, Refusal, Result, SnapshotsDone, SpaceDone
+from lastgood_server.node.log.results import (
+    EventType,
+    NoResult,
+    PolicyRecord,
+    Refusal,
+    Result,
+    SnapshotsDone,
+    SpaceDone,
+)
 from lastgood_server.node.snapshots.policy import POLICY_DEFAULT, POLICY_FIRST, make_policy
 from lastgood_server.node.snapshots.take import (
     Moment,
@@ -40,7 +48,6 @@ from lastgood_server.node.snapshots.take import (
 from lastgood_server.node.state.registry import GONE_MS, SNAPSHOT_INTERVAL, Registry, interval_ms
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.tables.bulk import PINNED_MAX, BulkSnapshot
-from lastgood_server.node.tables.events import EventType
 from lastgood_server.node.writes.transact import check_etag, stale_epoch, with_new_epoch
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")

@@ -11,9 +11,9 @@ from msgspec.structs import asdict
 
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP, FLEET_STEP, Author
 from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.commands import encode_replacements
 from lastgood_server.node.log.levels import Build
 from lastgood_server.node.rollback.many_spaces import plan_of, restores_namesakes
-from lastgood_server.node.rollback.new_content import encode_replacements
 from lastgood_server.node.state.space import SpaceState
 from tests.compat.replay import Replay
 

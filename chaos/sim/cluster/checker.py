@@ -21,11 +21,10 @@ from lastgood_server.chaos.sim.cluster.watch import Watch
 from lastgood_server.chaos.verdict.model import decode
 from lastgood_server.cluster.consensus.seams import Base, EntryCommitted
 from lastgood_server.node.log.commands import decode_command
-from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.log.results import EventRecord, Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.tables.events import EventRecord
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.node import SimNode

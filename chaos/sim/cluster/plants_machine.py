@@ -19,7 +19,7 @@ from lastgood_server.chaos.sim.cluster.planting import (
 )
 from lastgood_server.node.apply.applier import Applier
 from lastgood_server.node.log.commands import Key
-from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.log.results import EventRecord, Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.node.snapshots.take import expire_snapshot
@@ -28,7 +28,7 @@ from lastgood_server.node.state.freeze_ahead import Images, Preparation
 from lastgood_server.node.state.idempotency import IdempotencyBook
 from lastgood_server.node.state.image import KEY, STAGE, StageImage
 from lastgood_server.node.state.registry import SNAPSHOT_TTL, Registry
-from lastgood_server.node.tables.events import EventBook, EventRecord
+from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.tables.rows import Table
 from lastgood_server.node.writes.catalogue import Catalogue
 from lastgood_server.node.writes.small_writes import is_small

@@ -14,11 +14,11 @@ from lastgood_server.chaos.sim.cluster.planting import (
     planted,
 )
 from lastgood_server.node.apply.updates import Updater
-from lastgood_server.node.log.results import Refusal, UpdateInfo
+from lastgood_server.node.log.results import OPEN, Refusal, UpdateInfo
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.node.state.space import SnapshotState, SpaceState
-from lastgood_server.node.tables.updates import OPEN, UpdateBook
+from lastgood_server.node.tables.updates import UpdateBook
 
 GRACE_MS = 40
 

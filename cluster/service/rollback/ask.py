@@ -10,11 +10,10 @@ from lastgood import requests
 from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import Moment
-from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.timeline import with_time
+from lastgood_server.cluster.service.timeline import Timeline
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.rollback.resolve import is_undo, part_undone
-from lastgood_server.node.snapshots.take import UPDATE
+from lastgood_server.node.log.commands import UPDATE, is_undo
+from lastgood_server.node.reads.rollbacks import RollbackReader
 
 LAST_GOOD: Final = "the last good state"
 
@@ -59,7 +58,7 @@ class Ask(NamedTuple):
         return conditions.operation_of(ops.RollbackSpacesOp, self.args, to=self.to, steps=steps, then=then)
 
 
-async def parse(host: NodeParts, args: requests.PostRollbacks) -> Ask:
+async def parse(rollbacks: RollbackReader, timeline: Timeline, args: requests.PostRollbacks) -> Ask:
     """Raises ProblemError."""
     ask = Ask(args, None, _given(args.names), _given(args.where), _given(args.only), _given(args.changed_by))
     update = None if args.update is UNSET else f"{UPDATE}{args.update}"
@@ -73,8 +72,8 @@ async def parse(host: NodeParts, args: requests.PostRollbacks) -> Ask:
     if not named and ask.where is None:
         raise ProblemError("bad_request", "name a moment to roll back to, or with where what is bad")
     if named:
-        ask = ask._replace(moment=_settled(host, ask, await with_time(host, named[0])))
-    if ask.only is None and (only := part_undone(host.machine.registry, ask.to)) is not None:
+        ask = ask._replace(moment=_settled(rollbacks, timeline, ask, await timeline.with_time(named[0])))
+    if ask.only is None and (only := rollbacks.part_undone(ask.to)) is not None:
         if args.fence is not None:
             raise ProblemError("bad_request", f"{ask.to} undoes a rollback of {only!r}, which takes no fence")
         ask = ask._replace(only=only)
@@ -85,9 +84,9 @@ def _given(member: T | UnsetType) -> T | None:
     return None if isinstance(member, UnsetType) else member
 
 
-def _settled(host: NodeParts, ask: Ask, text: str) -> Moment:
+def _settled(rollbacks: RollbackReader, timeline: Timeline, ask: Ask, text: str) -> Moment:
     """Reads a moment. One that is both a label and a time means the label if the spaces know it."""
-    moment, registry, prefix = conditions.moment_of(text), host.machine.registry, ask.args.prefix
+    moment, prefix = conditions.moment_of(text), ask.args.prefix
     label = moment.snapshot
     if moment.at_ms is None:
         is_of_one = label is None or label.isdigit()
@@ -97,6 +96,6 @@ def _settled(host: NodeParts, ask: Ask, text: str) -> Moment:
         return moment
     if prefix is None and ask.names is None:
         raise ProblemError("bad_request", "a rollback to a time needs a prefix of the names of its spaces")
-    if label is not None and registry.knows_label(label, prefix, ask.names):
+    if label is not None and rollbacks.knows_label(label, prefix, ask.names):
         return Moment(snapshot=label)
-    return Moment(at_ms=conditions.check_past(moment.at_ms, host.feed.wall_ms()))
+    return Moment(at_ms=timeline.check_past(moment.at_ms))

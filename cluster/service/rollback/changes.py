@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import cache, reduce
 from math import inf
 from operator import or_
@@ -15,21 +14,16 @@ from lastgood.answers import ChangedBy, ChangedSpace, Changes, StateDiff
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Differ
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.reads import Author, Reads
 from lastgood_server.cluster.service.rollback.searches import Searches, each
-from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, is_by, names_below, others_than
-from lastgood_server.cluster.service.timeline import with_time
-from lastgood_server.node.archive.runs import Authored
-from lastgood_server.node.reads.changed_since import A_SLICE, has_gone
+from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, in_turns, is_by, others_than
+from lastgood_server.cluster.service.timeline import Timeline
+from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.node.archive.step import Authored
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.period import Edge, Period
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.reads.queries import natural
-from lastgood_server.node.rollback.catch_up import brief
-from lastgood_server.node.state.packed import Brief
-from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.state.space_cache import Deleted
-from lastgood_server.node.tables.bulk import is_away
-from lastgood_server.node.tables.log_clock import EVER, Then
 
 CHANGED_MAX: Final = 1_000  # spaces in an answer
 AUTHORED_MAX: Final = 10_000  # spaces whose authors are looked up, unless one is asked for
@@ -89,23 +83,25 @@ class _Author:
         return ChangedBy(*author, self.count, self.spaces, example, first, last)
 
 
-def _deleted_ms(space: Brief | SpaceState, then: Then) -> int | None:
-    """Returns when the space had been deleted, None if it was not deleted at that time."""
-    if space.gone is not None and has_gone(space, then.has, then.at_ms):
-        return space.gone.at_ms
-    return next((absence[2] for absence in space.away if is_away((absence,), then.has)), None)
-
-
 class ChangeReads:
     """Loop thread only."""
 
-    def __init__(self, host: NodeParts, reads: Reads, searches: Searches) -> None:
-        self._host, self._reads, self._searches = host, reads, searches
+    def __init__(
+        self,
+        reads: Reads,
+        searches: Searches,
+        *,
+        archivist: Archivist | None,
+        machine: StateMachine,
+        timeline: Timeline,
+    ) -> None:
+        self._archivist, self._machine, self._timeline = archivist, machine, timeline
+        self._reads, self._searches = reads, searches
 
     async def get_changes(self, args: requests.GetChanges, reply: Reply) -> None:
         """Compares the version of each space at `since` with that at `until` (now, if not given)."""
         since_ms, until_ms = [
-            self._time(None if at is None else await with_time(self._host, at)) for at in (args.since, args.until)
+            self._time(None if at is None else await self._timeline.with_time(at)) for at in (args.since, args.until)
         ]
         if since_ms is None:
             raise ProblemError("bad_request", "since is a time")
@@ -113,29 +109,22 @@ class ChangeReads:
             raise ProblemError("bad_request", f"until ({args.until}) is before since ({args.since})")
         if args.consistency != "stale":
             await self._reads.caught_up()
-        registry = self._host.machine.registry
-        since = registry.clock.when(since_ms)
-        until = Then(EVER) if until_ms is None else registry.clock.when(until_ms)
-        names = await self._keys_below(args.prefix, since)
+        period = Period(self._machine, since_ms, until_ms)
+        names = await in_turns(period.key_slices(args.prefix))
         changed: list[_Changed] = []
-        known = {then: dict[str, int]() for then in (since, until)}  # nearly all versions, found in bulk
-        for then in known:
-            if (archivist := self._host.archivist) is not None and then.at_ms != EVER:
-                known[then] = await archivist.exact_lvcs_at(names, then.at_ms)
+        known = {at_ms: dict[str, int]() for at_ms in (since_ms, until_ms)}  # nearly all versions, found at once
+        for at_ms in known:
+            if (archivist := self._archivist) is not None and at_ms is not None:
+                known[at_ms] = await archivist.exact_lvcs_at(names, at_ms)
 
         async def compare(key: str) -> None:
-            now = brief(registry, registry.spaces.uid_of(key) or 0)
-            if now is None or not until.has(now.uid, now.created_ms):
+            if (life := period.life_of(key)) is None:
                 return
-            was_gone, is_gone = _deleted_ms(now, since), _deleted_ms(now, until)
-            if was_gone is not None and was_gone == is_gone:
-                return
-            after, before = known[until].get(key), known[since].get(key)
-            after = await self._lvc_at(key, now, until, "after_lvc") if after is None else after
-            before = after and await self._lvc_at(key, now, since, "before_lvc") if before is None else before
-            deleted, restored = is_gone is not None, is_gone is None and was_gone is not None
-            if after > before or deleted or restored:
-                changed.append(_Changed(now.name, key, before, after, after - before, deleted, restored))
+            after, before = known[until_ms].get(key), known[since_ms].get(key)
+            after = await self._lvc_at(key, life.last, "after_lvc") if after is None else after
+            before = after and await self._lvc_at(key, life.first, "before_lvc") if before is None else before
+            if after > before or life.deleted or life.restored:
+                changed.append(_Changed(life.name, key, before, after, after - before, life.deleted, life.restored))
 
         async def compare_some(start: int) -> None:
             for key in names[start : start + A_TURN]:
@@ -186,21 +175,6 @@ class ChangeReads:
             number += 1
         return found
 
-    async def _keys_below(self, prefix: str, since: Then) -> list[str]:
-        """Lists the spaces below a prefix, also those that were deleted since. Raises ProblemError if there is none."""
-        registry = self._host.machine.registry
-        keys: list[str] = []
-        for number, (_, uid, name) in enumerate(registry.gone[::-1], 1):
-            if name.startswith(prefix) and (space := registry.look_up(uid)) is not None and space.gone is not None:
-                if has_gone(space, since.has, since.at_ms):
-                    break
-                keys.append(Deleted(name, uid))
-            if number % A_SLICE == 0:
-                await asyncio.sleep(0)
-        if keys and next(registry.shown_from("", prefix), None) is None:
-            return keys
-        return keys + await names_below(registry, prefix)
-
     def _time(self, text: str | None) -> int | None:
         """Parses a time into ms. Raises ProblemError unless it is a time in the past."""
         if text is None:
@@ -208,17 +182,13 @@ class ChangeReads:
         moment = conditions.moment_of(text)
         if moment.at_ms is None:
             raise ProblemError("bad_request", f"{text!r} is no time (RFC 3339)")
-        return conditions.check_past(moment.at_ms, self._host.feed.wall_ms())
+        return self._timeline.check_past(moment.at_ms)
 
-    async def _lvc_at(self, key: str, space: Brief | SpaceState, then: Then, nearest: str) -> int:
-        """Version of a space at a time: 0 if it was made later, its last one if it was deleted. If that moment is not
-        stored, the state counts that the refusal names as `nearest`, so that no change is left out."""
-        if then.at_ms == EVER or has_gone(space, then.has, then.at_ms):
-            return space.lvc
-        if not then.has(space.uid, space.created_ms):
-            return 0
-        deleted_ms = _deleted_ms(space, then)
-        at_ms = then.at_ms if deleted_ms is None else deleted_ms - 1
+    async def _lvc_at(self, key: str, edge: Edge, nearest: str) -> int:
+        """Version of a space at one end of the period. If that moment is not stored, the state counts that the refusal
+        names as `nearest`, so that no change is left out."""
+        if (at_ms := edge.at_ms) is None:
+            return edge.lvc
         try:
             if self._reads.key_at(key, conditions.Moment(at_ms=at_ms)) != key:  # another space had the name then
                 return 0

@@ -14,11 +14,12 @@ from msgspec.structs import replace
 
 from lastgood import requests
 from lastgood.answers import SpacesRolledBack
-from lastgood.api.operation import FLEET_KEYS
-from lastgood_server.cluster.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.answer import Answer, Reply
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.known_failures import failure_of
+from lastgood_server.cluster.service.levels import LevelCheck
+from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.ask import Ask, parse
 from lastgood_server.cluster.service.rollback.plan import Plan
@@ -27,11 +28,13 @@ from lastgood_server.cluster.service.rollback.searches import Searches
 from lastgood_server.cluster.service.rollback.submit import Switches
 from lastgood_server.cluster.service.rollback.to_time import Prepared, ToTime
 from lastgood_server.cluster.service.staging import StageQueue
+from lastgood_server.cluster.service.timeline import Timeline
 from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import SELECTIVE, WHOLE_ENTRIES
-from lastgood_server.node.tables.bulk import BulkWayBack
+from lastgood_server.node.machine import StateMachine
 
 UNSETTLED_MAX: Final = 256  # most spaces whose state one entry may have to compute while other writes wait
 SETTLING_S: Final = 0.02
@@ -43,16 +46,27 @@ class Rollbacks:
 
     def __init__(
         self,
-        host: NodeParts,
         reads: Reads,
         writes: Writes,
         staging: StageQueue,
         searches: Searches,
         spawn: Callable[[Coroutine[Any, Any, Any]], asyncio.Future[Any]],
+        *,
+        archivist: Archivist | None,
+        config: NodeConfig,
+        levels: LevelCheck,
+        machine: StateMachine,
+        pipeline: WritePipeline,
+        replica: Replica,
+        timeline: Timeline,
     ) -> None:
-        self._host, self._reads, self._writes, self._staging = host, reads, writes, staging
+        self._archivist, self._config, self._levels = archivist, config, levels
+        self._machine, self._pipeline, self._replica = machine, pipeline, replica
+        self._timeline = timeline
+        self._reads, self._writes, self._staging = reads, writes, staging
         self._searches, self._spawn = searches, spawn
-        self._switches, self._reports = Switches(host, reads, writes, staging), Reports(host, reads, writes)
+        self._switches = Switches(reads, writes, staging, machine=machine, pipeline=pipeline)
+        self._reports = Reports(reads, writes, machine=machine)
         self._running: dict[object, asyncio.Future[Answer]] = {}  # by request
         self._answers: OrderedDict[int, SpacesRolledBack] = OrderedDict()  # by the epoch that it gave
 
@@ -78,7 +92,7 @@ class Rollbacks:
         if not args.dry_run and self._writes.replayed(args):  # apply repeats its answer, whatever the moment is
             answer = await self._switch(Ask(args, None).switch(), args)
         else:
-            ask = await parse(self._host, args)
+            ask = await parse(self._machine.of_rollbacks, self._timeline, args)
             answer = await (self._of_chosen(ask, started) if ask.chooses else self._of_all(ask))
         body = answer.body
         if isinstance(body, SpacesRolledBack) and body.epoch is not None:
@@ -93,10 +107,10 @@ class Rollbacks:
 
     async def _of_chosen(self, ask: Ask, started: float) -> Answer:
         """The leader plans, because apply must not decode what users stored."""
-        self._writes.need(SELECTIVE, "a rollback of only what is bad")
+        self._levels.need(SELECTIVE, "a rollback of only what is bad")
         async with self._searches.process(is_read=ask.args.dry_run) as process:
             await self._reads.caught_up()
-            plan = Plan(self._host, self._reads, process, ask)
+            plan = Plan(self._reads, process, ask, machine=self._machine)
             await plan.make()
             if ask.args.dry_run:
                 await self._switches.check(plan)
@@ -111,19 +125,31 @@ class Rollbacks:
     async def _of_all(self, ask: Ask) -> Answer:
         """Apply plans, so that spaces that nobody has written to cost nothing."""
         args = ask.args
-        self._writes.need_many()
+        self._levels.need_many()
         if not args.dry_run:
             await self._settled(args.prefix)
         if ask.at_ms is None:
             switch = ask.switch()
-            prepared = Prepared(replace(switch, prefix=None) if self._undoes_all(ask) else switch, 0, {})
+            undoes_all = conditions.unwrap(
+                self._machine.of_rollbacks.undoes_all(ask.to, args.prefix, keep_new=args.keep_new)
+            )
+            prepared = Prepared(replace(switch, prefix=None) if undoes_all else switch, 0, {})
         else:
             await self._reads.caught_up()
-            prepared = await ToTime(self._host, self._reads, self._writes, self._staging, ask, ask.at_ms).prepare()
+            prepared = await ToTime(
+                self._reads,
+                self._staging,
+                ask,
+                ask.at_ms,
+                archivist=self._archivist,
+                config=self._config,
+                levels=self._levels,
+                machine=self._machine,
+                pipeline=self._pipeline,
+            ).prepare()
         if args.dry_run:
-            registry = self._host.machine.registry
-            if (what := failure_of(registry, prepared.switch, registry.now_ms)) is not None:
-                self._writes.need(WHOLE_ENTRIES, what)
+            if (what := self._machine.of_cluster.failure_of(prepared.switch, self._machine.now_ms)) is not None:
+                self._levels.need(WHOLE_ENTRIES, what)
             answer = Answer(200, await self._reports.of_dry_run(prepared.switch, prepared.targets))
         else:
             answer = await self._switch(prepared.switch, args)
@@ -136,38 +162,9 @@ class Rollbacks:
         answer.body = replace(body, prefix=args.prefix, earlier=earlier, prefixes=prefixes)
         return answer
 
-    def _undoes_all(self, ask: Ask) -> bool:
-        """True if the request undoes a rollback of only some spaces below its prefix, and of no others. With the
-        prefix, apply would demand a snapshot of every space there. Raises ProblemError if it would refuse a partial
-        undo for that reason: it would advise a rollback of all these spaces."""
-        registry, label, prefix = self._host.machine.registry, ask.to, ask.args.prefix
-        if prefix is None or not ask.is_undo or registry.bulk.labelled(label[1:], prefix):
-            return False
-        if registry.bulk.prefixes(label[1:]) == [FLEET_KEYS]:  # a fleet's rollback has changed nothing in this cluster
-            return True
-        takes = [take for take in registry.bulk.labelled(label[1:], None) if take.reason == "rollback"]
-        if not takes or all(take.prefix.startswith(prefix) for take in takes):
-            return bool(takes)
-        if not all(take.uids for take in takes):
-            return False
-        touched = ({*take.changed, *take.returned} if isinstance(take, BulkWayBack) else take.uids for take in takes)
-        spaces = [space for uids in touched for uid in uids if (space := registry.look_up(uid)) is not None]
-        below = [space for space in spaces if space.name.startswith(prefix)]
-        if below and len(below) == len(spaces):
-            return True
-        if sum(space.gone is None for space in below) < registry.count(prefix) and not ask.args.keep_new:
-            told = f"{label!r} is of {len(spaces)} spaces, {len(below)} of them below {prefix!r}, where others are too"
-            way = "without the prefix it undoes all of that rollback; names (--names) undoes it in some spaces"
-            raise ProblemError("not_found", f"{told}: {way}")
-        return False
-
     async def _settled(self, prefix: str | None) -> None:
         """Waits until earlier rollbacks were applied to most spaces below the prefix, as long as this node leads.
         Otherwise an entry would have to compute the resulting state of each such space, while all other writes wait."""
-        seq = self._host.machine.registry.bulk.seq
-        while self._host.replica.accepting_writes:
-            bulk = self._host.machine.registry.bulk
-            works = (work for work in bulk.reverting(prefix or "") if work.seq <= seq)
-            if sum(len(bulk.taken[work.take]) - work.place for work in works) <= UNSETTLED_MAX:
-                return
+        unsettled = self._machine.of_rollbacks.unsettled(prefix or "")
+        while self._replica.accepting_writes and unsettled() > UNSETTLED_MAX:
             await asyncio.sleep(SETTLING_S)

@@ -7,6 +7,7 @@ transactions, and then one entry copies that space into the target: on all nodes
 
 from __future__ import annotations
 
+import random
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -21,22 +22,20 @@ from lastgood.files.hidden_spaces import hidden_policy
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import unwrap
-from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.levels import LevelCheck
+from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.report import Reports
 from lastgood_server.cluster.service.rollback.submit import applied
-from lastgood_server.cluster.service.timeline import with_time
+from lastgood_server.cluster.service.timeline import Timeline
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.node.apply.disk_reserve import RESTORED
-from lastgood_server.node.archive.deltas import moved
 from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.commands import RESTORED
 from lastgood_server.node.log.levels import HOLDERS, WIDE
 from lastgood_server.node.log.results import Refusal, SnapshotsDone
-from lastgood_server.node.reads.long_reads import diff_in_slices
-from lastgood_server.node.reads.pinned import PinnedVersion, pin_live
-from lastgood_server.node.rollback.catch_up import find
-from lastgood_server.node.rollback.revert import outside_window
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.pinned import PinnedVersion
 
 KEPT_S: Final = 3_600.0  # lifetime of the hidden space, in case its node can't delete it
 PAGES_A_TX: Final = 128  # half a MiB with the smallest page size
@@ -45,9 +44,21 @@ PAGES_A_TX: Final = 128  # half a MiB with the smallest page size
 class OneSpace:
     """Rolls back single spaces, and forks spaces. Loop thread only. Changes run on the leader."""
 
-    def __init__(self, host: NodeParts, reads: Reads, writes: Writes) -> None:
-        self._host, self._reads, self._writes = host, reads, writes
-        self._reports = Reports(host, reads, writes)
+    def __init__(
+        self,
+        reads: Reads,
+        writes: Writes,
+        *,
+        levels: LevelCheck,
+        machine: StateMachine,
+        pipeline: WritePipeline,
+        rng: random.Random,
+        timeline: Timeline,
+    ) -> None:
+        self._levels, self._machine, self._pipeline = levels, machine, pipeline
+        self._rng, self._timeline = rng, timeline
+        self._reads, self._writes = reads, writes
+        self._reports = Reports(reads, writes, machine=machine)
 
     async def post_rollback(self, args: requests.PostRollback, reply: Reply) -> None:
         target = await self._target(args)
@@ -63,10 +74,10 @@ class OneSpace:
             await roll_back(target)
             return
         async with self._written_down(args.space, target) as source:
-            if self._host.machine.registry.level >= WIDE and self._is_now(args.space, target):
+            if self._machine.of_cluster.level >= WIDE and self._is_now(args.space, target):
                 recall: ops.AdoptOp = conditions.rollback_op(ops.RecallOp, args, lvc=target.lvc, **source)
             else:
-                present = self._host.machine.space(args.space)
+                present = self._machine.space(args.space)
                 owner = UNSET if isinstance(present, Refusal) else present.owner  # a rollback is not the owner's write
                 recall = conditions.adopt_op(args, owner, **source)
             await roll_back(recall)
@@ -86,7 +97,7 @@ class OneSpace:
         if pinned.snapshot is not None:
             self._writes.create_space(args, reply, {"from_space": fork.space, "from_snapshot": str(pinned.snapshot.id)})
             return
-        if args.space in self._host.machine.registry.by_name and not self._writes.replayed(args):
+        if self._machine.of_versions.uid_of(args.space) is not None and not self._writes.replayed(args):
             # Without a snapshot there is no record of that moment to compare with.
             why = "whether it began as that moment is not known"
             raise ProblemError("conflict", f"space {args.space!r} exists already; {why}: delete it to make it anew")
@@ -99,8 +110,8 @@ class OneSpace:
         if isinstance(target, ops.RollbackOp):
             answer: Answer = await called_back(partial(self._reads.dry_run, args.space, target))
         else:
-            live = unwrap(pin_live(self._host.machine.registry, args.space, for_long=True))
-            found = unwrap(await self._reads.sliced(partial(diff_in_slices, live.heap, live.leaves, target.leaves)))
+            live = unwrap(self._machine.of_versions.pin_live(args.space, for_long=True))
+            found = unwrap(await self._reads.found(partial(self._machine.of_versions.pinned_diff_slices, live, target)))
             body = DryRun(found.pages_changed, found.ranges, to_lvc=target.lvc if target.uid == live.uid else UNSET)
             answer = Answer(200, body, about=self._reads.about(live))
         if isinstance(answer.body, DryRun) and answer.about is not None:
@@ -111,35 +122,34 @@ class OneSpace:
         """Returns a rollback that all nodes can apply by themselves, or the older state that must be written to the log
         first."""
         if args.update is not UNSET:
-            self._writes.need(HOLDERS, "a rollback to before an update")
+            self._levels.need(HOLDERS, "a rollback to before an update")
         named = args.to if isinstance(args.to, str) and not conditions.is_snapshot(args.to) else args.at
-        registry = self._host.machine.registry
         if self._writes.replayed(args):  # apply repeats its earlier answer, whatever the target is
             return conditions.rollback_op(ops.RollbackOp, args, snapshot=None, to_lvc=0)
         if named is UNSET and args.lvc is None:
             return conditions.rollback(args)
-        at = f"lvc:{args.lvc}" if isinstance(named, UnsetType) else await with_time(self._host, named)
-        space, moment = registry.by_name.get(args.space), conditions.moment_of(at)
+        at = f"lvc:{args.lvc}" if isinstance(named, UnsetType) else await self._timeline.with_time(named)
+        rollbacks, moment = self._machine.of_rollbacks, conditions.moment_of(at)
         if moment == conditions.Moment():
             raise ProblemError("bad_request", "a space can't roll back to what it is now")
         # The name belonged to another space then, whose state the present one gets.
         if self._reads.key_at(args.space, moment) != args.space:
             return await self._reads.pin(args.space, at, "linearizable")
         # A rollback that the space has yet to follow may push the state out of its undo window.
-        is_unsure = moment.at_ms is not None and space is not None and registry.bulk.reverts(space)
+        is_unsure = moment.at_ms is not None and rollbacks.is_pending(args.space)
         with suppress(ProblemError):  # other nodes may know
             moment = await self._reads.without_time(args.space, moment)
         if moment.at_ms is None and moment.lvc is None:
             return conditions.rollback(args, moment.snapshot)
-        if moment.lvc is None or is_unsure or (space is not None and outside_window(space, moment.lvc) is not None):
+        if moment.lvc is None or is_unsure or rollbacks.is_outside_window(args.space, moment.lvc):
             try:
                 past = await self._reads.pin(args.space, at, "linearizable")
             except ProblemError:
                 if moment.lvc is None:
                     raise
             else:
-                now = find(self._host.machine.registry, args.space)
-                if now is None or (now.uid, now.lvc) != (past.uid, past.lvc):
+                now = self._machine.of_versions.present(args.space)
+                if now is None or (now[0], now[2]) != (past.uid, past.lvc):
                     return past
                 moment = conditions.Moment(lvc=past.lvc)  # written down, the present state would count as a change
         return conditions.rollback_op(ops.RollbackOp, args, snapshot=None, to_lvc=moment.lvc)
@@ -150,11 +160,11 @@ class OneSpace:
     async def _written_down(self, name: str, past: PinnedVersion) -> AsyncIterator[dict[str, str]]:
         """Writes an older state into a hidden space, which all nodes have while the block runs. Yields its name and
         snapshot."""
-        hidden = RESTORED + self._host.rng.randbytes(12).hex()
+        hidden = RESTORED + self._rng.randbytes(12).hex()
         try:
             yield {"from_space": hidden, "from_snapshot": str(await self.write_down(name, past, hidden))}
         finally:  # if this node fails before that, the hidden space expires
-            self._host.pipeline.submit(ops.DeleteSpaceOp(hidden), 0, lambda outcome: None)
+            self._pipeline.submit(ops.DeleteSpaceOp(hidden), 0, lambda outcome: None)
 
     async def write_down(self, name: str, past: PinnedVersion, hidden: str) -> int:
         """Gives the hidden space the state `past`, and returns a snapshot of it.
@@ -165,14 +175,14 @@ class OneSpace:
         if not self._is_now(name, past):  # the present space is another one, so it can't be forked
             pages_max = -(-past.size // size) or 1
             await self._do(ops.CreateSpaceOp(hidden, policy=policy, page_size=size, max_pages=pages_max))
-            begun = unwrap(pin_live(self._host.machine.registry, hidden, for_long=True))
+            begun = unwrap(self._machine.of_versions.pin_live(hidden, for_long=True))
         else:
             base, fresh = await self._base(name)
             await self._do(ops.CreateSpaceOp(hidden, policy=policy, from_space=name, from_snapshot=str(base)))
-            begun = unwrap(pin_live(self._host.machine.registry, hidden, for_long=True))
+            begun = unwrap(self._machine.of_versions.pin_live(hidden, for_long=True))
             if fresh:
                 await self._do(ops.DeleteSnapshotOp(name, str(base)))
-        pages = [page for page, _, _ in moved(begun.leaves, past.leaves) if page * size < past.size]
+        pages = past.pages_unlike(begun)
         for start in range(0, len(pages), PAGES_A_TX):
             writes = [(page * size, memoryview(past.pages([(page, 1)]))) for page in pages[start : start + PAGES_A_TX]]
             await self._do(ops.Tx(hidden, writes), len(writes) * size)
@@ -181,18 +191,17 @@ class OneSpace:
 
     def _is_now(self, name: str, past: PinnedVersion) -> bool:
         """True if the name still belongs to the space that had this state."""
-        return self._host.machine.registry.spaces.uids.get(name) == past.uid
+        return self._machine.of_versions.uid_of(name) == past.uid
 
     async def _base(self, name: str) -> tuple[int, bool]:
         """Returns a snapshot of the space, and whether it was taken just now. If a new one would push another out of
         its ring, the newest existing one is used."""
-        space = self._host.machine.registry.by_name.get(name)
-        if space is not None and space.snapshots and len(space.ring("requested")) >= space.policy.ring:
-            return max(space.snapshots), False
+        if (newest := self._machine.of_versions.newest_if_full(name)) is not None:
+            return newest, False
         return _only(await self._do(ops.TakeSnapshotsOp([name], ttl_ms=round(KEPT_S * 1000)))), True
 
     async def _do(self, operation: ops.LogOperation, nbytes: int = 0) -> Any:
-        return await applied(self._host, operation, nbytes)
+        return await applied(self._pipeline, operation, nbytes)
 
 
 def _only(done: SnapshotsDone) -> int:

@@ -13,9 +13,8 @@ from lastgood_server.cluster.sandbox.tasks import Job
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.reads.pinned import PinnedVersion
-from lastgood_server.node.rollback.catch_up import resolved
-from lastgood_server.node.rollback.count import FORGOTTEN, WHOLE, rollbacks_of, rolled_back
-from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.reads.rollbacks import RollbackReader
+from lastgood_server.node.rollback.count import FORGOTTEN, WHOLE
 
 STEPS: Final = (16, 128, 1_024)  # steps that are read at once, at first and later
 
@@ -56,14 +55,10 @@ class Past:
         self._rolled_back: list[tuple[int, int]] = []
         self._parts: list[tuple[int, int]] = []
 
-    def note_rollbacks(self, registry: Registry, part: int) -> None:
+    def note_rollbacks(self, rollbacks: RollbackReader, part: int) -> None:
         """Takes the space's earlier rollbacks into account. `part`: the one that goes back now."""
-        is_first_epoch = self.pinned.epoch == self.pinned.uid  # it was never rolled back
-        if is_first_epoch or (space := registry.by_uid.get(self.pinned.uid)) is None:
-            return
-        space = resolved(registry, space)
-        self._rolled_back = rolled_back(space, self.pinned.lvc, part)
-        for made, to, kind in rollbacks_of(space):
+        self._rolled_back, earlier = rollbacks.earlier(self.pinned, part)
+        for made, to, kind in earlier:
             if kind == FORGOTTEN:
                 self.horizon = made
             elif kind != WHOLE and made <= self.pinned.lvc and self.job().counts(made):

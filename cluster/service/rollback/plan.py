@@ -24,7 +24,6 @@ from lastgood_server.cluster.answer import ProblemError, is_problem
 from lastgood_server.cluster.sandbox.sql import DATABASE
 from lastgood_server.cluster.sandbox.tasks import BAD, SAME, UNKNOWN, Check, Judge, Judged, Made, Mend, listed
 from lastgood_server.cluster.sandbox.where import is_query, parse
-from lastgood_server.cluster.service.host import NodeParts
 from lastgood_server.cluster.service.reads import Author, Reads
 from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.past import STEPS, Past, Shortcut, Then
@@ -37,10 +36,10 @@ from lastgood_server.cluster.service.rollback.select import (
     is_by,
 )
 from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.results import Spared
+from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.pinned import PinnedVersion
-from lastgood_server.node.rollback.catch_up import brief
-from lastgood_server.node.rollback.count import WHOLE, Run, count, part_of, rollbacks_beyond, runs_between
-from lastgood_server.node.rollback.resolve import Spared
+from lastgood_server.node.rollback.count import WHOLE, Run, count, part_of
 
 LOOKED_AT: Final = 128  # spaces whose states are read at once
 HEAD_BYTES: Final = 16  # enough to tell a state or a database from other content
@@ -74,9 +73,10 @@ class Plan:
     examined. `authors`: of the changes that were looked at for the request's author. `unknown_paths`: those of
     the condition at which no state has a value to compare."""
 
-    def __init__(self, host: NodeParts, reads: Reads, process: Process, ask: Ask) -> None:
-        self._host, self._reads, self.process, self.ask = host, reads, process, ask
-        self.selection = Selection(host, reads, ask)
+    def __init__(self, reads: Reads, process: Process, ask: Ask, *, machine: StateMachine) -> None:
+        self._machine = machine
+        self._reads, self.process, self.ask = reads, process, ask
+        self.selection = Selection(reads, ask, machine=machine)
         self.rows: dict[int, Row] = {}
         self.stays: dict[str, str] = {}
         self.seen = 0
@@ -138,7 +138,7 @@ class Plan:
             raise ProblemError("too_large", detail)
 
     async def _look_at_some(self, names: Sequence[str]) -> None:
-        pinned: list[PinnedVersion] = await self._reads.sliced(partial(self._host.machine.pin_slices, names))
+        pinned: list[PinnedVersion] = await self._reads.found(partial(self._machine.of_versions.pin_slices, names))
         some, nbytes = list[PinnedVersion](), 0
         for one in pinned:
             self.stays.pop(one.space, None)
@@ -193,7 +193,7 @@ class Plan:
         for (now, content), then in zip(new, await self.selection.then([now for now, _ in new]), strict=True):
             if not isinstance(then, PinnedVersion):
                 await self._spare(now, then)
-            elif self._runs(now, then.lvc, WHOLE) is None:
+            elif self._machine.of_rollbacks.changes_since(now, then.lvc, WHOLE) is None:
                 await self._spare(now, Spared.UNCHANGED)
             elif await self._is_by_author(now, then.lvc):
                 after = await self._after(then) if self.ask.is_undo and self.ask.only is not None else None
@@ -228,10 +228,10 @@ class Plan:
 
     async def _last_few(self, some: list[Content]) -> list[Past]:
         """Collects the last few states of each space."""
-        pasts, machine = [Past(*one) for one in some], self._host.machine
-        found = await self._reads.sliced(partial(machine.few_back_slices, [past.pinned for past in pasts]))
+        pasts, machine = [Past(*one) for one in some], self._machine
+        found = await self._reads.found(partial(machine.of_versions.few_back_slices, [past.pinned for past in pasts]))
         for past in pasts:
-            past.note_rollbacks(machine.registry, self._part)
+            past.note_rollbacks(machine.of_rollbacks, self._part)
         for past, steps in zip(pasts, found, strict=True):
             past.add(steps)
             if (shortcut := self._shortcuts.get(past.pinned.uid)) is not None:
@@ -294,7 +294,7 @@ class Plan:
             self.stays[now.space] = "; ".join(filter(None, (why, made.left_out)))
         if made.size is None:
             return
-        undone = self._runs(now, lvc, self._part) or []
+        undone = self._machine.of_rollbacks.changes_since(now, lvc, self._part) or []
         whole = count(undone) if self.ask.only is None else None
         replacement = ops.Replacement(now.uid, now.lvc, lvc, made.size, tuple(made.pages), made.content, whole)
         self.rows[now.uid] = Row(now, replacement, at_ms, made, undone)
@@ -309,20 +309,13 @@ class Plan:
             end = (ROLLBACKS_UNKNOWN if past.oldest <= past.horizon else NOT_KEPT).format(past.oldest)
         return f"{members} ({end or NO_GOOD})" if members else end
 
-    def _runs(self, now: PinnedVersion, lvc: int, part: int) -> list[Run] | None:
-        space = brief(self._host.machine.registry, now.uid) if now.epoch != now.uid else None
-        if space is None:  # it was never rolled back
-            return None if lvc == now.lvc else [(lvc, now.lvc)]
-        return runs_between(space, now.lvc, lvc, part)
-
     async def _is_by_author(self, now: PinnedVersion, lvc: int) -> bool:
         """True if the request names no author, or the space has a change by that author since this version that was not
         rolled back. Names the space if that is no longer known."""
         by = self.ask.by
         if by is None or now.uid in self._by_author:
             return True
-        space, runs = brief(self._host.machine.registry, now.uid), self._runs(now, lvc, self._part)
-        runs = [] if runs is None or space is None else runs + rollbacks_beyond(space, now.lvc, lvc)
+        runs = self._machine.of_rollbacks.changes_in_effect(now, lvc, self._part)
         authors = await authors_of(self._reads, now.space, runs)
         self.authors.update(authors)
         if any(is_by(by, author) for author in authors):

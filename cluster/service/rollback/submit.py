@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -16,19 +15,17 @@ from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.sandbox.where import path_of
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import operation_of, unwrap
-from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.plan import Plan, Row
 from lastgood_server.cluster.service.staging import StageQueue
 from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.node.apply.disk_reserve import RESTORED
 from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.commands import RESTORED, encode_replacements
 from lastgood_server.node.log.levels import ROLLBACKS
-from lastgood_server.node.log.results import Outcome, Refusal, Replayed
-from lastgood_server.node.rollback.new_content import encode_replacements
-from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.writes.catalogue import in_progress
+from lastgood_server.node.log.results import Outcome, Replayed
+from lastgood_server.node.machine import StateMachine
 
 DEFERRED_S: Final = 0.05  # longest time for which other writes are deferred
 PATIENCE: Final = (1, 1, 4, 16, 64, 64, 64, 64, 64, 64)  # DEFERRED_S and LAST_FEW times this, in each attempt
@@ -38,22 +35,25 @@ INLINE_BYTES_MAX: Final = 256 << 10  # in one entry; more is staged
 REPLACEMENT_BYTES: Final = 40  # besides its content
 
 
-async def applied(host: NodeParts, operation: ops.LogOperation, nbytes: int = 0) -> Any:
+async def applied(pipeline: WritePipeline, operation: ops.LogOperation, nbytes: int = 0) -> Any:
     """Submits an operation and returns its result, once it is applied. Raises ProblemError for a refusal."""
-    outcome: Outcome = await called_back(partial(host.pipeline.submit, operation, nbytes))
+    outcome: Outcome = await called_back(partial(pipeline.submit, operation, nbytes))
     return unwrap(outcome.result if isinstance(outcome, Replayed) else outcome)
 
 
 class Switches:
     """Loop thread only. Runs on the leader."""
 
-    def __init__(self, host: NodeParts, reads: Reads, writes: Writes, staging: StageQueue) -> None:
-        self._host, self._reads, self._writes, self._staging = host, reads, writes, staging
+    def __init__(
+        self, reads: Reads, writes: Writes, staging: StageQueue, *, machine: StateMachine, pipeline: WritePipeline
+    ) -> None:
+        self._machine, self._pipeline = machine, pipeline
+        self._reads, self._writes, self._staging = reads, writes, staging
         self._deferring = asyncio.Lock()  # the pipeline defers writes for one rollback at a time
 
     async def check(self, plan: Plan) -> None:
         """Raises ProblemError if apply would refuse the plan, for a dry run."""
-        unwrap(await self._reads.sliced(lambda: _outside_updates(self._host.machine.registry, plan.rows)))
+        await self._reads.found(partial(self._machine.of_updates.uncovered_slices, plan.rows))
 
     async def submit(self, plan: Plan) -> Answer | None:
         """Proposes the new contents, until no space has changed meanwhile. Returns None if no space has to change.
@@ -70,7 +70,7 @@ class Switches:
                     continue
                 async with self._deferring:
                     names = {row.now.space for row in plan.rows.values()}
-                    with self._host.pipeline.deferring(names, DEFERRED_S * patience):
+                    with self._pipeline.deferring(names, DEFERRED_S * patience):
                         for _ in range(2):  # writes that were already on their way may come first
                             await plan.again(await self._moved(plan))
                             answer = await self._propose(plan, staged, tx)
@@ -96,7 +96,7 @@ class Switches:
     async def _moved(self, plan: Plan) -> list[int]:
         """Uids of the plan's spaces that have changed since they were examined."""
         bases = [(uid, row.replacement.base) for uid, row in plan.rows.items()]
-        found: list[int] = await self._reads.sliced(partial(self._host.machine.moved_slices, bases))
+        found: list[int] = await self._reads.found(partial(self._machine.of_rollbacks.moved_slices, bases))
         return found
 
     async def _propose(self, plan: Plan, staged: dict[int, Row], tx: ops.Tx | None) -> Answer | None:
@@ -105,13 +105,13 @@ class Switches:
         if not rows:
             if steps:
                 self._writes.check_steps(ask.args)
-                await applied(self._host, ops.KvOp(steps, reason=ask.args.reason))
+                await applied(self._pipeline, ops.KvOp(steps, reason=ask.args.reason))
             return None
         spaces, room = [row.replacement for uid, row in rows.items() if staged.get(uid) is not row], Counter[int]()
         for row in rows.values():
             room[row.now.heap.page_size] += len(row.replacement.pages)
         kind, part = ops.ReplaceSpacesOp, dict[str, Any]()
-        if ask.only is not None and self._host.machine.registry.level >= ROLLBACKS:
+        if ask.only is not None and self._machine.of_cluster.level >= ROLLBACKS:
             everywhere = not ask.is_undo and (ask.where is None or not path_of(ask.only).lists)
             kind, part = ops.ReplacePartsOp, {"everywhere": everywhere, "steps": steps}
         operation = operation_of(
@@ -126,14 +126,3 @@ class Switches:
 
 def _nbytes(replacements: list[ops.Replacement]) -> int:
     return sum(len(one.content) + REPLACEMENT_BYTES for one in replacements)
-
-
-def _outside_updates(registry: Registry, rows: dict[int, Row]) -> Iterator[Refusal | bool | None]:
-    """Checks in slices that no open update covers these spaces."""
-    for uid in rows if registry.updates.open else ():
-        space = registry.by_uid.get(uid)
-        if space is not None and (update := registry.update_over(space)):
-            yield in_progress(update, f"space {space.name!r}")
-            return
-        yield None
-    yield True

@@ -18,23 +18,22 @@ from msgspec.structs import replace
 
 from lastgood.api.operation import FLEET_STEP
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.service.conditions import refusal, unwrap
-from lastgood_server.cluster.service.host import NodeParts
+from lastgood_server.cluster.service.levels import LevelCheck
+from lastgood_server.cluster.service.pipeline import WritePipeline
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.searches import each
 from lastgood_server.cluster.service.rollback.select import StatesAtTime
 from lastgood_server.cluster.service.rollback.submit import applied
 from lastgood_server.cluster.service.staging import StageQueue
-from lastgood_server.cluster.service.writes import Writes
-from lastgood_server.node.apply.disk_reserve import RESTORED
-from lastgood_server.node.archive.deltas import writes_back
+from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.commands import RESTORED
 from lastgood_server.node.log.levels import NAMES
 from lastgood_server.node.log.results import Refusal
-from lastgood_server.node.reads.changed_since import RECALLED_MAX, Since, too_many
-from lastgood_server.node.reads.past_states import PastStates
-from lastgood_server.node.rollback.many_spaces import TOO_LATE, at_bulk_snapshot, restores_namesakes
+from lastgood_server.node.machine import StateMachine
 
 BYTES_MAX: Final = 1 << 30  # of pages that differ from now, in all spaces
 SPACES_AN_OPERATION: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
@@ -55,39 +54,50 @@ class ToTime:
     """Prepares one such rollback. Loop thread only."""
 
     def __init__(
-        self, host: NodeParts, reads: Reads, writes: Writes, staging: StageQueue, ask: Ask, at_ms: int
+        self,
+        reads: Reads,
+        staging: StageQueue,
+        ask: Ask,
+        at_ms: int,
+        *,
+        archivist: Archivist | None,
+        config: NodeConfig,
+        levels: LevelCheck,
+        machine: StateMachine,
+        pipeline: WritePipeline,
     ) -> None:
-        self._host, self._reads, self._writes, self._staging, self._ask = host, reads, writes, staging, ask
+        self._archivist, self._config, self._levels = archivist, config, levels
+        self._machine, self._pipeline = machine, pipeline
+        self._reads, self._staging, self._ask = reads, staging, ask
         self._states = StatesAtTime(reads, at_ms, or_before=ask.args.or_before)
         self._snapshot_index = 0
         self._targets: dict[int, int] = {}
 
     async def prepare(self) -> Prepared:
         """Raises ProblemError."""
-        machine, reads, args = self._host.machine, self._reads, self._ask.args
+        machine, reads, args = self._machine, self._reads, self._ask.args
         prefix, at_ms = args.prefix or "", self._states.at_ms
-        counter = await reads.sliced(partial(machine.counter_slices, at_ms))
+        counter = await reads.sliced(partial(machine.of_rollbacks.counter_slices, at_ms))
         if not args.dry_run:
-            self._snapshot_index = (await applied(self._host, ops.BulkSnapshotOp(prefix, counter))).index
+            self._snapshot_index = (await applied(self._pipeline, ops.BulkSnapshotOp(prefix, counter))).index
         or_none = (args.idempotency_key or "").startswith(FLEET_STEP)
-        slices = partial(machine.since_slices, prefix, at_ms, counter, self._snapshot_index, or_none)
-        since: Since = unwrap(await reads.sliced(slices))
-        names, archivist = since.changed, self._host.archivist
+        slices = partial(machine.of_rollbacks.since_slices, prefix, at_ms, counter, self._snapshot_index, or_none)
+        since = await reads.found(slices)
+        names, archivist = since.changed, self._archivist
         if archivist is None:
             names = [*names, *(name for name, _, _ in since.unsure)]
         elif since.unsure:
             names = [*names, *await archivist.changed_since(since.unsure, at_ms)]
-        if len(names) > RECALLED_MAX:
-            unwrap(too_many(prefix))
+        unwrap(machine.of_rollbacks.check_recalled(prefix, len(names)))
         switch = self._ask.switch(since.then)
-        if machine.registry.level < NAMES:
-            plan = await reads.sliced(partial(machine.plan_slices, switch))
-            if restores_namesakes(machine.registry, plan):
-                self._writes.need(NAMES, "a rollback to a time since which two spaces of one name were deleted")
+        if machine.of_cluster.level < NAMES:
+            plan = await reads.sliced(partial(machine.of_rollbacks.plan_slices, switch))
+            if machine.of_rollbacks.restores_namesakes(plan):
+                self._levels.need(NAMES, "a rollback to a time since which two spaces of one name were deleted")
         if args.dry_run:
             await each(names, self._find_target)
         else:
-            submitter = _Submitter(self._submit, self._host.config.batch_bytes_max)
+            submitter = _Submitter(self._submit, self._config.batch_bytes_max)
             pieces = [names[start : start + SPACES_AN_OPERATION] for start in range(0, len(names), SPACES_AN_OPERATION)]
             await each(pieces, partial(self._prepare_some, submitter))
             await submitter.flush()
@@ -95,14 +105,16 @@ class ToTime:
 
     async def _find_target(self, name: str) -> None:
         lvc = await self._states.lvc(name)
-        if (uid := self._host.machine.registry.spaces.uid_of(name)) is not None:
+        if (uid := self._machine.of_versions.uid_of(name)) is not None:
             self._targets[uid] = lvc
 
     async def _prepare_some(self, submitter: _Submitter, names: list[str]) -> None:
         """Writes the old states of several spaces to the log. Most of them are in the undo log."""
         while names:
-            slices = partial(self._host.machine.past_states_slices, names, self._states.at_ms, self._snapshot_index)
-            found: PastStates = unwrap(await self._reads.sliced(slices))
+            slices = partial(
+                self._machine.of_rollbacks.past_states_slices, names, self._states.at_ms, self._snapshot_index
+            )
+            found = await self._reads.found(slices)
             for recalled in found.recalled:
                 await submitter.add(recalled)
             for name in found.unwritten:
@@ -112,14 +124,8 @@ class ToTime:
     async def _prepare(self, submitter: _Submitter, name: str) -> None:
         """Writes the old state of one space to the log, if it has changed since."""
         past = await self._states.find(name)
-        registry = self._host.machine.registry
-        space, take = registry.by_uid.get(past.uid), registry.bulk.at(self._snapshot_index)
-        now = None if space is None or take is None else at_bulk_snapshot(registry, space, take.seq)
-        if now is None:
-            unwrap(TOO_LATE)
-        elif now.lvc != past.lvc:
-            writes = writes_back(past.heap, now.table.leaves, past.leaves, past.size)
-            await submitter.add(ops.Recalled(past.uid, now.lvc, past.lvc, past.size, writes))
+        if (recalled := unwrap(self._machine.of_rollbacks.recalled(past, self._snapshot_index))) is not None:
+            await submitter.add(recalled)
 
     async def _submit(self, states: list[ops.Recalled | ops.Replacement], nbytes: int) -> None:
         """Submits the old states of these spaces. Raises ProblemError."""
@@ -127,14 +133,14 @@ class ToTime:
         if packed := [one for one in states if isinstance(one, ops.Replacement)]:
             room: dict[int, int] = {}
             for one in packed:
-                if page_size := self._host.machine.registry.spaces.page_size(one.uid):
+                if page_size := self._machine.of_versions.page_size(one.uid):
                     room[page_size] = room.get(page_size, 0) + len(one.pages) + 1
-            await applied(self._host, ops.PrepareSpacesOp(snapshot_index, packed, room), nbytes)
+            await applied(self._pipeline, ops.PrepareSpacesOp(snapshot_index, packed, room), nbytes)
         recalled = [one for one in states if isinstance(one, ops.Recalled)]
         if not recalled:
             return
-        if nbytes <= self._host.config.batch_bytes_max:
-            await applied(self._host, ops.RecallSpacesOp(snapshot_index, recalled), nbytes)
+        if nbytes <= self._config.batch_bytes_max:
+            await applied(self._pipeline, ops.RecallSpacesOp(snapshot_index, recalled), nbytes)
             return
         (large,) = recalled
 
@@ -142,7 +148,7 @@ class ToTime:
             asked = ops.RecallSpacesOp(snapshot_index, [replace(large, writes=[])], tx.stage, tx.stage_parts)
 
             def submit(end: Reply) -> None:
-                self._host.pipeline.submit(
+                self._pipeline.submit(
                     asked, 0, lambda done: end(refusal(done) if isinstance(done, Refusal) else Answer(200, None))
                 )
 

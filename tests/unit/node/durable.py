@@ -232,7 +232,12 @@ def everything(node: DurableNode) -> dict[str, object]:
         "keys": [(key, row.fingerprint, row.result, row.due_ms) for key, row in book.keys.items()],
         "sessions": {number: (s.ack, s.used_ms, s.results) for number, s in sorted(book.sessions.items())},
         "stages": {name: (stage.due_ms, stage.parts) for name, stage in sorted(registry.stages.stages.items())},
-        "updates": (registry.updates.seq, registry.updates.chain, machine.updates(None), registry.updates.next_due_ms),
+        "updates": (
+            registry.updates.seq,
+            registry.updates.chain,
+            machine.of_updates.newest(None),
+            registry.updates.next_due_ms,
+        ),
         "events": (registry.events.seq, registry.events.dropped, machine.events(0, limit=10_000)),
         "undo": (registry.book.bytes, registry.book.retained_bytes, registry.book.meta),
         "bulk": {name: bytes(registry.bulk.table.find(name)) for name in registry.bulk.table.names()},

@@ -6,6 +6,7 @@ import time
 from types import SimpleNamespace
 
 from lastgood_server.cluster.service.barrier import Barrier
+from tests.unit.cluster.service.parts import built
 
 WAIT_S = 20
 
@@ -28,4 +29,4 @@ class Replica:
 def barrier_over(replica, request_timeout_ms):
     machine = SimpleNamespace(waits_for=None)
     config = SimpleNamespace(request_timeout_ms=request_timeout_ms, repair_wait_ms=0)
-    return Barrier(SimpleNamespace(replica=replica, machine=machine, config=config, repairs=None))
+    return built(Barrier, SimpleNamespace(replica=replica, machine=machine, config=config, repairs=None))

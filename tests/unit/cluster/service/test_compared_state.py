@@ -15,6 +15,7 @@ from lastgood_server.cluster.answer import Answer
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.reads import Reads
 from lastgood_server.node.log.commands import RollbackOp
+from tests.unit.cluster.service.parts import built
 
 
 class Machine:
@@ -22,6 +23,7 @@ class Machine:
 
     applied_index = 40
     lvc = 7
+    of_versions = of_rollbacks = property(lambda self: self)
 
     def space(self, name: str) -> Any:
         return SimpleNamespace(lvc=self.lvc, epoch=1)
@@ -61,7 +63,7 @@ async def test_the_place_is_that_of_the_state_compared(ask: Callable[[Reads, Cal
     config = SimpleNamespace(request_timeout_ms=60_000, repair_wait_ms=0)
     host: Any = SimpleNamespace(replica=replica, config=config, machine=Machine(), repairs=None)
     answered: asyncio.Future[Answer] = loop.create_future()
-    ask(Reads(host, Barrier(host), loop.create_task), answered.set_result)
+    ask(built(Reads, host, built(Barrier, host), None, loop.create_task), answered.set_result)
     answer = await asyncio.wait_for(answered, 20)
     assert answer.status == 200 and answer.about is not None
     assert (answer.about.lvc, answer.about.index, host.machine.lvc) == (7, 40, 8)

@@ -109,7 +109,7 @@ def test_whatever_a_request_says_nodes_can_decode_its_transaction(
     kind, members = request
     asked = msgspec.msgpack.decode(msgspec.msgpack.encode({"space": "a", **members, **ident}), type=kind)
     if CHECKS[kind.operation.id](asked) is None:
-        tx = (tx_of_put if isinstance(asked, PutData) else tx_of_post)(asked, Rig().machine.registry)
+        tx = (tx_of_put if isinstance(asked, PutData) else tx_of_post)(asked, Rig().machine.of_versions)
         assert decode_command(encode_command([tx], stamp_ms=1, wall_ms=1)).operations == [tx]
 
 
@@ -141,8 +141,8 @@ def test_of_several_tags_the_present_one_counts(tags: str, lvc: int) -> None:
     rig = Rig()
     for operation in (CreateSpaceOp("a"), *[Tx("a", [(0, memoryview(b"x"))])] * 2):
         rig.one(operation)
-    registry = rig.machine.registry
-    uid = registry.by_name["a"].uid
-    tx = tx_of_put(PutData(space="a", offset=0, data=b"y", if_match=tags.format(uid)), registry)
+    versions = rig.machine.of_versions
+    uid = versions.uid_of("a")
+    tx = tx_of_put(PutData(space="a", offset=0, data=b"y", if_match=tags.format(uid)), versions)
     assert tx.etag == (uid, uid, lvc)
     assert isinstance(rig.one(tx), Refusal) == (lvc != 2)

@@ -10,8 +10,10 @@ import pytest
 
 from lastgood.requests import GetEvents
 from lastgood_server.cluster.answer import Answer, FallenBehind
-from lastgood_server.cluster.service.views import Views
+from lastgood_server.cluster.service.barrier import Barrier
+from lastgood_server.cluster.service.events import EventReads
 from lastgood_server.node.log.results import Refusal
+from tests.unit.cluster.service.parts import built
 
 
 class QuietFeed:
@@ -40,7 +42,7 @@ async def follow(leader: str | None, events: object = ()) -> int:
     feed = QuietFeed(5)
     answers = iter([[], events])
     machine = SimpleNamespace(event_seq=0, events=lambda *rest, **more: next(answers, []))
-    stream = await Views(SimpleNamespace(machine=machine, feed=feed, replica=SimpleNamespace(leader=leader))).subscribe(
+    stream = await EventReads(None, machine=machine, feed=feed, replica=SimpleNamespace(leader=leader)).subscribe(
         GetEvents(index=0)
     )
     assert [events async for events in stream] == []
@@ -80,10 +82,12 @@ async def test_from_now_on_begins_when_what_happened_before_is_applied() -> None
         replica=replica,
         config=SimpleNamespace(request_timeout_ms=1, repair_wait_ms=0),
     )
-    assert not isinstance(await Views(host).subscribe(GetEvents()), Answer)
+    assert not isinstance(await built(EventReads, host, built(Barrier, host)).subscribe(GetEvents()), Answer)
     replica.installing = True
-    refused = await Views(host).subscribe(GetEvents())
+    refused = await built(EventReads, host, built(Barrier, host)).subscribe(GetEvents())
     assert isinstance(refused, Answer) and refused.status == 503
     assert machine.asked == [9]
-    own = await Views(host).subscribe(GetEvents(types="transfer.started,transfer.finished"))
+    own = await built(EventReads, host, built(Barrier, host)).subscribe(
+        GetEvents(types="transfer.started,transfer.finished")
+    )
     assert not isinstance(own, Answer), "a node tells of its own install"

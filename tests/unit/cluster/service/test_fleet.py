@@ -12,7 +12,10 @@ from lastgood.api.operation import FLEET_MAP
 from lastgood.fleet import new_map
 from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.service.fleet import FleetView
+from lastgood_server.cluster.service.phase import Phase
+from lastgood_server.node.reads.keys import KeyReader
 from lastgood_server.node.tables.keys import KvBook
+from tests.unit.cluster.service.parts import built, reading
 
 MAP = new_map({"a": "7801", "b": "7802,7803"})
 VALUE = msgspec.json.encode(MAP)
@@ -22,14 +25,14 @@ def node(keys: KvBook, http: str = "http://localhost:7803", *, leader_has: bytes
     """A follower. With `leader_has`, the leader's value of the map's key, it has not caught up."""
     entry = {"key": FLEET_MAP, "value": leader_has, "flags": 0, "create_index": 1, "modify_index": 1}
     host = SimpleNamespace(
-        machine=SimpleNamespace(registry=SimpleNamespace(kv=keys)),
+        machine=SimpleNamespace(of_keys=reading(KeyReader, SimpleNamespace(kv=keys))),
         addresses=SimpleNamespace(me=SimpleNamespace(http="http://new:7801"), others=[SimpleNamespace(http=http)]),
-        caught_up=leader_has is None,
+        phase=Phase(leader_has is None),
         config=SimpleNamespace(id="n2"),
         replica=SimpleNamespace(leader="n1"),
         forwarder=SimpleNamespace(call=lambda *asked: asked[-1](Answer(200, {"index": 1, "entries": [entry]}))),
     )
-    return FleetView(host, None)
+    return built(FleetView, host, None)
 
 
 def test_a_cluster_finds_itself_by_its_name_or_else_by_its_addresses() -> None:

@@ -49,7 +49,9 @@ def rig() -> Rig:
 
 async def told(rig: Rig, limit: int = 10) -> list[Happening]:
     registry = rig.machine.registry
-    return await recent_activity(registry.events.other_ring, registry.updates, [], limit)
+    return await recent_activity(
+        registry.events.other_ring, registry.updates.newest(None, before=None, limit=limit), [], limit
+    )
 
 
 async def test_a_release_is_one_row_with_its_steps(rig: Rig) -> None:
@@ -162,7 +164,10 @@ async def test_a_node_that_is_away_is_told_once(rig: Rig) -> None:
 
     async def rows() -> list[tuple[str, str]]:
         own = [event for _, event in feed.own_after(0)]
-        return [(row.what, row.state) for row in await recent_activity([], rig.machine.registry.updates, own, 10)]
+        return [
+            (row.what, row.state)
+            for row in await recent_activity([], rig.machine.of_updates.newest(None, limit=10), own, 10)
+        ]
 
     for reachable, seconds in ((True, 1), (False, LOST_S / 2), (True, 1), (False, 1), (False, LOST_S), (False, 60)):
         peer.reachable = reachable
@@ -180,7 +185,9 @@ async def test_a_node_that_is_away_is_told_once(rig: Rig) -> None:
     rig.one(ended)  # by the next leader
     own = [event for _, event in feed.own_after(0)]
     for seen in (own, []):  # also by a node that was started since
-        (row,) = await recent_activity(rig.machine.registry.events.other_ring, rig.machine.registry.updates, seen, 10)
+        (row,) = await recent_activity(
+            rig.machine.registry.events.other_ring, rig.machine.of_updates.newest(None, limit=10), seen, 10
+        )
         assert (row.what, row.state, row.reason) == ("node n2 could not be reached for 63 s", "trouble", "refused")
 
 

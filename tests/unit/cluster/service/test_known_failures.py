@@ -24,9 +24,7 @@ class Screened(Replay):
     def __init__(self) -> None:
         super().__init__()
         self.refused = 0
-        self.failures = KnownFailures(
-            lambda: self.machine.registry, lambda: self.now_ms, lambda level, what: Refusal("conflict", what)
-        )
+        self.failures = KnownFailures(self.machine, lambda: self.now_ms, lambda level, what: Refusal("conflict", what))
 
     def apply(self, *operations: ops.LogOperation) -> list[Any]:
         outcomes: dict[int, Any] = {}

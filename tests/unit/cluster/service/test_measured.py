@@ -27,6 +27,5 @@ def test_each_outcome_counts_but_a_mistyped_label_is_no_failure(op, role, status
         rollback_done=lambda seconds, ok: found.append(("rollback", ok)),
         snapshot_done=lambda seconds, ok: found.append(("snapshot", ok)),
     )
-    host = SimpleNamespace(metrics=metrics, replica=SimpleNamespace(role=role))
-    measured(host, op, answers.append)(Answer(status, None))
+    measured(metrics, op, answers.append, leads=role == "leader")(Answer(status, None))
     assert found == counted and len(answers) == 1 and {row.id for row in OPERATIONS} >= MEASURED

@@ -15,7 +15,9 @@ from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.members import MemberChanges
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import NoResult, TxDone
+from lastgood_server.node.reads.cluster import ClusterReader
 from lastgood_server.node.state.idempotency import IdempotencyBook
+from tests.unit.cluster.service.parts import built, reading
 
 
 @pytest.mark.parametrize("leads", [True, False])
@@ -32,15 +34,15 @@ async def test_a_new_leader_that_has_not_applied_the_removal_yet_answers_it_as_d
     replica = SimpleNamespace(
         read_index=read_index, remove_member=lambda name, done, ident: done(Declined("not_found", "no member n9"))
     )
-    machine = SimpleNamespace(registry=SimpleNamespace(idempotency=book, now_ms=0))
+    machine = SimpleNamespace(of_cluster=reading(ClusterReader, SimpleNamespace(idempotency=book, now_ms=0)))
     host: Any = SimpleNamespace(replica=replica, machine=machine)
     answers: list[Answer] = []
     if leads:
-        await MemberChanges(host).remove_member(asked, answers.append)
+        await built(MemberChanges, host).remove_member(asked, answers.append)
         assert [(answer.status, answer.replayed) for answer in answers] == [(204, True)]
     else:
         with pytest.raises(ProblemError, match="no_leader"):
-            await MemberChanges(host).remove_member(asked, answers.append)
+            await built(MemberChanges, host).remove_member(asked, answers.append)
 
 
 async def test_a_seat_that_was_given_to_a_write_removes_nobody_and_does_not_say_so() -> None:
@@ -52,8 +54,8 @@ async def test_a_seat_that_was_given_to_a_write_removes_nobody_and_does_not_say_
     async def read_index() -> int:
         return 7
 
-    machine = SimpleNamespace(registry=SimpleNamespace(idempotency=book, now_ms=0))
+    machine = SimpleNamespace(of_cluster=reading(ClusterReader, SimpleNamespace(idempotency=book, now_ms=0)))
     host: Any = SimpleNamespace(replica=SimpleNamespace(read_index=read_index), machine=machine)
     with pytest.raises(ProblemError) as refused:
-        await MemberChanges(host).remove_member(asked, lambda answer: pytest.fail("it was answered"))
+        await built(MemberChanges, host).remove_member(asked, lambda answer: pytest.fail("it was answered"))
     assert refused.value.answer.status == 409

@@ -23,7 +23,9 @@ from lastgood_server.cluster.service.keys import (
     may_split_route,
 )
 from lastgood_server.node.log.results import KeptKeys
+from lastgood_server.node.reads.keys import KeyReader
 from lastgood_server.node.tables.keys import KvBook
+from tests.unit.cluster.service.parts import reading
 
 V1, V2 = b'{"default": "v1"}', b'{"default": "v1", "weights": [{"name": "canary", "percent": 10, "target": "v2"}]}'
 
@@ -99,15 +101,18 @@ def test_a_dry_run_shows_what_one_message_holds() -> None:
 def test_the_keys_of_a_fleet_are_deleted_only_by_name() -> None:
     keys = KvBook()
     keys.put(FLEET_MAP, b'{"depot": "north"}', 0, 1)  # a user's
-    check_fleet_stays(keys, [KeyStep("delete-tree", ""), KeyStep("set", FLEET_MAP, b"south")])
+    check_fleet_stays(
+        reading(KeyReader, SimpleNamespace(kv=keys)), [KeyStep("delete-tree", ""), KeyStep("set", FLEET_MAP, b"south")]
+    )
     keys.put(FLEET_MAP, msgspec.json.encode(new_map({"a": "7801", "b": "7802"})), 0, 2)
     with pytest.raises(ProblemError, match="this value is no map"):
-        check_fleet_stays(keys, [KeyStep("set", FLEET_MAP, b"south")])
+        check_fleet_stays(reading(KeyReader, SimpleNamespace(kv=keys)), [KeyStep("set", FLEET_MAP, b"south")])
     for prefix in ("", "f", "fleet"):
         with pytest.raises(ProblemError, match="the fleet needs its own keys"):
-            check_fleet_stays(keys, [KeyStep("delete-tree", prefix)])
+            check_fleet_stays(reading(KeyReader, SimpleNamespace(kv=keys)), [KeyStep("delete-tree", prefix)])
     check_fleet_stays(
-        keys, [KeyStep("delete-tree", "fleet/"), KeyStep("delete-tree", "fleets"), KeyStep("get-tree", "")]
+        reading(KeyReader, SimpleNamespace(kv=keys)),
+        [KeyStep("delete-tree", "fleet/"), KeyStep("delete-tree", "fleets"), KeyStep("get-tree", "")],
     )
 
 
@@ -115,9 +120,9 @@ MOVED = b'{"default": "v1", "targets": {"v1": "http://b"}}'
 
 
 def test_a_release_alone_moves_its_route() -> None:
-    def during(holder: object, kept: str = "route/shop/") -> SimpleNamespace:
+    def during(holder: object, kept: str = "route/shop/") -> KeyReader:
         release = SimpleNamespace(id=7, label="v2", holder=holder, keys=KeptKeys(kept))
-        return SimpleNamespace(kv=book(**SHOP), updates=SimpleNamespace(open={7: release}))
+        return reading(KeyReader, SimpleNamespace(kv=book(**SHOP), updates=SimpleNamespace(open={7: release})))
 
     moving = [
         [put("v1/rules", V2)],

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service.reads import Slicer
+from lastgood_server.cluster.service.slicer import Slicer
 from tests.unit.cluster.service.read_index import WAIT_S, Replica, barrier_over
 
 
@@ -15,7 +15,7 @@ async def test_a_read_whose_state_goes_meanwhile_is_sent_elsewhere() -> None:
     """It found no such space, and a client would take that for the truth."""
     replica = Replica()
     barrier = barrier_over(replica, 60_000)
-    barrier._host.lost_state = SimpleNamespace(reason="damaged")
+    barrier._lost_state = SimpleNamespace(reason="damaged")
 
     def slices() -> Iterator[str | None]:
         yield None
@@ -23,6 +23,6 @@ async def test_a_read_whose_state_goes_meanwhile_is_sent_elsewhere() -> None:
         yield "no such space"
 
     answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    slicer = Slicer(barrier._host, barrier, asyncio.ensure_future)
+    slicer = Slicer(barrier, asyncio.ensure_future, replica=barrier._replica)
     slicer.run(slices, lambda found, reply: reply(Answer(404, found)), answered.set_result)
     assert (await asyncio.wait_for(answered, WAIT_S)).body["code"] == "installing"

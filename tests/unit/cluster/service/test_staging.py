@@ -17,6 +17,7 @@ from lastgood_server.cluster.service import staging
 from lastgood_server.cluster.service.staging import PARTS_AHEAD, TOGETHER_MAX, StageQueue, StageSender, cut
 from lastgood_server.node.log.commands import StagePart, Tx, drop_stage
 from lastgood_server.node.log.results import NoResult, Refusal
+from tests.unit.cluster.service.parts import built
 
 PART_BYTES = 16
 
@@ -63,7 +64,7 @@ class Ended:
 
 
 def host_of(pipeline: Ended) -> Any:
-    staged = SimpleNamespace(registry=SimpleNamespace(stages=SimpleNamespace(stages=pipeline.staged)))
+    staged = SimpleNamespace(of_cluster=SimpleNamespace(stages=pipeline.staged))
     return SimpleNamespace(
         pipeline=pipeline,
         machine=staged,
@@ -80,7 +81,7 @@ def large(space: str = "a", parts: int = 64) -> Tx:
 async def test_a_transaction_of_64_parts_leaves_room_in_the_queue(refused: int | None) -> None:
     pipeline, committed, answers = Ended(refused), [], []
     host = host_of(pipeline)
-    await StageQueue(host).run(large(), lambda tx, reply: committed.append(tx), answers.append)
+    await built(StageQueue, host).run(large(), lambda tx, reply: committed.append(tx), answers.append)
     assert pipeline.waiting_max == PARTS_AHEAD
     if refused is None:
         assert (pipeline.numbers, len(committed), answers) == (list(range(64)), 1, [])
@@ -93,7 +94,7 @@ async def test_a_transaction_of_64_parts_leaves_room_in_the_queue(refused: int |
 async def test_large_transactions_take_turns_and_all_come_to_their_commit() -> None:
     pipeline, open_, order = Ended(), set(), []
     host = host_of(pipeline)
-    queue = StageQueue(host)
+    queue = built(StageQueue, host)
 
     def commit(tx: Tx, reply: Callable[[Answer], None]) -> None:
         open_.update(operation.stage for operation in pipeline.operations if type(operation) is StagePart)
@@ -112,7 +113,7 @@ async def test_a_part_that_met_a_crowded_queue_does_not_cost_its_transaction(mon
     pipeline, committed, answers = Ended(5, "rate_limited"), [], []
     host = host_of(pipeline)
     running = asyncio.ensure_future(
-        StageQueue(host).run(large(), lambda tx, reply: committed.append(tx), answers.append)
+        built(StageQueue, host).run(large(), lambda tx, reply: committed.append(tx), answers.append)
     )
     while pipeline.numbers.count(5) < 3:
         await asyncio.sleep(0)
@@ -125,7 +126,7 @@ async def test_a_commit_that_met_a_crowded_queue_does_not_cost_its_transaction(m
     monkeypatch.setattr(staging, "AGAIN_S", 0.0)
     pipeline, answers, tried = Ended(), [], [429, 429, 200]
     host = host_of(pipeline)
-    queue = StageQueue(host)
+    queue = built(StageQueue, host)
 
     def submit(answered: Callable[[Answer], None]) -> None:
         answered(Answer(tried.pop(0), None))
@@ -139,7 +140,7 @@ async def test_a_commit_that_met_a_crowded_queue_does_not_cost_its_transaction(m
 async def test_a_commit_that_the_log_refused_is_not_tried_again() -> None:
     """Its parts went with that answer: another try would only say that they are missing."""
     answers: list[Answer] = []
-    StageQueue(host_of(Ended())).commit("s", lambda answered: answered(Answer(429, None)), answers.append)
+    built(StageQueue, host_of(Ended())).commit("s", lambda answered: answered(Answer(429, None)), answers.append)
     assert [answer.status for answer in answers] == [429]
 
 
@@ -150,7 +151,7 @@ async def test_what_nobody_will_commit_is_dropped_and_what_waits_too_long_is_ref
     monkeypatch.setattr(staging, "_now_s", lambda: now_s[0])
     pipeline, outcomes = Ended(), []
     host = host_of(pipeline)
-    queue = StageQueue(host)
+    queue = built(StageQueue, host)
     pipeline.staged["of a former leader"] = "parts"
     for number in range(TOGETHER_MAX):
         queue.add_part(StagePart(f"lost{number}", 0, []), lambda outcome: None)
@@ -174,7 +175,7 @@ async def test_what_nobody_will_commit_is_dropped_and_what_waits_too_long_is_ref
 
 async def test_what_is_given_up_while_it_waits_takes_no_turn() -> None:
     pipeline, outcomes = Ended(), []
-    queue = StageQueue(host_of(pipeline))
+    queue = built(StageQueue, host_of(pipeline))
     for number in range(TOGETHER_MAX):
         queue.add_part(StagePart(f"first{number}", 0, []), lambda outcome: None)
     for number in range(TOGETHER_MAX):
@@ -205,6 +206,6 @@ async def test_parts_for_a_leader_of_the_past_are_not_sent_to_it() -> None:
 
     host.forwarder = SimpleNamespace(call=call)
     asked = requests.PostTx(space="a", writes=[requests.Write(offset=0, data=bytes(64 * PART_BYTES))])
-    await StageSender(host).run("n2", asked, answers.append)
+    await built(StageSender, host).run("n2", asked, answers.append)
     assert called == [("n2", "n2")]
     assert [answer.status for answer in answers] == [503]

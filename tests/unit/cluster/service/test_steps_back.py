@@ -42,7 +42,7 @@ async def test_the_result_of_a_long_read_is_freed_without_the_collector(tmp_path
 
 async def test_long_reads_together_hold_the_loop_no_longer_than_one(tmp_path, monkeypatch) -> None:
     leader, slices_by_tick, tick = Leader(tmp_path), Counter[int](), 0
-    monkeypatch.setattr(leader.reads._host.replica, "now", lambda: slices_by_tick.total() * SLICE_S / 100)
+    monkeypatch.setattr(leader.parts.replica, "now", lambda: slices_by_tick.total() * SLICE_S / 100)
 
     def slices():
         for _ in range(1000):

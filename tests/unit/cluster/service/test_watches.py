@@ -14,6 +14,7 @@ from lastgood_server.cluster.service.keys import KeyReads
 from lastgood_server.cluster.service.watches import Watches
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import WATCH_JUMPS, Build
+from tests.unit.cluster.service.parts import built
 from tests.unit.node.rig import Rig
 
 AT_ONCE, AT_THE_END = "5m", "1ms"  # waits: an answer to the first comes only because something has changed
@@ -26,7 +27,7 @@ class Node:
         self.rig = rig = Rig()
         host: Any = SimpleNamespace(machine=rig.machine)
         barrier: Any = SimpleNamespace(run=lambda consistency, work, reply: work())
-        self._watches, self._keys = Watches(host, barrier), KeyReads(host, barrier, asyncio.to_thread)
+        self._watches, self._keys = built(Watches, host, barrier), built(KeyReads, host, barrier, asyncio.to_thread)
         rig.one(ops.RaiseLevel(Build(level, "")))
         rig.apply(ops.CreateSpaceOp("twin-1"), ops.CreateSpaceOp("other"))
         for number in range(rounds):

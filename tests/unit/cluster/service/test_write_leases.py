@@ -10,6 +10,7 @@ import pytest
 from lastgood.requests import TakeTurn
 from lastgood_server.cluster.service.holders import CHECK_S
 from lastgood_server.cluster.service.write_leases import ANSWER_S, LOST_S, PLACES_MAX, Leasing, WriteLeases
+from tests.unit.cluster.service.parts import built
 
 
 class Leader:
@@ -143,7 +144,7 @@ def test_a_lease_that_a_commit_brings_needs_no_further_majority() -> None:
     asked: list[str] = []
     host: Any = SimpleNamespace(replica=replica, write_leases=leases, machine=SimpleNamespace(space=lambda name: info))
     barrier: Any = SimpleNamespace(run=lambda consistency, work, reply: asked.append(consistency))
-    leasing = Leasing(host, barrier)
+    leasing = built(Leasing, host, barrier)
     for holder in ("one", "two", "three", "four", "five"):
         leasing.take_turn(TakeTurn(space="a", holder=holder), lambda answer: None)
 

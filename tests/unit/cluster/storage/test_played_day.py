@@ -29,6 +29,7 @@ from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.wal.disk import RealDisk
+from tests.unit.cluster.service.parts import built
 from tests.unit.cluster.storage.archiving import HOUR_MS, Inline, digest
 from tests.unit.node.rig import Rig
 
@@ -94,7 +95,7 @@ class Node:
             config=SimpleNamespace(request_timeout_ms=1e6, repair_wait_ms=0),
             feed=SimpleNamespace(wall_ms=lambda: service.wall_ms), peer_history=PeerHistory(replica, service),
         )  # fmt: skip
-        self.reads = Reads(host, Barrier(host), asyncio.ensure_future)
+        self.reads = built(Reads, host, built(Barrier, host), None, asyncio.ensure_future)
 
     def crash(self) -> None:
         """What SQLite has not committed is lost, and what waited in memory."""

@@ -7,26 +7,29 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood.requests import ListSamples
-from lastgood_server.cluster.service import views
+from lastgood_server.cluster.service import samples as module
 from lastgood_server.cluster.service.feed import EventFeed
-from lastgood_server.cluster.service.views import KEPT, SAMPLE_S, Samples
+from lastgood_server.cluster.service.phase import Phase
+from lastgood_server.cluster.service.samples import KEPT, SAMPLE_S, Samples
 from lastgood_server.cluster.telemetry.metrics import Metrics
+from lastgood_server.node.reads.cluster import ClusterReader
+from tests.unit.cluster.service.parts import built, reading
 
 
 def test_an_hour_is_kept_and_each_sample_is_about_its_own_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(views, "private_bytes", lambda: 7)
+    monkeypatch.setattr(module, "private_bytes", lambda: 7)
     now_s = [0.0]
     metrics = Metrics()
     book = SimpleNamespace(added=1_000)  # what was there at the start
     host = SimpleNamespace(
         metrics=metrics,
-        machine=SimpleNamespace(registry=SimpleNamespace(book=book)),
-        caught_up=False,
+        machine=SimpleNamespace(of_cluster=reading(ClusterReader, SimpleNamespace(book=book))),
+        phase=Phase(False),
         feed=EventFeed(node_id="n1", wall_ms=lambda: round(now_s[0] * 1000)),
         replica=SimpleNamespace(now=lambda: now_s[0]),
         transfers=SimpleNamespace(backed_up_ms={"": 0, "room-": 5_000}),
     )
-    samples = Samples(host)
+    samples = built(Samples, host)
     answers = []
     for number in range(KEPT + 10):
         now_s[0] += SAMPLE_S / 2
@@ -35,7 +38,7 @@ def test_an_hour_is_kept_and_each_sample_is_about_its_own_time(monkeypatch: pyte
         if number == KEPT:
             metrics.snapshot_done(0.03, ok=True)
         book.added += 3
-        host.caught_up = number > 20
+        host.phase.caught_up = number > 20
         samples.take_due()
     samples.list_samples(ListSamples(), answers.append)
     body = answers[0].body

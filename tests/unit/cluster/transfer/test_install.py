@@ -52,7 +52,7 @@ async def test_going_back_needs_as_much_room_after_an_install(world, tmp_path, c
     space = receiver.node.machine.registry.by_name["a"]
     space.heap.collect()
     used, needed = space.heap.used_slots, slots_to_undo(space, 50)  # before they are taken
-    *_, _held = receiver.node.machine.past_slices("a", 50)
+    *_, _held = receiver.node.machine.of_versions.past_slices("a", 50)
     space.heap.collect()
     assert used < 50 <= space.heap.used_slots - used <= needed <= 51
     assert receiver.node.machine.registry.restored_bytes == 50 * 4096

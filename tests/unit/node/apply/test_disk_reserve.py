@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.node.apply.disk_reserve import RESTORED, STAGED_BYTES, Reserve, takes_room
+from lastgood_server.node.apply.disk_reserve import STAGED_BYTES, Reserve
 from lastgood_server.node.log.commands import (
+    RESTORED,
     CreateSpaceOp,
     DeleteSpaceOp,
     LogOperation,
@@ -18,6 +19,7 @@ from lastgood_server.node.log.commands import (
     StagePart,
     Tx,
     encode_command,
+    takes_room,
 )
 from lastgood_server.node.rollback.undo_records import slots_to_undo
 from lastgood_server.node.state.space_cache import Spaces

@@ -67,7 +67,7 @@ def opened(rig: Rig, *names: str, deadline_ms: int = DEADLINE_MS) -> UpdateInfo:
 
 
 def state(rig: Rig, identity: int) -> str:
-    return rig.machine.update(identity, None).state
+    return rig.machine.of_updates.one(identity, None).state
 
 
 def test_a_window_takes_a_snapshot_and_writes_go_on(rig: Rig) -> None:
@@ -99,7 +99,7 @@ def test_only_deadlines_count_the_time_in_which_the_cluster_was_off(rig: Rig, le
     resume(rig, 20_000)
     assert rig.bytes_of("room-1") == (b"good room-1" if counts else b"bad! room-1")
     assert isinstance(rig.one(ConfirmUpdateOp(soon.id)), Refusal) == counts
-    assert rig.machine.update(later.id, None).due_ms == rig.now_ms + (40_000 if counts else 60_000)
+    assert rig.machine.of_updates.one(later.id, None).due_ms == rig.now_ms + (40_000 if counts else 60_000)
     assert rig.machine.snapshot("other", "@brief").label == "brief"
 
 
@@ -159,7 +159,7 @@ def test_the_deadline_decides_by_itself(rig: Rig) -> None:
     assert state(rig, info.id) == "open"
     rig.now_ms += 1
     rig.one(Tick())
-    ended = rig.machine.update(info.id, "room-1")
+    ended = rig.machine.of_updates.one(info.id, "room-1")
     assert (ended.state, ended.ended_index) == ("expired", rig.index)
     assert rig.bytes_of("room-1") == b"good room-1"
     for late in (ConfirmUpdateOp(info.id), AbortUpdateOp(info.id), ConfirmUpdateOp(info.id, "room-1")):
@@ -194,7 +194,9 @@ def test_many_spaces_are_one_update(rig: Rig) -> None:
     rig.one(AbortUpdateOp(info.id, "room-2"))  # through either of them
     assert rig.bytes_of("room-1") == b"good room-1"
     assert [rig.machine.space(name).state for name in ("room-1", "room-2", "other")] == ["active"] * 3
-    assert rig.machine.updates("room-2") == [rig.machine.update(info.id, None)] and not rig.machine.updates("other")
+    assert rig.machine.of_updates.newest("room-2") == [
+        rig.machine.of_updates.one(info.id, None)
+    ] and not rig.machine.of_updates.newest("other")
     assert rig.one(ConfirmUpdateOp(info.id, "other")).code == "not_found"
 
 
@@ -266,7 +268,7 @@ def test_keys_that_can_not_be_covered(rig: Rig, asked: OpenHeldUpdateOp, code: s
     for start in range(0, 300, 100):
         rig.one(KvOp([KvStep("set", f"many/{number}") for number in range(start, start + 100)]))
     rig.one(KvOp([KvStep("set", "large", bytes(300 << 10))]))
-    assert rig.one(asked).code == code and not rig.machine.updates(None)
+    assert rig.one(asked).code == code and not rig.machine.of_updates.newest(None)
 
 
 def test_many_spaces_take_slices(rig: Rig) -> None:
@@ -288,7 +290,7 @@ def test_all_or_none(rig: Rig, names: list[str]) -> None:
     refused = rig.one(OpenUpdateOp("v3", DEADLINE_MS, names))
     assert refused.code == ("not_found" if "none" in names else "update_in_progress")
     assert rig.machine.space("room-1").state == "active" and rig.machine.events(0) == before
-    assert [info.id for info in rig.machine.updates(None)] == [1]
+    assert [info.id for info in rig.machine.of_updates.newest(None)] == [1]
 
 
 @pytest.mark.parametrize(
@@ -316,10 +318,10 @@ def test_all_or_none(rig: Rig, names: list[str]) -> None:
 def test_refused_without_effect(rig: Rig, asked: object, code: str) -> None:
     rig.one(CreateSpaceOp(".receive-" + "0a" * 16, policy={"ttl_s": 60.0}))
     opened(rig, "room-2")
-    before = rig.machine.list_spaces(), rig.machine.events(0), rig.machine.updates(None)
+    before = rig.machine.list_spaces(), rig.machine.events(0), rig.machine.of_updates.newest(None)
     refused = rig.one(asked)  # type: ignore[arg-type]
     assert isinstance(refused, Refusal) and refused.code == code
-    assert (rig.machine.list_spaces(), rig.machine.events(0), rig.machine.updates(None)) == before
+    assert (rig.machine.list_spaces(), rig.machine.events(0), rig.machine.of_updates.newest(None)) == before
 
 
 @pytest.mark.parametrize(
@@ -377,7 +379,7 @@ def test_a_retry_gets_what_was_decided(rig: Rig) -> None:
     key = Key("k", b"f" * 16)
     first = rig.one(OpenUpdateOp("v2", DEADLINE_MS, ["room-1"], ident=key))
     assert rig.one(OpenUpdateOp("v2", DEADLINE_MS, ["room-1"], ident=key)) == Replayed(first)
-    assert [info.id for info in rig.machine.updates(None)] == [1]
+    assert [info.id for info in rig.machine.of_updates.newest(None)] == [1]
 
 
 def test_bounds() -> None:
@@ -399,11 +401,14 @@ def test_bounds() -> None:
     assert opened(rig, "s0", "s3").id == 5
     rig.one(AbortUpdateOp(5))
     # Ended in the order 1, 4, 3, 2, 5: six spaces are kept of, the bound is three, so the first three are forgotten.
-    assert [info.id for info in rig.machine.updates(None)] == [5, 2]
-    assert rig.machine.update(4, None).code == "not_found"
-    assert not rig.machine.updates("s1") and [info.id for info in rig.machine.updates("s0")] == [5, 2]
-    assert [info.id for info in rig.machine.updates(None, before=5)] == [2]
-    assert [info.id for info in rig.machine.updates(None, limit=1)] == [5]
+    assert [info.id for info in rig.machine.of_updates.newest(None)] == [5, 2]
+    assert rig.machine.of_updates.one(4, None).code == "not_found"
+    assert not rig.machine.of_updates.newest("s1") and [info.id for info in rig.machine.of_updates.newest("s0")] == [
+        5,
+        2,
+    ]
+    assert [info.id for info in rig.machine.of_updates.newest(None, before=5)] == [2]
+    assert [info.id for info in rig.machine.of_updates.newest(None, limit=1)] == [5]
 
 
 def test_deadlines_of_ended_updates_are_thrown_out(rig: Rig) -> None:
@@ -440,15 +445,16 @@ def test_a_restart_in_the_window_changes_nothing(tmp_path) -> None:
         both(TakeSnapshotsOp(["a"]), RollbackOp("a", to_lvc=1), now_ms=1_004)
     both(Tick(), now_ms=6_002)
     assert [key for key, row in node.machine.registry.kv.below("k") if row.value == b"good"] == ["k"]
-    assert node.machine.update(2, "a").state == "open"
+    assert node.machine.of_updates.one(2, "a").state == "open"
     both(Tx("b", [(0, memoryview(b"any"))]), now_ms=6_003)
     assert (
-        node.machine.update(2, "a") == twin.machine.update(2, "a") and node.machine.update(2, None).state == "expired"
+        node.machine.of_updates.one(2, "a") == twin.machine.of_updates.one(2, "a")
+        and node.machine.of_updates.one(2, None).state == "expired"
     )
     assert node.machine.read("a", 0, None).data == b"good"
     node.checkpoint()
     node = reopened(folder, node)
-    assert node.machine.updates(None) == twin.machine.updates(None)
+    assert node.machine.of_updates.newest(None) == twin.machine.of_updates.newest(None)
     meta, other = node.machine.freeze(whole=True).meta, twin.machine.freeze(whole=True).meta
     assert (meta.update_seq, meta.update_chain) == (other.update_seq, other.update_chain)
 
@@ -461,7 +467,7 @@ def test_what_was_forgotten_leaves_the_checkpoint_too(tmp_path) -> None:
         node.apply(OpenUpdateOp("v", 50, ["a"]), ConfirmUpdateOp(number), now_ms=1)
         node.checkpoint()
     node = reopened(folder, node)
-    assert [info.id for info in node.machine.updates(None)] == [5, 4]
+    assert [info.id for info in node.machine.of_updates.newest(None)] == [5, 4]
     assert sum(1 for _ in node.storage.store.rows("update")) == 2
 
 

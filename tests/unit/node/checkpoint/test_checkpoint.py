@@ -462,7 +462,7 @@ def test_a_read_of_the_past_begins_again_when_an_install_brings_another_state(tm
     node.apply(CreateSpaceOp("a"), now_ms=1)
     for number in range(400):
         node.apply(Tx("a", [(10 * number, memoryview(b"x" * 300))]), now_ms=1)
-    slices = node.machine.past_slices("a", 100)
+    slices = node.machine.of_versions.past_slices("a", 100)
     assert next(slices) is None
     image, undo = node.machine.freeze(whole=True), node.storage.undo
     for number, pieces in image.blobs.items():  # as a transfer does it: all records are written anew

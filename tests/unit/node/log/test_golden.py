@@ -72,9 +72,9 @@ from lastgood_server.node.log.commands import (
 )
 from lastgood_server.node.log.levels import TAILS, Build
 from lastgood_server.node.log.members import Configuration, MemberRecord
+from lastgood_server.node.log.results import EventRecord
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import leaf_digest, page_digest, root_digest, zero_leaf_digest
-from lastgood_server.node.tables.events import EventRecord
 from lastgood_server.node.undo.record import KEEPS_TAIL, ROLLBACK, SETS_SIZE, TX, decode_record
 from tests.unit.node.rig import Rig
 

@@ -77,10 +77,10 @@ class World:
     ) -> SpacesRolledBack | Refusal:
         """As the leader does it; what it was is taken from `was`."""
         rig, machine = self.rig, self.rig.machine
-        counter = at_once(machine.counter_slices(at_ms))
+        counter = at_once(machine.of_rollbacks.counter_slices(at_ms))
         snapshot_index = rig.one(BulkSnapshotOp(prefix, counter)).index
         between()
-        since = at_once(machine.since_slices(prefix, at_ms, counter, snapshot_index))
+        since = at_once(machine.of_rollbacks.since_slices(prefix, at_ms, counter, snapshot_index))
         if isinstance(since, Refusal):
             return since
         take, small, packed = machine.registry.bulk.at(snapshot_index), [], []
@@ -217,8 +217,8 @@ def test_each_space_is_looked_at_by_itself() -> None:
     rig.now_ms += 60_000
     rig.apply(*[Tx(name, [(0, memoryview(b"x"))]) for name in names])
     snapshot_index = rig.one(BulkSnapshotOp("a", counter)).index
-    found = at_once(rig.machine.since_slices("a", at_ms, counter, snapshot_index))
-    *pieces, told = rig.machine.past_states_slices(found.changed, at_ms, snapshot_index)
+    found = at_once(rig.machine.of_rollbacks.since_slices("a", at_ms, counter, snapshot_index))
+    *pieces, told = rig.machine.of_rollbacks.past_states_slices(found.changed, at_ms, snapshot_index)
     assert sorted(found.changed) == sorted(names) and len(pieces) >= len(names)
     assert {(one.base, one.lvc, one.size) for one in told.recalled} == {(1, 0, 0)} and told.looked_at == len(names)
 
@@ -267,7 +267,7 @@ def test_a_space_that_has_yet_to_follow_a_rollback_counts_once(monkeypatch: pyte
     rig.one(RollbackSpacesOp("@x", "a"))
     monkeypatch.setattr(sinces, "RECALLED_MAX", len(names))
     assert rig.machine.registry.bulk.pending
-    found = at_once(rig.machine.since_slices("a", at_ms, rig.machine.registry.counter, 0))
+    found = at_once(rig.machine.of_rollbacks.since_slices("a", at_ms, rig.machine.registry.counter, 0))
     assert sorted(found.changed) == sorted(names)
 
 

@@ -64,7 +64,7 @@ def drive(rig: Rig, slices, between=None):
 def test_a_past_state_is_the_same_whatever_comes_between(rig: Rig) -> None:
     lvc, chance = rig.machine.space("a").lvc - 200, random.Random(8)
     expected = rig.bytes_of("a", at_lvc=lvc)
-    pinned, count = drive(rig, rig.machine.past_slices("a", lvc), lambda: write(rig, chance))
+    pinned, count = drive(rig, rig.machine.of_versions.past_slices("a", lvc), lambda: write(rig, chance))
     assert isinstance(pinned, PinnedVersion)
     assert count > 3
     assert (pinned.lvc, pinned.read(0, pinned.size)) == (lvc, expected)
@@ -73,14 +73,14 @@ def test_a_past_state_is_the_same_whatever_comes_between(rig: Rig) -> None:
 
 def test_a_record_that_drops_out_before_it_was_reached_ends_it_by_name(rig: Rig) -> None:
     lvc, chance = rig.machine.space("a").lvc - WRITES + 20, random.Random(9)
-    slices = rig.machine.past_slices("a", lvc)
+    slices = rig.machine.of_versions.past_slices("a", lvc)
     found, _ = drive(rig, slices, lambda: [write(rig, chance) for _ in range(20)])
     assert isinstance(found, Refusal)
     assert found.code == "outside_window"
 
 
 def test_a_space_that_is_deleted_meanwhile_is_not_found(rig: Rig) -> None:
-    slices = rig.machine.past_slices("a", rig.machine.space("a").lvc - 200)
+    slices = rig.machine.of_versions.past_slices("a", rig.machine.space("a").lvc - 200)
     found, _ = drive(rig, slices, lambda: rig.one(DeleteSpaceOp("a")))
     assert isinstance(found, Refusal)
     assert found.code == "not_found"
@@ -90,10 +90,10 @@ def test_dry_runs_and_differences_are_of_the_moment_they_began(rig: Rig) -> None
     chance = random.Random(10)
     to_lvc = RollbackOp("a", to_lvc=rig.machine.space("a").lvc - 100)
     expected = rig.machine.dry_run(to_lvc), rig.machine.diff("a", "1", "live")
-    first, count = drive(rig, rig.machine.dry_run_slices(to_lvc), lambda: write(rig, chance))
+    first, count = drive(rig, rig.machine.of_rollbacks.dry_run_slices(to_lvc), lambda: write(rig, chance))
     assert (first, count > 3) == (expected[0], True)
     rig2 = rig.machine.diff("a", "1", "live")
-    second, _ = drive(rig, rig.machine.diff_slices("a", "1", "live"), lambda: write(rig, chance))
+    second, _ = drive(rig, rig.machine.of_versions.diff_slices("a", "1", "live"), lambda: write(rig, chance))
     assert second == rig2
 
 
@@ -105,7 +105,7 @@ def test_versions_are_listed_from_the_newest_down() -> None:
     rig.one(RollbackOp("a", to_lvc=4))
 
     def listed(**asked):
-        return drive(rig, rig.machine.version_slices("a", **asked))[0]
+        return drive(rig, rig.machine.of_versions.version_slices("a", **asked))[0]
 
     top, *writes = listed()
     assert (top.lvc, top.kind, top.to_lvc, top.bytes, top.size) == (7, "rollback", 4, 0, 10)
@@ -119,21 +119,21 @@ def test_versions_are_listed_from_the_newest_down() -> None:
 
 def test_a_list_of_versions_ends_where_records_drop_out_meanwhile(rig: Rig) -> None:
     newest, chance = rig.machine.space("a").lvc, random.Random(11)
-    found, _ = drive(rig, rig.machine.version_slices("a", limit=1000), lambda: write(rig, chance))
+    found, _ = drive(rig, rig.machine.of_versions.version_slices("a", limit=1000), lambda: write(rig, chance))
     assert [row.lvc for row in found] == list(range(newest, newest - len(found), -1))
     assert 100 < len(found) < WRITES
-    slices = rig.machine.version_slices("a")
+    slices = rig.machine.of_versions.version_slices("a")
     assert next(slices) is None
     rig.one(DeleteSpaceOp("a"))
     assert len(drive(rig, slices)[0]) == 1
-    assert drive(rig, rig.machine.version_slices("a"))[0].code == "not_found"
+    assert drive(rig, rig.machine.of_versions.version_slices("a"))[0].code == "not_found"
 
 
 def test_a_reader_that_goes_away_gives_its_slots_back(rig: Rig) -> None:
     heap = rig.machine.registry.by_name["a"].heap
     heap.collect()
     before = heap.free_slots
-    slices = rig.machine.past_slices("a", rig.machine.space("a").lvc - 200)
+    slices = rig.machine.of_versions.past_slices("a", rig.machine.space("a").lvc - 200)
     for _ in range(3):
         assert next(slices) is None
     del slices
@@ -192,9 +192,9 @@ def test_what_freezes_right_after_a_rollback_takes_slices(then) -> None:
 @pytest.mark.parametrize(
     "begin",
     [
-        lambda machine: machine.past_slices("a", machine.space("a").lvc),
-        lambda machine: machine.diff_slices("a", "1", "live"),
-        lambda machine: machine.dry_run_slices(RollbackOp("a", snapshot="1")),
+        lambda machine: machine.of_versions.past_slices("a", machine.space("a").lvc),
+        lambda machine: machine.of_versions.diff_slices("a", "1", "live"),
+        lambda machine: machine.of_rollbacks.dry_run_slices(RollbackOp("a", snapshot="1")),
     ],
     ids=["past", "difference", "dry run"],
 )
@@ -221,7 +221,7 @@ def test_a_difference_of_many_leaves_takes_slices() -> None:
     rig = scattered()
     rig.one(TakeSnapshotsOp(["a"]))
     rig.one(Tx("a", [(n << 20, memoryview(b"new")) for n in range(LEAVES)]))
-    found, count = drive(rig, rig.machine.diff_slices("a", "1", "live"))
+    found, count = drive(rig, rig.machine.of_versions.diff_slices("a", "1", "live"))
     assert found.pages_changed == LEAVES
     assert count > found.pages_changed // BATCH_LEAVES
 
@@ -243,7 +243,7 @@ def test_going_back_over_one_large_transaction_takes_slices() -> None:
     for block in (before, bytes(LARGE)):
         staged(made, block)
         made.one(Tx("a", [], stage="s", stage_parts=3))
-    pinned, count = drive(made, made.machine.past_slices("a", 1))
+    pinned, count = drive(made, made.machine.of_versions.past_slices("a", 1))
     assert pinned.read(0, LARGE) == before
     assert count > LARGE >> 20
     steps: list[int] = []

@@ -4,8 +4,8 @@ import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, RollbackSpacesOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.levels import THIS
-from lastgood_server.node.reads.pinned import pin_live, pin_snapshot
-from lastgood_server.node.reads.small_spaces import SmallSpace, read_small, read_small_snapshot
+from lastgood_server.node.reads.pinned import SmallSpace, pin_live, pin_snapshot
+from lastgood_server.node.reads.small_spaces import read_small, read_small_snapshot
 from tests.unit.node.rig import Rig
 
 NAMES = [f"room-{number}" for number in range(1_100)]  # so many that operations on all of them are bulk ones

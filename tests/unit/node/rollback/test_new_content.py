@@ -19,11 +19,11 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tick,
     Tx,
+    encode_replacements,
     pack_pages,
 )
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.rollback.new_content import encode_replacements
 from tests.effort import first
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig

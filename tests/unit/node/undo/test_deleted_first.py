@@ -137,7 +137,9 @@ def crowd_out(rig: Rig) -> None:
 
 def found_since(rig: Rig, at_ms: int) -> tuple[list[str], list[str]]:
     machine = rig.machine
-    since = at_once(machine.since_slices("room-", at_ms, at_once(machine.counter_slices(at_ms)), 0))
+    since = at_once(
+        machine.of_rollbacks.since_slices("room-", at_ms, at_once(machine.of_rollbacks.counter_slices(at_ms)), 0)
+    )
     return sorted(since.changed), [name for name, _, _ in since.unsure]
 
 

@@ -38,12 +38,12 @@ def test_each_state_is_that_of_its_lvc(seed: int, monkeypatch: pytest.MonkeyPatc
     expected = {at: rig.bytes_of("a", at_lvc=at) for at in range(newest + 1)}
     found = {newest: expected[newest]}
     while lvc:
-        backs = at_once(rig.machine.back_slices("a", lvc))
+        backs = at_once(rig.machine.of_versions.back_slices("a", lvc))
         assert [back.newer_lvc for back in backs] == list(range(lvc, lvc - len(backs), -1))
         found |= followed(expected[lvc], backs)
         lvc = backs[-1].lvc
         monkeypatch.setattr(slices.back_by_undo, "__kwdefaults__", {"steps_max": 7, "bytes_max": 30_000})
     assert found == expected
-    assert at_once(rig.machine.back_slices("a", 0)) == []
-    assert isinstance(at_once(rig.machine.back_slices("b", 1)), Refusal)
+    assert at_once(rig.machine.of_versions.back_slices("a", 0)) == []
+    assert isinstance(at_once(rig.machine.of_versions.back_slices("b", 1)), Refusal)
     rig.check_references()

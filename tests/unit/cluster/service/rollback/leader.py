@@ -35,6 +35,7 @@ from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Outcome
 from lastgood_server.wal.disk import RealDisk
+from tests.unit.cluster.service.parts import built
 from tests.unit.cluster.storage.archiving import Inline
 from tests.unit.node.durable import DurableNode
 
@@ -73,18 +74,22 @@ class Leader:
             now=time.monotonic, state_invalid=False, installing=False, job_running=False, peers=list, term=1,
             read_barrier=lambda done: done(1), accepting_writes=True,
         )  # fmt: skip
-        host: Any = SimpleNamespace(
+        self.parts = SimpleNamespace(
             machine=machine, archivist=self.archivist, replica=replica, peer_history=SimpleNamespace(find=self.nowhere),
             pipeline=SimpleNamespace(submit=self.submit, deferring=self.deferring),
             feed=SimpleNamespace(wall_ms=lambda: self.wall_ms), repairs=None,
             config=SimpleNamespace(id="n1", request_timeout_ms=60_000, batch_bytes_max=1 << 20, repair_wait_ms=0),
             writers=SimpleNamespace(spaces=[], of=lambda *spaces: []), rng=random.Random(0),
         )  # fmt: skip
-        self.reads, writes = Reads(host, Barrier(host), asyncio.ensure_future), Writes(host)
+        self.build()
+
+    def build(self) -> None:
+        host = self.parts
+        self.reads, writes = built(Reads, host, built(Barrier, host), None, asyncio.ensure_future), built(Writes, host)
         searches = Searches(lambda: SimpleNamespace(do=self.do))
-        self.one_space = OneSpace(host, self.reads, writes)
-        self.changes = ChangeReads(host, self.reads, searches)
-        self.many = Rollbacks(host, self.reads, writes, StageQueue(host), searches, asyncio.ensure_future)
+        self.one_space = built(OneSpace, host, self.reads, writes)
+        self.changes = built(ChangeReads, host, self.reads, searches)
+        self.many = built(Rollbacks, host, self.reads, writes, built(StageQueue, host), searches, asyncio.ensure_future)
 
     @property
     def wall_ms(self) -> int:

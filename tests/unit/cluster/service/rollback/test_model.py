@@ -36,13 +36,14 @@ from msgspec.structs import replace
 from lastgood import requests
 from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.sandbox import last_good
-from lastgood_server.cluster.service.rollback import past, plan, select, submit
+from lastgood_server.cluster.service.rollback import past, plan, submit
 from lastgood_server.cluster.storage import archivist, recorder
 from lastgood_server.cluster.storage.recorder import Recorder
 from lastgood_server.node.apply import applier
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.reads import scope
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.tables import bulk
 from tests.effort import first
@@ -141,7 +142,7 @@ class History:
         for module in (plan, past):
             patch.setattr(module, "STEPS", (seed % 2 + 1, 3))  # so that most pasts are long enough for a shortcut
         patch.setattr(last_good, "PAUSE_AFTER_S", rng.choice([0, 9]))
-        patch.setattr(select, "NAMES_A_TICK", rng.choice([1, 3, 99]))
+        patch.setattr(scope, "NAMES_A_TICK", rng.choice([1, 3, 99]))
         limits |= {"update_spaces_max": rng.choice([1, 1_024]), "updates_kept_max": self.bound(3, 1_000)}
         self.leader, self.world = kind(folder, StateLimits(**limits)), World()
         self.gone: dict[tuple[str, int], Room] = {}  # by name and uid

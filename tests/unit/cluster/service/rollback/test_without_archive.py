@@ -18,7 +18,8 @@ ROOMS = [f"a{number}" for number in range(10)]
 async def leader(tmp_path):
     """Rooms with a good state and without undo records."""
     leader = Leader(tmp_path, StateLimits(undo_bytes_total=TOTAL))
-    leader.reads._host.archivist = None
+    leader.parts.archivist = None
+    leader.build()
     leader.one(ops.CreateSpaceOp("busy"))
     for name in ROOMS:
         leader.one(ops.CreateSpaceOp(name))

@@ -24,6 +24,7 @@ from lastgood_server.cluster.service.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.limits import StateLimits
+from tests.unit.cluster.service.parts import built
 from tests.unit.cluster.service.rollback.leader import Leader, shown
 
 OF_B = ("a2", "b1")  # all other spaces are in cluster a
@@ -48,14 +49,14 @@ class Direct:
         return args.operation.decode(msgspec.msgpack.encode(answer.body))
 
     async def _answer(self, args: Any) -> Answer:
-        leader, host = self._leader, self._leader.reads._host
+        leader, host = self._leader, self._leader.parts
         if isinstance(args, requests.PostRollbacks):
             return await leader.answer(args)
         if isinstance(args, requests.GetTime):
             return Answer(200, {"at": shown(leader.wall_ms)})
-        handler = _handlers(Writes(host), leader.reads, KeyReads(host, Barrier(host), leader.reads.sliced))[
-            args.operation.id
-        ]
+        handler = _handlers(
+            built(Writes, host), leader.reads, built(KeyReads, host, built(Barrier, host), leader.reads.sliced)
+        )[args.operation.id]
         return await called_back(lambda reply: handler(args, reply))
 
 

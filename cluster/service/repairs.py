@@ -1,0 +1,30 @@
+"""What the service needs of the repair of damaged data (cluster/integrity)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from lastgood.api.cluster import StorageReport
+from lastgood_server.node.pages.damage import LocalCorruption, Repairable
+from lastgood_server.wal.checks import Corrupt
+
+
+class PageRepairs(Protocol):
+    def when_settled(self, damage: Repairable, timeout_s: float, done: Callable[[str | None], None]) -> None:
+        """Calls `done(None)` when the read may try again, or `done(why)` after `timeout_s`."""
+
+
+class Repairs(Protocol):
+    @property
+    def repairer(self) -> PageRepairs: ...
+
+    @property
+    def repairing(self) -> bool: ...
+
+    def on_damage(self, damage: Corrupt | LocalCorruption) -> None: ...
+
+    def verify(self) -> None:
+        """Starts a check of all stored data, unless one runs."""
+
+    def report(self) -> StorageReport: ...

@@ -1,0 +1,80 @@
+"""The members as this node sees them: their roles and addresses, and whether one can restart without harm."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from typing import Final
+
+from lastgood import answers
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.address_book import AddressBook
+from lastgood_server.cluster.consensus.replica import PeerStatus, Replica
+from lastgood_server.cluster.service.reachability import Reachability
+from lastgood_server.cluster.service.skips import Skips
+from lastgood_server.cluster.storage.disk_space import DiskWatch
+
+HANDOVER_LAG_MAX: Final = 10_000  # entries; a follower with a larger lag would keep writes paused while it catches up
+
+
+class Roster:
+    """Loop thread only."""
+
+    def __init__(
+        self,
+        *,
+        addresses: AddressBook,
+        config: NodeConfig,
+        disks: DiskWatch,
+        reachability: Reachability,
+        replica: Replica,
+        skips: Skips,
+    ) -> None:
+        self._addresses, self._config, self._disks = addresses, config, disks
+        self._reachability, self._replica, self._skips = reachability, replica, skips
+
+    def member_of(self, member_id: str) -> answers.Member | None:
+        """Role and addresses of a member; None if there is no such member."""
+        known = self._replica.configuration
+        member = known.find(member_id) if known is not None else None
+        if member is None:
+            return None
+        role, incarnation = "voter" if member.voter else "learner", member.incarnation or None
+        # The log has no addresses of the initial members, but each node's own file does.
+        place = next((peer for peer in (self._addresses.me, *self._addresses.others) if peer.id == member_id), member)
+        return answers.Member(member_id, place.http, place.raft, place.bulk, role, incarnation)
+
+    def restart_risk(self, member_id: str) -> str | None:
+        """Reason why writes would stop while that member restarts; None if they would not. Leader only."""
+        replica, own = self._replica, self._config.id
+        # Voter -> why it can't store writes, None if it can.
+        unfit: dict[str, str | None] = {own: "has no room on its disk" if self._disks.own.full else None}
+        for peer in replica.peers():
+            if peer.voter:
+                unfit[peer.id] = _unfitness(peer, replica.last_index)
+                if member_id == own and self._skips.has_halted(peer.id):  # it stores entries, but can't serve as leader
+                    unfit[peer.id] = "has halted at a log entry"
+        if member_id not in unfit:
+            return None  # a learner
+        del unfit[member_id]
+        fit, voters = [name for name, why in unfit.items() if why is None], len(unfit) + 1
+        # This leader has a connection to all that are fit. Its successor needs as many.
+        apart = (
+            [] if own in fit else [pair for pair in combinations(fit, 2) if not self._reachability.are_linked(*pair)]
+        )
+        most = max((len(fit) - sum(name in pair for pair in apart) for name in fit), default=0)
+        if 2 * most > voters:
+            return None
+        reasons = "".join(f"; {name} {why}" for name, why in unfit.items() if why is not None)
+        reasons += "".join(f"; {one} and {other} have no connection to each other" for one, other in apart)
+        return f"without {member_id} only {most} of {voters} voters can store writes, which is no majority{reasons}"
+
+
+def _unfitness(peer: PeerStatus, last_index: int) -> str | None:
+    if not peer.reachable or not peer.counts:
+        return "can't be reached"
+    if peer.news is not None and peer.news.disk.full:
+        return "has no room on its disk"
+    if peer.does_not_acknowledge:
+        return "acknowledges nothing: its /readyz tells why"
+    lag = last_index - (peer.match_index or 0)
+    return f"is {lag} entries behind" if peer.installing or lag > HANDOVER_LAG_MAX else None

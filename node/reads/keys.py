@@ -1,0 +1,66 @@
+"""Questions about keys: their values, their changes, and what a rollback would make of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import UNSET
+
+from lastgood_server.node.log.results import KeptKeys, KvRow, Refusal, UpdateInfo
+from lastgood_server.node.reads.reader import Reader
+from lastgood_server.node.tables.keys import KvChange
+from lastgood_server.node.tables.lineage import recoveries
+from lastgood_server.node.writes.keys import ROUTES, Past, before_change, changes, has_fleet_map, keys_then, past
+
+
+class KeyReader(Reader):
+    """An index is that of a change of keys, which may run ahead of the log's."""
+
+    def get(self, key: str) -> KvRow | None:
+        return self.registry.kv.get(key)
+
+    def below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
+        return self.registry.kv.below(prefix, start)
+
+    def index_of(self, key: str) -> int:
+        return self.registry.kv.index_of(key)
+
+    def index_below(self, prefix: str) -> int:
+        return self.registry.kv.index_below(prefix)
+
+    @property
+    def newest_index(self) -> int:
+        return self.registry.kv.meta.newest
+
+    def is_before_recovery(self, index: int) -> bool:
+        """Tells whether the cluster was recovered since that index."""
+        return recoveries(index) < recoveries(self.newest_index)
+
+    def author_of(self, index: int) -> tuple[str | None, str | None, str | None]:
+        """Returns token, program and address of the author of a change."""
+        return self.registry.authors.facts(self.registry.kv.authors.rows.get(index, 0))
+
+    def has_fleet_map(self) -> bool:
+        return has_fleet_map(self.registry.kv)
+
+    def open_release(self, prefix: str) -> UpdateInfo | None:
+        """Returns the open release whose keys overlap `prefix`. Only updates with a holder count, because the
+        holding program continues on its own and would not notice other changes of these keys."""
+        for info in self.registry.updates.open.values():
+            if isinstance(info.keys, KeptKeys) and info.holder is not UNSET:
+                kept = info.keys.prefix
+                if kept.startswith(ROUTES) and (kept.startswith(prefix) or prefix.startswith(kept)):
+                    return info
+        return None
+
+    def change_slices(self, prefix: str, limit: int) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
+        """Finds the newest changes below a prefix, each with the row that it made."""
+        return changes(self.registry.kv, prefix, limit)
+
+    def index_at_slices(self, prefix: str, at_ms: int) -> Iterator[int | Refusal | None]:
+        """Finds the last change before a time."""
+        return keys_then(self.registry, prefix, at_ms)
+
+    def old_row_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[Past | Refusal | None]:
+        """Finds the rows that changed keys had at that index; with `undo`, those that this one change has replaced."""
+        return (before_change if undo else past)(self.registry, prefix, index)

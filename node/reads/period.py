@@ -1,0 +1,84 @@
+"""The spaces that existed between two times, and which of them were deleted or restored meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.reads.changed_since import A_SLICE, has_gone
+from lastgood_server.node.reads.reader import Reader
+from lastgood_server.node.reads.scope import names_below, none_below
+from lastgood_server.node.rollback.catch_up import brief
+from lastgood_server.node.state.packed import Brief
+from lastgood_server.node.state.space import SpaceState
+from lastgood_server.node.state.space_cache import Deleted
+from lastgood_server.node.tables.bulk import is_away
+from lastgood_server.node.tables.log_clock import EVER, Then
+
+
+class Edge(NamedTuple):
+    """The state of a space at one end of a period: that of the time `at_ms`, or without one the version `lvc`."""
+
+    at_ms: int | None
+    lvc: int = 0
+
+
+class Life(NamedTuple):
+    """A space within a period."""
+
+    name: str
+    first: Edge
+    last: Edge
+    deleted: bool
+    restored: bool
+
+
+class Period:
+    """`until_ms`: None for now."""
+
+    def __init__(self, reader: Reader, since_ms: int, until_ms: int | None) -> None:
+        self._registry = registry = reader.registry
+        self._since = registry.clock.when(since_ms)
+        self._until = Then(EVER) if until_ms is None else registry.clock.when(until_ms)
+
+    def key_slices(self, prefix: str) -> Iterator[list[str] | Refusal | None]:
+        """Finds the keys of the spaces below a prefix, also of those that were deleted since. Refuses if there is
+        none."""
+        registry, keys = self._registry, list[str]()
+        for number, (_, uid, name) in enumerate(registry.gone[::-1], 1):
+            if name.startswith(prefix) and (space := registry.look_up(uid)) is not None and space.gone is not None:
+                if has_gone(space, self._since.has, self._since.at_ms):
+                    break
+                keys.append(Deleted(name, uid))
+            if number % A_SLICE == 0:
+                yield None
+        keys += yield from names_below(registry, prefix)
+        yield keys or none_below(prefix)
+
+    def life_of(self, key: str) -> Life | None:
+        """Returns None for a space that was made later, or was deleted all the time."""
+        space = brief(self._registry, self._registry.spaces.uid_of(key) or 0)
+        if space is None or not self._until.has(space.uid, space.created_ms):
+            return None
+        was_gone, is_gone = _deleted_ms(space, self._since), _deleted_ms(space, self._until)
+        if was_gone is not None and was_gone == is_gone:
+            return None
+        edges = _edge(space, self._since, was_gone), _edge(space, self._until, is_gone)
+        return Life(space.name, *edges, is_gone is not None, is_gone is None and was_gone is not None)
+
+
+def _edge(space: Brief | SpaceState, then: Then, deleted_ms: int | None) -> Edge:
+    """Version 0 counts for a space that was made later, and its last one for a deleted space."""
+    if then.at_ms == EVER or has_gone(space, then.has, then.at_ms):
+        return Edge(None, space.lvc)
+    if not then.has(space.uid, space.created_ms):
+        return Edge(None)
+    return Edge(then.at_ms if deleted_ms is None else deleted_ms - 1)
+
+
+def _deleted_ms(space: Brief | SpaceState, then: Then) -> int | None:
+    """Returns when the space had been deleted, None if it was not deleted at that time."""
+    if space.gone is not None and has_gone(space, then.has, then.at_ms):
+        return space.gone.at_ms
+    return next((absence[2] for absence in space.away if is_away((absence,), then.has)), None)

@@ -1,0 +1,172 @@
+"""Questions about the versions of one space: its present and older states, their times and their authors."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeAlias
+
+from lastgood.answers import Diff
+from lastgood_server.node.archive.step import STEPS_MAX, Authored, Back
+from lastgood_server.node.log.results import Refusal, VersionRow
+from lastgood_server.node.reads import long_reads as slices
+from lastgood_server.node.reads.at_index import pin_at_index
+from lastgood_server.node.reads.at_time import Unwritten, had, lvc_at
+from lastgood_server.node.reads.long_reads import back_by_undo
+from lastgood_server.node.reads.pinned import AtIndex, PinnedVersion, SmallSpace, pin_live, pin_snapshot
+from lastgood_server.node.reads.reader import Reader
+from lastgood_server.node.reads.small_spaces import read_small, read_small_snapshot
+from lastgood_server.node.rollback.catch_up import find, pending_authors
+from lastgood_server.node.tables.lineage import JUMP
+from lastgood_server.node.tables.log_clock import shown
+from lastgood_server.node.undo.record import SMALL_BYTES
+
+Version: TypeAlias = tuple[int, int, int]  # uid, epoch and LVC
+
+
+class VersionReader(Reader):
+    """A name may also be the key of a deleted space: see `key_at`."""
+
+    # ------------------------------------------------------------ the present
+
+    def uid_of(self, name: str) -> int | None:
+        return self.registry.spaces.uid_of(name)
+
+    def name_of(self, uid: int) -> str | None:
+        """Returns the name that a space has, or had when it was deleted."""
+        space = self.registry.look_up(uid)
+        return None if space is None else space.name
+
+    def present(self, name: str) -> Version | None:
+        space = find(self.registry, name)
+        return None if space is None else (space.uid, space.epoch, space.lvc)
+
+    def page_size(self, uid: int) -> int:
+        """Returns 0 if there is no such space."""
+        return self.registry.spaces.page_size(uid)
+
+    def is_conditional(self, uid: int) -> bool:
+        """Tells whether the space refuses writes without a condition."""
+        return bool(self.registry.spaces.policy(uid).conditional)
+
+    def is_settled(self, uid: int, name: str) -> bool:
+        """Tells whether no open update can take the present state back."""
+        return not self.registry.updates.is_over(uid, name)
+
+    def read_small(self, name: str) -> SmallSpace | None:
+        """Reads a small space at once. None: the caller has to pin it."""
+        return read_small(self.registry, name)
+
+    def pin_live(self, name: str, *, for_long: bool) -> PinnedVersion | Refusal:
+        """`for_long`: it is read after this tick too."""
+        return pin_live(self.registry, name, for_long=for_long)
+
+    # ------------------------------------------------------------ snapshots
+
+    def read_small_snapshot(self, name: str, ref: str) -> tuple[SmallSpace, bytes] | None:
+        """Reads a small snapshot at once, with its root. None: the caller has to pin it."""
+        return read_small_snapshot(self.registry, name, ref)
+
+    def pin_snapshot(self, name: str, ref: str) -> PinnedVersion | Refusal:
+        return pin_snapshot(self.registry, name, ref)
+
+    def knows_label(self, name: str, label: str) -> bool:
+        """Tells whether the space has a snapshot with that `@label`, or remembers one."""
+        space = find(self.registry, name)
+        return space is not None and space.knows(label)
+
+    def newest_if_full(self, name: str) -> int | None:
+        """Returns the newest snapshot of a space, if a further one would push another out of its ring."""
+        space = self.registry.by_name.get(name)
+        if space is not None and space.snapshots and len(space.ring("requested")) >= space.policy.ring:
+            return max(space.snapshots)
+        return None
+
+    # ------------------------------------------------------------ the past
+
+    def key_at(self, name: str, at_ms: int) -> str | Refusal:
+        """Returns the key of the space that had this name then: the name, unless that space is deleted."""
+        return had(self.registry, name, at_ms)
+
+    def index_after(self, at_ms: int) -> int:
+        """Returns a log entry after which all is applied that had happened by that time."""
+        return min(self.registry.clock.when(at_ms).stop >> 12, self.registry.applied_index)
+
+    def index_after_creation(self, name: str) -> int:
+        """Returns a log entry after which the space existed; 0 if there is no such space."""
+        space = self.registry.look_up(self.uid_of(name))
+        return 0 if space is None else self.index_after(space.created_ms)
+
+    def small_changes_since(self, name: str, lvc: int) -> int:
+        """Counts the versions of a small space after that one; 0 for any other space."""
+        space = self.registry.look_up(self.uid_of(name))
+        return space.lvc - lvc if space is not None and space.size <= SMALL_BYTES else 0
+
+    def log_seq_after(self, name: str, lvc: int) -> int | None:
+        """Returns the `log_seq` of a version, if the undo window has it."""
+        if (space := find(self.registry, name)) is None:
+            return None
+        following = space.window.find(lvc + 1)
+        return space.log_seq if lvc == space.lvc else None if following is None else following.seq - 1
+
+    def lvc_at_slices(self, name: str, at_ms: int, node: str) -> Iterator[int | Refusal | None]:
+        """Finds the version of a space at a time, on a `node` without an archive."""
+        for found in lvc_at(self.registry, name, at_ms):
+            if isinstance(found, Unwritten):
+                detail = f"the undo log no longer has space {name!r} as it was at {shown(at_ms)}"
+                yield Refusal(
+                    "outside_window", f"{detail}, and node {node} has no archive", {"after_lvc": found.lvc_max}
+                )
+            else:
+                yield found
+
+    def past_slices(self, name: str, lvc: int) -> Iterator[PinnedVersion | Refusal | None]:
+        """Finds the state right after an LVC of the undo window, pinned."""
+        return self._of_present(lambda registry: slices.past_of(registry, name, lvc))
+
+    def back_slices(self, name: str, lvc: int, *, steps_max: int = STEPS_MAX) -> Iterator[list[Back] | Refusal | None]:
+        """Finds the states before that of an LVC, as far as the undo window goes: see node/reads/long_reads.py."""
+        return self._of_present(lambda registry: back_by_undo(registry, name, lvc, steps_max=steps_max))
+
+    def few_back_slices(self, pinned: Sequence[PinnedVersion]) -> Iterator[list[list[Back]] | None]:
+        """Finds the last few states before each of these, as far as that takes little time."""
+        return self._of_present(lambda registry: slices.few_back_of(registry, pinned))
+
+    def pin_slices(self, names: Iterable[str]) -> Iterator[list[PinnedVersion] | None]:
+        """Pins the present states of these spaces, without deleted ones."""
+        return self._of_present(lambda registry: slices.pin_many(registry, names))
+
+    def index_slices(self, uids: Sequence[int], index: int, source: str | int) -> Iterator[list[AtIndex | None] | None]:
+        """Pins the states of these spaces after a log entry: see `pin_at_index`."""
+        return self._of_present(lambda registry: pin_at_index(registry, uids, index, source))
+
+    def diff_slices(self, name: str, a: str, b: str) -> Iterator[Diff | Refusal | None]:
+        return self._of_present(lambda registry: slices.difference(registry, name, a, b))
+
+    def version_slices(
+        self, name: str, *, before: int | None = None, step: int = 1, limit: int = 100
+    ) -> Iterator[list[VersionRow] | Refusal | None]:
+        return self._of_present(lambda registry: slices.versions(registry, name, before=before, step=step, limit=limit))
+
+    def pinned_diff_slices(self, a: PinnedVersion, b: PinnedVersion) -> Iterator[Diff | None]:
+        return slices.diff_in_slices(a.heap, a.leaves, b.leaves)
+
+    # ------------------------------------------------------------ authors
+
+    def author(self, number: int, by: str | None = None) -> tuple[str | None, str | None, str | None]:
+        """Returns token, program and address of the author with this number; see `AuthorBook.facts`."""
+        return self.registry.authors.facts(number, by)
+
+    def pending_authors(self, name: str) -> dict[int, int]:
+        """Returns the authors of the rollbacks that the undo window of the space does not show yet, by LVC."""
+        return pending_authors(self.registry, name)
+
+    def rolled_back_by(self, name: str) -> dict[int, str]:
+        """Returns the author of each rollback of the space, by the LVC that it made, as far back as events are kept."""
+        events = self.registry.events.other_ring
+        rollbacks = (event.body for event in events if event.space == name and event.type == "rollback.confirmed")
+        return {body["lvc"]: body["by"] for body in rollbacks if body.get("by")}
+
+
+def unknown_changes(authors: dict[int, Authored], after: int, upto: int) -> int:
+    """Counts the changes between two versions that these authors have not made."""
+    return (upto - after - sum(one.changes for one in authors.values())) % JUMP
