@@ -215,7 +215,7 @@ def parse_wait_ms(text: str) -> int:
 
 # ------------------------------------------------------------------
 # Requests that only nodes send each other, on the stream: large transactions in parts, so that heartbeats can pass
-# between them (`cluster/service/staging.py`); which holders of updates are alive; and which clients write.
+# between them (`cluster/service/writing/staging.py`); which holders of updates are alive; and which clients write.
 
 StageId = Annotated[str, Meta(min_length=1, max_length=128)]
 Count = Annotated[int, Meta(ge=0, le=1_000)]
@@ -231,7 +231,7 @@ class PassedPart(Request, kw_only=True):
 
 class ReportHolders(Request, kw_only=True):
     """Report of a node that it has just heard from the holders of these open updates. See
-    `cluster/service/holders.py`."""
+    `cluster/service/writing/holders.py`."""
 
     node: MemberId
     updates: list[Positive]
@@ -239,7 +239,7 @@ class ReportHolders(Request, kw_only=True):
 
 class ReportWriters(Request, kw_only=True):
     """Report of a node about its clients that write to spaces, each with the seconds since then, and about clients that
-    have left. See `cluster/service/recent_writers.py`."""
+    have left. See `cluster/service/writing/recent_writers.py`."""
 
     node: MemberId
     wrote: list[tuple[str, Client, float]]

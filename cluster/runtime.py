@@ -25,24 +25,24 @@ from lastgood_server.cluster.identity import Identity
 from lastgood_server.cluster.integrity.auditing import Auditing
 from lastgood_server.cluster.integrity.repairs import NodeRepairs
 from lastgood_server.cluster.security.reload import HandshakeWatch, NodeSecurity
-from lastgood_server.cluster.service.batcher import Batcher, BatchLimits, Stamper
-from lastgood_server.cluster.service.feed import EventFeed
-from lastgood_server.cluster.service.forward import LARGE_SILENCE_S, Forwarder, PeerHistory, StreamSocket
-from lastgood_server.cluster.service.holders import HolderConnections, Holders
-from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.known_failures import KnownFailures
-from lastgood_server.cluster.service.levels import LevelCheck
 from lastgood_server.cluster.service.pace import Outbox
+from lastgood_server.cluster.service.parts import NodeParts
+from lastgood_server.cluster.service.peers.forward import LARGE_SILENCE_S, Forwarder, PeerHistory, StreamSocket
+from lastgood_server.cluster.service.peers.reachability import Reachability
+from lastgood_server.cluster.service.peers.relay import Relay
+from lastgood_server.cluster.service.peers.roster import Roster
+from lastgood_server.cluster.service.peers.skips import Skips
 from lastgood_server.cluster.service.phase import Phase
-from lastgood_server.cluster.service.pipeline import WritePipeline
-from lastgood_server.cluster.service.reachability import Reachability
-from lastgood_server.cluster.service.recent_writers import Writers
-from lastgood_server.cluster.service.relay import Relay
-from lastgood_server.cluster.service.roster import Roster
 from lastgood_server.cluster.service.service import NodeService
-from lastgood_server.cluster.service.skips import Skips
+from lastgood_server.cluster.service.status.feed import EventFeed
 from lastgood_server.cluster.service.timeline import Timeline
-from lastgood_server.cluster.service.write_leases import WriteLeases
+from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits, Stamper
+from lastgood_server.cluster.service.writing.holders import HolderConnections, Holders
+from lastgood_server.cluster.service.writing.known_failures import KnownFailures
+from lastgood_server.cluster.service.writing.levels import LevelCheck
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
+from lastgood_server.cluster.service.writing.recent_writers import Writers
+from lastgood_server.cluster.service.writing.write_leases import WriteLeases
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.storage.disk_space import DiskWatch
 from lastgood_server.cluster.storage.folder_lock import begin_run, end_run

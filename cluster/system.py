@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from lastgood_server.cluster.api.http import ApiRunner, serve
-from lastgood_server.cluster.service.forward import DialStream
-from lastgood_server.cluster.service.reachability import Knock, knock
+from lastgood_server.cluster.service.peers.forward import DialStream
+from lastgood_server.cluster.service.peers.reachability import Knock, knock
 from lastgood_server.cluster.service.rollback.searches import SearchSandbox, real_sandbox
 from lastgood_server.cluster.storage.folder_lock import DataLock
 from lastgood_server.cluster.threads import REAL_THREADS, Threads

@@ -15,7 +15,7 @@ from lastgood_server.cluster.api.checks import CHECKS
 from lastgood_server.cluster.api.requests import BINDERS, Router, host_name, parse_query
 from lastgood_server.cluster.api.stream import ENTRANCES
 from lastgood_server.cluster.config import ConfigError, load_config
-from lastgood_server.cluster.service.ranges import (
+from lastgood_server.cluster.service.reading.ranges import (
     BadRange,
     if_match_holds,
     if_none_match_holds,

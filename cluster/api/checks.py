@@ -14,7 +14,7 @@ from lastgood.api.keys import FLAGS_MAX
 from lastgood.api.operation import DATA_BYTES_MAX, TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.names import is_label
 from lastgood_server.cluster.answer import OWN_EVENT_TYPES, Answer, parse_wait_ms, problem
-from lastgood_server.cluster.service.ranges import BadRange, is_tag_list, parse_page_ranges, parse_range
+from lastgood_server.cluster.service.reading.ranges import BadRange, is_tag_list, parse_page_ranges, parse_range
 from lastgood_server.node.log.results import EventType
 
 Check = Callable[[Any], Answer | None]

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.api.render import ON_ALL
-from lastgood_server.cluster.service.ranges import if_none_match_holds
+from lastgood_server.cluster.service.reading.ranges import if_none_match_holds
 
 FOLDER: Final = Path(__file__).parent.parent / "ui"
 ROOT: Final = "/ui"

@@ -79,8 +79,8 @@ from lastgood_server.cluster.api.shortcut import Sender, Shortcut, Taking
 from lastgood_server.cluster.api.stream import HEARTBEAT_S, StreamSession
 from lastgood_server.cluster.security.rights import why_refused
 from lastgood_server.cluster.security.tls import Listener, listen_on
-from lastgood_server.cluster.service.holders import HolderConnection
 from lastgood_server.cluster.service.pace import ByteBudget, LoopBudget, Outbox, Places
+from lastgood_server.cluster.service.writing.holders import HolderConnection
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 

@@ -26,7 +26,7 @@ from lastgood_server.cluster.answer import (
     FallenBehind,
     is_problem,
 )
-from lastgood_server.cluster.service.ranges import live_etag
+from lastgood_server.cluster.service.reading.ranges import live_etag
 from lastgood_server.cluster.telemetry.logs import get_log
 
 JSON_TYPE: Final = "application/json"

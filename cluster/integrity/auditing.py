@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.service.feed import EventFeed
-from lastgood_server.cluster.service.pipeline import WritePipeline
+from lastgood_server.cluster.service.status.feed import EventFeed
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.cluster.storage.lost_state import DIVERGED, LostState
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from lastgood import answers, requests
 from lastgood.names import ago_of, is_label
 from lastgood_server.cluster.answer import About, Answer, ProblemError, problem, rfc3339
-from lastgood_server.cluster.service import ranges
-from lastgood_server.cluster.service.keys import check_routes
+from lastgood_server.cluster.service.reading import ranges
+from lastgood_server.cluster.service.reading.keys import check_routes
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import RESTORED, UPDATE
 from lastgood_server.node.log.results import (

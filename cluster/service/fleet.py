@@ -19,9 +19,9 @@ from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.address_book import AddressBook
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.forward import Forwarder
+from lastgood_server.cluster.service.peers.forward import Forwarder
 from lastgood_server.cluster.service.phase import Phase
+from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log.results import UpdateInfo
 from lastgood_server.node.machine import StateMachine

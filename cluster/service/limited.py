@@ -23,9 +23,9 @@ from lastgood.routes.state import ROUTES, parse_key, parse_release, service_pref
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem
 from lastgood_server.cluster.security.rights import has_update, with_limits
 from lastgood_server.cluster.security.tokens import Prefixes
-from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import about_space, unwrap, update_answer
-from lastgood_server.cluster.service.levels import LevelCheck
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.writing.levels import LevelCheck
 from lastgood_server.node.log.commands import UPDATE, is_undo
 from lastgood_server.node.log.levels import DRAWN
 from lastgood_server.node.log.results import UpdateInfo, unknown_update

@@ -20,32 +20,32 @@ from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood_server.cluster.answer import Answer, CommitStaged, PassedPart, ProblemError, Reply, problem
 from lastgood_server.cluster.security.tokens import Prefixes
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import refusal
-from lastgood_server.cluster.service.events import EventReads
 from lastgood_server.cluster.service.fleet import FleetView
-from lastgood_server.cluster.service.gate import Gate
-from lastgood_server.cluster.service.holders import Holding
-from lastgood_server.cluster.service.host import NodeParts
-from lastgood_server.cluster.service.keys import KeyReads
-from lastgood_server.cluster.service.leadership import LeaderWaits
 from lastgood_server.cluster.service.limited import Limited
-from lastgood_server.cluster.service.measured import MEASURED, measured
-from lastgood_server.cluster.service.members import MemberChanges
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.parts import NodeParts
+from lastgood_server.cluster.service.peers.leadership import LeaderWaits
+from lastgood_server.cluster.service.peers.members import MemberChanges
+from lastgood_server.cluster.service.peers.skips import halted_text
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.keys import KeyReads
+from lastgood_server.cluster.service.reading.reads import Reads
+from lastgood_server.cluster.service.reading.watches import Watches
 from lastgood_server.cluster.service.rollback.changes import ChangeReads
 from lastgood_server.cluster.service.rollback.keys import KeyRollbacks
 from lastgood_server.cluster.service.rollback.many import Rollbacks
 from lastgood_server.cluster.service.rollback.one_space import OneSpace
 from lastgood_server.cluster.service.rollback.searches import Searches
-from lastgood_server.cluster.service.samples import Samples
-from lastgood_server.cluster.service.skips import halted_text
-from lastgood_server.cluster.service.staging import StageQueue, StageSender, tx_of_commit
-from lastgood_server.cluster.service.states import States
-from lastgood_server.cluster.service.views import Views
-from lastgood_server.cluster.service.watches import Watches
-from lastgood_server.cluster.service.write_leases import Leasing
-from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.service.saved.states import States
+from lastgood_server.cluster.service.status.events import EventReads
+from lastgood_server.cluster.service.status.measured import MEASURED, measured
+from lastgood_server.cluster.service.status.samples import Samples
+from lastgood_server.cluster.service.status.views import Views
+from lastgood_server.cluster.service.writing.gate import Gate
+from lastgood_server.cluster.service.writing.holders import Holding
+from lastgood_server.cluster.service.writing.staging import StageQueue, StageSender, tx_of_commit
+from lastgood_server.cluster.service.writing.write_leases import Leasing
+from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.node.log.commands import StagePart, Tx
 from lastgood_server.node.log.levels import AUTHORS, HOLDERS

@@ -15,9 +15,9 @@ from lastgood.names import ago_of
 from lastgood_server.cluster.answer import Answer, ProblemError, rfc3339
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.service.feed import EventFeed
-from lastgood_server.cluster.service.forward import Forwarder
-from lastgood_server.cluster.service.pipeline import WritePipeline
+from lastgood_server.cluster.service.peers.forward import Forwarder
+from lastgood_server.cluster.service.status.feed import EventFeed
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log.commands import CLOCKS_MS
 from lastgood_server.node.machine import StateMachine

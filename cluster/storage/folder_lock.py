@@ -148,7 +148,7 @@ def _write(disk: Disk, path: str, content: bytes) -> None:
 #
 # Docker, Kubernetes and a reboot would start it again. Then it might break its promises, or halt again and again. So it
 # leaves the file `halted` in its data folder, and refuses to start while the file is there. After an entry that
-# can't be applied it starts, but applies nothing from that entry on: see cluster/service/skips.py.
+# can't be applied it starts, but applies nothing from that entry on: see cluster/service/peers/skips.py.
 
 HALTED: Final = "halted"
 UNAPPLIABLE: Final = re.compile(r"\bentry (\d+) can't be applied(?: \(rollback of update (\d+)\))?")

@@ -667,7 +667,7 @@ def encode_command(operations: Sequence[LogOperation], *, stamp_ms: int, wall_ms
 
 
 class Skip(Struct, frozen=True):
-    """Order to go on without an entry that can't be applied. It is not in the log: see cluster/service/skips.py.
+    """Order to go on without an entry that can't be applied. It is not in the log: see cluster/service/peers/skips.py.
 
     `term`: of the entry; 0 for a file that was renamed by hand, which only empties the entry. `updates`: they end
     without a rollback.

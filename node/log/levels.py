@@ -13,7 +13,7 @@ change here, and checks the level where the behaviour differs:
 to refuse the state of a newer cluster (tests/tidy/test_levels.py).
 
 If the change fixes a failure of apply, the leader must refuse such entries below the new level: see
-cluster/service/known_failures.py.
+cluster/service/writing/known_failures.py.
 """
 
 from __future__ import annotations

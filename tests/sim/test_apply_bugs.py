@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster.apply_bugs import run_apply_bug
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.cluster.service.skips import Skips
+from lastgood_server.cluster.service.peers.skips import Skips
 from lastgood_server.node.state.idempotency import IdempotencyBook
 from tests.effort import effort
 

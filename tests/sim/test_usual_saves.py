@@ -8,8 +8,8 @@ from lastgood.api.operation import Author
 from lastgood_server.chaos.sim.cluster.older_copy import _ask
 from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
-from lastgood_server.cluster.service.states import States
-from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.service.saved.states import States
+from lastgood_server.cluster.service.writing.writes import Writes
 
 
 def played(monkeypatch, put_usual):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import lastgood_server.cluster.service.pipeline
+import lastgood_server.cluster.service.writing.pipeline
 from lastgood_server.chaos.sim.cluster import guards
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import (
@@ -20,8 +20,8 @@ from lastgood_server.chaos.sim.disk import SimFile
 from lastgood_server.cluster.answer import Answer
 from lastgood_server.cluster.consensus.core import ConsensusCore
 from lastgood_server.cluster.consensus.seams import Unknown
-from lastgood_server.cluster.service.pipeline import NOT_LEADER
 from lastgood_server.cluster.service.service import NodeService
+from lastgood_server.cluster.service.writing.pipeline import NOT_LEADER
 
 
 @planted("consensus", CRASHES)
@@ -60,12 +60,12 @@ def no_clamp(patches: Patches) -> None:
 @planted("service", {"deaf": 1.0, "mend": 0.3}, sizes={**PATIENT, "think_s": 0.02})
 def unknown_refused(patches: Patches) -> None:
     """A write whose leader was lost is said to have been refused."""
-    refusal = lastgood_server.cluster.service.pipeline._refusal
+    refusal = lastgood_server.cluster.service.writing.pipeline._refusal
 
     def sure(proposal: Any) -> Any:
         return NOT_LEADER if isinstance(proposal, Unknown) else refusal(proposal)
 
-    patches.set(lastgood_server.cluster.service.pipeline, "_refusal", sure)
+    patches.set(lastgood_server.cluster.service.writing.pipeline, "_refusal", sure)
 
 
 @planted("service", LEADERS, sizes=BUSY)

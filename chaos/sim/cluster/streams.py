@@ -21,8 +21,8 @@ from lastgood_server.chaos.sim.cluster.network import Address, End, SimNetwork
 from lastgood_server.cluster.answer import Client
 from lastgood_server.cluster.api.access import Access, Caller
 from lastgood_server.cluster.api.stream import StreamSession
-from lastgood_server.cluster.service.forward import CONNECT_TIMEOUT_S, StreamSocket
 from lastgood_server.cluster.service.pace import ByteBudget, LoopBudget, Outbox
+from lastgood_server.cluster.service.peers.forward import CONNECT_TIMEOUT_S, StreamSocket
 from lastgood_server.cluster.service.service import NodeService
 from lastgood_server.cluster.telemetry.metrics import Metrics
 
@@ -123,7 +123,7 @@ class SimSocketStream:
 
 
 class SimDialler:
-    """`cluster.service.forward.DialStream` of one process."""
+    """`cluster.service.peers.forward.DialStream` of one process."""
 
     def __init__(self, network: SimNetwork, loop: NodeLoop) -> None:
         self._network, self._loop = network, loop

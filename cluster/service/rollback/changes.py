@@ -14,7 +14,7 @@ from lastgood.answers import ChangedBy, ChangedSpace, Changes, StateDiff
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, is_problem, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Differ
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.reads import Author, Reads
+from lastgood_server.cluster.service.reading.reads import Author, Reads
 from lastgood_server.cluster.service.rollback.searches import Searches, each
 from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, in_turns, is_by, others_than
 from lastgood_server.cluster.service.timeline import Timeline

@@ -9,11 +9,16 @@ from msgspec import UNSET
 from lastgood import answers, requests
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.keys import check_no_release_below, check_rules_stay, first_shown, may_split_route
-from lastgood_server.cluster.service.levels import LevelCheck
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reading.keys import (
+    check_no_release_below,
+    check_rules_stay,
+    first_shown,
+    may_split_route,
+)
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.timeline import Timeline
-from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.service.writing.levels import LevelCheck
+from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.node.log.levels import KEYS_UNDONE
 from lastgood_server.node.machine import StateMachine
 

@@ -18,18 +18,18 @@ from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.levels import LevelCheck
-from lastgood_server.cluster.service.pipeline import WritePipeline
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.rollback.ask import Ask, parse
 from lastgood_server.cluster.service.rollback.plan import Plan
 from lastgood_server.cluster.service.rollback.report import Reports
 from lastgood_server.cluster.service.rollback.searches import Searches
 from lastgood_server.cluster.service.rollback.submit import Switches
 from lastgood_server.cluster.service.rollback.to_time import Prepared, ToTime
-from lastgood_server.cluster.service.staging import StageQueue
 from lastgood_server.cluster.service.timeline import Timeline
-from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.service.writing.levels import LevelCheck
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
+from lastgood_server.cluster.service.writing.staging import StageQueue
+from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops

@@ -22,13 +22,13 @@ from lastgood.files.hidden_spaces import hidden_policy
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import unwrap
-from lastgood_server.cluster.service.levels import LevelCheck
-from lastgood_server.cluster.service.pipeline import WritePipeline
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.rollback.report import Reports
 from lastgood_server.cluster.service.rollback.submit import applied
 from lastgood_server.cluster.service.timeline import Timeline
-from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.service.writing.levels import LevelCheck
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
+from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import RESTORED

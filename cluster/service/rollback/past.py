@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.tasks import Job
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.node.archive.step import Back
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.reads.rollbacks import RollbackReader

@@ -24,7 +24,7 @@ from lastgood_server.cluster.answer import ProblemError, is_problem
 from lastgood_server.cluster.sandbox.sql import DATABASE
 from lastgood_server.cluster.sandbox.tasks import BAD, SAME, UNKNOWN, Check, Judge, Judged, Made, Mend, listed
 from lastgood_server.cluster.sandbox.where import is_query, parse
-from lastgood_server.cluster.service.reads import Author, Reads
+from lastgood_server.cluster.service.reading.reads import Author, Reads
 from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.past import STEPS, Past, Shortcut, Then
 from lastgood_server.cluster.service.rollback.searches import Process, Unreadable, each

@@ -19,13 +19,13 @@ from msgspec.structs import replace
 from lastgood.answers import DryRun, FieldChange, Overwritten, RolledBack, SpaceMended, SpacesRolledBack
 from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Count, Counted, Counting
-from lastgood_server.cluster.service.barrier import JOB_POLL_S
-from lastgood_server.cluster.service.reads import Author, Reads
+from lastgood_server.cluster.service.reading.barrier import JOB_POLL_S
+from lastgood_server.cluster.service.reading.reads import Author, Reads
 from lastgood_server.cluster.service.rollback.past import Past
 from lastgood_server.cluster.service.rollback.plan import LOOKED_BYTES, MENDED, Plan, Row
 from lastgood_server.cluster.service.rollback.searches import each
 from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, authors_of, others_than
-from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.node.log.commands import RollbackSpacesOp
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import LocalCorruption

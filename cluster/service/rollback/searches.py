@@ -11,8 +11,8 @@ from typing import Final, Protocol, TypeVar
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal, TimeIsUp
 from lastgood_server.cluster.sandbox.tasks import Task
-from lastgood_server.cluster.service.decoding import SEARCH_SHARE_BYTES, Share
 from lastgood_server.cluster.service.pace import Places
+from lastgood_server.cluster.service.saved.decoding import SEARCH_SHARE_BYTES, Share
 
 RUNNING_MAX: Final = 2  # searches of rollbacks, and as many of dry runs and other reads
 OPEN_MAX: Final = 64  # of each kind, running or waiting

@@ -14,7 +14,7 @@ from msgspec import UNSET, UnsetType
 
 from lastgood_server.cluster.answer import ProblemError, is_problem
 from lastgood_server.cluster.service.conditions import unwrap
-from lastgood_server.cluster.service.reads import Author, Reads, before_lvc
+from lastgood_server.cluster.service.reading.reads import Author, Reads, before_lvc
 from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.node.log.results import Refusal, Spared
 from lastgood_server.node.machine import StateMachine

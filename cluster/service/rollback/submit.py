@@ -15,11 +15,11 @@ from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.sandbox.where import path_of
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import operation_of, unwrap
-from lastgood_server.cluster.service.pipeline import WritePipeline
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.rollback.plan import Plan, Row
-from lastgood_server.cluster.service.staging import StageQueue
-from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
+from lastgood_server.cluster.service.writing.staging import StageQueue
+from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import RESTORED, encode_replacements

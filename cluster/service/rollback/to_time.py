@@ -20,14 +20,14 @@ from lastgood.api.operation import FLEET_STEP
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.service.conditions import refusal, unwrap
-from lastgood_server.cluster.service.levels import LevelCheck
-from lastgood_server.cluster.service.pipeline import WritePipeline
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.searches import each
 from lastgood_server.cluster.service.rollback.select import StatesAtTime
 from lastgood_server.cluster.service.rollback.submit import applied
-from lastgood_server.cluster.service.staging import StageQueue
+from lastgood_server.cluster.service.writing.levels import LevelCheck
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
+from lastgood_server.cluster.service.writing.staging import StageQueue
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import RESTORED

@@ -479,7 +479,7 @@ def _joined(written: dict[int, bytes], size: int) -> Sequence[tuple[int, bytes]]
 
 
 # ------------------------------------------------------------------
-# Write lease of a space. For the cluster's side see `cluster/service/write_leases.py`.
+# Write lease of a space. For the cluster's side see `cluster/service/writing/write_leases.py`.
 
 AGAIN_S: Final = 0.25  # interval at which the client renews the lease
 

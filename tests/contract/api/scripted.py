@@ -29,7 +29,7 @@ from lastgood_server.cluster.api.access import Access, NodePass
 from lastgood_server.cluster.api.http import ApiOptions, ApiRunner, serve
 from lastgood_server.cluster.security.tokens import TokenTable
 from lastgood_server.cluster.security.tokens import headers as pass_headers
-from lastgood_server.cluster.service.ranges import plan_read
+from lastgood_server.cluster.service.reading.ranges import plan_read
 from lastgood_server.cluster.telemetry.metrics import Metrics
 
 Script = Callable[[str, Any], Answer]

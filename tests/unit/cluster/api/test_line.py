@@ -10,7 +10,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from lastgood_server.cluster.service.holders import HolderConnection
+from lastgood_server.cluster.service.writing.holders import HolderConnection
 
 CLIENT = """
 import asyncio, sys, time, aiohttp

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.answer import Answer, parse_wait_ms, rfc3339
-from lastgood_server.cluster.service import ranges
-from lastgood_server.cluster.service.ranges import BadRange, Span, parse_range, select
+from lastgood_server.cluster.service.reading import ranges
+from lastgood_server.cluster.service.reading.ranges import BadRange, Span, parse_range, select
 
 
 def naive(size, first, last):

@@ -2,8 +2,8 @@
 
 from inspect import Parameter, signature
 
-from lastgood_server.cluster.service.levels import LevelCheck
 from lastgood_server.cluster.service.timeline import Timeline
+from lastgood_server.cluster.service.writing.levels import LevelCheck
 
 MADE = {"timeline": Timeline, "levels": LevelCheck}
 

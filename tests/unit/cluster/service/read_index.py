@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from types import SimpleNamespace
 
-from lastgood_server.cluster.service.barrier import Barrier
+from lastgood_server.cluster.service.reading.barrier import Barrier
 from tests.unit.cluster.service.parts import built
 
 WAIT_S = 20

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lastgood_server.cluster.service.batcher import OPERATION_BYTES, Batcher, BatchLimits, Overloaded, Stamper
+from lastgood_server.cluster.service.writing.batcher import OPERATION_BYTES, Batcher, BatchLimits, Overloaded, Stamper
 from lastgood_server.node.log.commands import BulkSnapshotOp, OpenUpdateOp, RollbackOp, Tick, Tx
 
 SMALL = BatchLimits(

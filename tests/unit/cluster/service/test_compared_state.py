@@ -12,8 +12,8 @@ import pytest
 from lastgood.answers import Diff, DryRun
 from lastgood.requests import DiffSnapshots
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.node.log.commands import RollbackOp
 from tests.unit.cluster.service.parts import built
 

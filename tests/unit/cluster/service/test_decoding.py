@@ -8,7 +8,7 @@ from lastgood.memento import small
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
 from lastgood_server.cluster.sandbox.states import Show, do
-from lastgood_server.cluster.service.decoding import LONG_SHARE_BYTES, WAITING_MAX, Decoders, MemoryBudget
+from lastgood_server.cluster.service.saved.decoding import LONG_SHARE_BYTES, WAITING_MAX, Decoders, MemoryBudget
 
 
 async def turns() -> None:

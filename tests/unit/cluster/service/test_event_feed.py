@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from lastgood_server.cluster.service.feed import WOKEN_A_TICK, EventFeed, EventLines
+from lastgood_server.cluster.service.status.feed import WOKEN_A_TICK, EventFeed, EventLines
 from lastgood_server.node.log.results import EventRecord
 
 READERS = 3 * WOKEN_A_TICK + 1

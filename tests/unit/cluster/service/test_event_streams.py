@@ -10,8 +10,8 @@ import pytest
 
 from lastgood.requests import GetEvents
 from lastgood_server.cluster.answer import Answer, FallenBehind
-from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.events import EventReads
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.status.events import EventReads
 from lastgood_server.node.log.results import Refusal
 from tests.unit.cluster.service.parts import built
 

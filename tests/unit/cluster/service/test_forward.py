@@ -10,8 +10,8 @@ import pytest
 from aiohttp import WSMsgType, web
 
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service import forward
-from lastgood_server.cluster.service.forward import LARGE_SILENCE_S, MESSAGE_BYTES_MAX, SILENCE_S, Forwarder
+from lastgood_server.cluster.service.peers import forward
+from lastgood_server.cluster.service.peers.forward import LARGE_SILENCE_S, MESSAGE_BYTES_MAX, SILENCE_S, Forwarder
 
 
 class Leader:

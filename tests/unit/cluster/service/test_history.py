@@ -7,8 +7,8 @@ import pytest
 from lastgood.answers import Happening
 from lastgood.api.operation import Author
 from lastgood_server.cluster.runtime import LOST_S, Absences
-from lastgood_server.cluster.service.feed import EventFeed
-from lastgood_server.cluster.service.history import NAMED, recent_activity
+from lastgood_server.cluster.service.status.feed import EventFeed
+from lastgood_server.cluster.service.status.history import NAMED, recent_activity
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     AdoptOp,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lastgood_server.cluster.service.holders import CHECK_S, Holders
+from lastgood_server.cluster.service.writing.holders import CHECK_S, Holders
 from lastgood_server.node.log.commands import HolderRecord
 from lastgood_server.node.log.results import UpdateInfo
 

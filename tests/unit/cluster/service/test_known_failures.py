@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.cluster.service.known_failures import CROWDED, KnownFailures
+from lastgood_server.cluster.service.writing.known_failures import CROWDED, KnownFailures
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import LEVEL, NAMES, WHOLE_ENTRIES, WIDE, Build
 from lastgood_server.node.log.results import Refusal, Replayed, SpacesRolledBack

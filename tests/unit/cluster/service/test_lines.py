@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lastgood_server.cluster.service.holders import HolderConnection, HolderConnections
+from lastgood_server.cluster.service.writing.holders import HolderConnection, HolderConnections
 from lastgood_server.node.log.commands import HolderRecord
 
 

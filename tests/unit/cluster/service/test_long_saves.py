@@ -5,7 +5,8 @@ import pytest
 from blake3 import blake3
 
 from lastgood.requests import PutState
-from lastgood_server.cluster.service import conditions, repeats
+from lastgood_server.cluster.service import conditions
+from lastgood_server.cluster.service.saved import repeats
 
 
 @pytest.mark.parametrize("size", [65_535, 65_536, 2 << 20])

@@ -6,7 +6,7 @@ import pytest
 
 from lastgood.api import OPERATIONS
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service.measured import MEASURED, measured
+from lastgood_server.cluster.service.status.measured import MEASURED, measured
 
 
 @pytest.mark.parametrize(

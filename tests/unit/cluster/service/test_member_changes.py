@@ -12,7 +12,7 @@ from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.consensus.replica import LeaderUnknown
 from lastgood_server.cluster.consensus.seams import Declined
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.members import MemberChanges
+from lastgood_server.cluster.service.peers.members import MemberChanges
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import NoResult, TxDone
 from lastgood_server.node.reads.cluster import ClusterReader

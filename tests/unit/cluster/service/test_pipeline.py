@@ -9,8 +9,8 @@ from typing import Any, get_args
 import pytest
 
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, NotSubmitted, Unknown
-from lastgood_server.cluster.service.batcher import Batcher, BatchLimits, Stamper
-from lastgood_server.cluster.service.pipeline import RESULTS, WritePipeline
+from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits, Stamper
+from lastgood_server.cluster.service.writing.pipeline import RESULTS, WritePipeline
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,

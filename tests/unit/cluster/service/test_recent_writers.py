@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import UNSET
 
 from lastgood_server.cluster.answer import Answer, Client, ReportWriters
-from lastgood_server.cluster.service.recent_writers import (
+from lastgood_server.cluster.service.writing.recent_writers import (
     AGAIN_S,
     CLIENTS_MAX,
     LATELY_S,

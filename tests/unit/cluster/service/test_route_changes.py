@@ -13,7 +13,7 @@ from lastgood.api.operation import FLEET_MAP, STREAM_MESSAGE_BYTES_MAX
 from lastgood.fleet import new_map
 from lastgood.requests import KeyStep
 from lastgood_server.cluster.answer import ProblemError
-from lastgood_server.cluster.service.keys import (
+from lastgood_server.cluster.service.reading.keys import (
     check_fleet_stays,
     check_no_release,
     check_no_release_below,

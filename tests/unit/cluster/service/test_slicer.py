@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service.slicer import Slicer
+from lastgood_server.cluster.service.reading.slicer import Slicer
 from tests.unit.cluster.service.read_index import WAIT_S, Replica, barrier_over
 
 

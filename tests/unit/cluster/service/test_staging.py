@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from lastgood import requests
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service import staging
-from lastgood_server.cluster.service.staging import PARTS_AHEAD, TOGETHER_MAX, StageQueue, StageSender, cut
+from lastgood_server.cluster.service.writing import staging
+from lastgood_server.cluster.service.writing.staging import PARTS_AHEAD, TOGETHER_MAX, StageQueue, StageSender, cut
 from lastgood_server.node.log.commands import StagePart, Tx, drop_stage
 from lastgood_server.node.log.results import NoResult, Refusal
 from tests.unit.cluster.service.parts import built

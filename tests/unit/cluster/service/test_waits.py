@@ -6,7 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service.waits import ANSWERS_A_TICK, Question, Waits
+from lastgood_server.cluster.service.reading.waits import ANSWERS_A_TICK, Question, Waits
 
 
 class Book:

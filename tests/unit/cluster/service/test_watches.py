@@ -10,8 +10,8 @@ import pytest
 
 from lastgood import requests
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service.keys import KeyReads
-from lastgood_server.cluster.service.watches import Watches
+from lastgood_server.cluster.service.reading.keys import KeyReads
+from lastgood_server.cluster.service.reading.watches import Watches
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import WATCH_JUMPS, Build
 from tests.unit.cluster.service.parts import built

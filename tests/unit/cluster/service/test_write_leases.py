@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from lastgood.requests import TakeTurn
-from lastgood_server.cluster.service.holders import CHECK_S
-from lastgood_server.cluster.service.write_leases import ANSWER_S, LOST_S, PLACES_MAX, Leasing, WriteLeases
+from lastgood_server.cluster.service.writing.holders import CHECK_S
+from lastgood_server.cluster.service.writing.write_leases import ANSWER_S, LOST_S, PLACES_MAX, Leasing, WriteLeases
 from tests.unit.cluster.service.parts import built
 
 

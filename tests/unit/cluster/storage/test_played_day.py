@@ -20,9 +20,9 @@ import numpy as np
 import pytest
 
 from lastgood_server.cluster.answer import Answer, ProblemError, rfc3339
-from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.forward import PeerHistory
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.peers.forward import PeerHistory
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.archive.sampling import GAP_MS
 from lastgood_server.node.archive.worker import Archive

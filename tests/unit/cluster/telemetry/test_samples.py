@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood.requests import ListSamples
-from lastgood_server.cluster.service import samples as module
-from lastgood_server.cluster.service.feed import EventFeed
 from lastgood_server.cluster.service.phase import Phase
-from lastgood_server.cluster.service.samples import KEPT, SAMPLE_S, Samples
+from lastgood_server.cluster.service.status import samples as module
+from lastgood_server.cluster.service.status.feed import EventFeed
+from lastgood_server.cluster.service.status.samples import KEPT, SAMPLE_S, Samples
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.node.reads.cluster import ClusterReader
 from tests.unit.cluster.service.parts import built, reading

@@ -19,14 +19,14 @@ from lastgood.memento.anything import pack_anything, unpack_anything
 from lastgood.memento.placing import place, read_placed
 from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.sandbox import last_good
-from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.reads import Reads
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.rollback.changes import ChangeReads
 from lastgood_server.cluster.service.rollback.many import Rollbacks
 from lastgood_server.cluster.service.rollback.one_space import OneSpace
 from lastgood_server.cluster.service.rollback.searches import Searches
-from lastgood_server.cluster.service.staging import StageQueue
-from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.service.writing.staging import StageQueue
+from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.archive.worker import Archive

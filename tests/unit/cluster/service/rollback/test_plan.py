@@ -11,8 +11,8 @@ from lastgood import requests
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox import last_good, tasks
 from lastgood_server.cluster.sandbox.process import TimeIsUp
-from lastgood_server.cluster.service.decoding import Share
 from lastgood_server.cluster.service.rollback import plan, report, submit
+from lastgood_server.cluster.service.saved.decoding import Share
 from lastgood_server.node.apply import applier
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,

@@ -17,10 +17,10 @@ from lastgood.errors import from_problem
 from lastgood.fleet import Fleet, new_map
 from lastgood.routes.rules import hash_of
 from lastgood_server.cluster.answer import Answer, ProblemError, problem
-from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.keys import KeyReads
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.keys import KeyReads
 from lastgood_server.cluster.service.service import _handlers
-from lastgood_server.cluster.service.writes import Writes
+from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.limits import StateLimits

@@ -20,8 +20,8 @@ from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import refusal
-from lastgood_server.cluster.service.forward import Forwarder
-from lastgood_server.cluster.service.pipeline import WritePipeline
+from lastgood_server.cluster.service.peers.forward import Forwarder
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import StagePart, drop_stage

@@ -17,10 +17,10 @@ from msgspec.structs import asdict
 from lastgood.answers import Written
 from lastgood.requests import PutState
 from lastgood_server.cluster.answer import About, Answer, ProblemError, Reply
-from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import fingerprint, refusal
-from lastgood_server.cluster.service.ranges import parse_live
-from lastgood_server.cluster.service.reads import Reads, result_of
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.ranges import parse_live
+from lastgood_server.cluster.service.reading.reads import Reads, result_of
 from lastgood_server.node.log.levels import SAVE_KEYS
 from lastgood_server.node.log.results import Refusal, TxDone
 from lastgood_server.node.machine import StateMachine

@@ -16,15 +16,15 @@ from lastgood_server.cluster.answer import About, Answer, DataStream, ProblemErr
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.barrier import Barrier, behind_barrier
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, unwrap
-from lastgood_server.cluster.service.decoding import MemoryBudget
 from lastgood_server.cluster.service.fleet import FleetView
-from lastgood_server.cluster.service.forward import PeerHistory
-from lastgood_server.cluster.service.ranges import Span, live_etag, parse_page_ranges, plan_read, snapshot_etag
+from lastgood_server.cluster.service.peers.forward import PeerHistory
+from lastgood_server.cluster.service.peers.roster import Roster
+from lastgood_server.cluster.service.reading.barrier import Barrier, behind_barrier
+from lastgood_server.cluster.service.reading.ranges import Span, live_etag, parse_page_ranges, plan_read, snapshot_etag
+from lastgood_server.cluster.service.reading.slicer import Slicer
 from lastgood_server.cluster.service.repairs import Repairs
-from lastgood_server.cluster.service.roster import Roster
-from lastgood_server.cluster.service.slicer import Slicer
+from lastgood_server.cluster.service.saved.decoding import MemoryBudget
 from lastgood_server.cluster.service.timeline import Timeline
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.threads import called_back, joined

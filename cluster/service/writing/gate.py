@@ -13,8 +13,8 @@ from typing import Any, Final
 from lastgood_server.cluster.answer import Answer, Reply, problem
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.consensus.succession import Succession
-from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.pipeline import WritePipeline
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.node.log.levels import AUTHORS
 from lastgood_server.node.machine import StateMachine
 

@@ -9,8 +9,8 @@ from lastgood import answers
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.address_book import AddressBook
 from lastgood_server.cluster.consensus.replica import PeerStatus, Replica
-from lastgood_server.cluster.service.reachability import Reachability
-from lastgood_server.cluster.service.skips import Skips
+from lastgood_server.cluster.service.peers.reachability import Reachability
+from lastgood_server.cluster.service.peers.skips import Skips
 from lastgood_server.cluster.storage.disk_space import DiskWatch
 
 HANDOVER_LAG_MAX: Final = 10_000  # entries; a follower with a larger lag would keep writes paused while it catches up

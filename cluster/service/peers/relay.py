@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
 from lastgood_server.cluster.consensus.seams import Message
-from lastgood_server.cluster.service.forward import CONNECT_TIMEOUT_S, StreamSocket
+from lastgood_server.cluster.service.peers.forward import CONNECT_TIMEOUT_S, StreamSocket
 from lastgood_server.cluster.telemetry.logs import get_log
 
 if TYPE_CHECKING:

@@ -19,11 +19,11 @@ from lastgood_server.cluster.consensus.address_book import AddressBook
 from lastgood_server.cluster.consensus.replica import PeerStatus, Replica
 from lastgood_server.cluster.consensus.succession import Succession
 from lastgood_server.cluster.security.tokens import REFUSED
+from lastgood_server.cluster.service.peers.reachability import Reachability
+from lastgood_server.cluster.service.peers.roster import Roster
+from lastgood_server.cluster.service.peers.skips import Skips, halted_text
 from lastgood_server.cluster.service.phase import Phase
-from lastgood_server.cluster.service.reachability import Reachability
 from lastgood_server.cluster.service.repairs import Repairs
-from lastgood_server.cluster.service.roster import Roster
-from lastgood_server.cluster.service.skips import Skips, halted_text
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.storage.disk_space import DiskWatch
 from lastgood_server.cluster.storage.lost_state import LostState

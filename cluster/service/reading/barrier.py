@@ -15,8 +15,8 @@ from lastgood_server.cluster.answer import Answer, ProblemError, Reply, problem
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.pace import LoopBudget
+from lastgood_server.cluster.service.peers.skips import halted_text
 from lastgood_server.cluster.service.repairs import Repairs
-from lastgood_server.cluster.service.skips import halted_text
 from lastgood_server.cluster.storage.lost_state import LostState
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import called_back

@@ -9,8 +9,8 @@ from lastgood import requests
 from lastgood.answers import BackedUp, NodeSample, NodeSamples
 from lastgood_server.cluster.answer import Answer, Reply, rfc3339
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.service.feed import EventFeed
 from lastgood_server.cluster.service.phase import Phase
+from lastgood_server.cluster.service.status.feed import EventFeed
 from lastgood_server.cluster.telemetry.metrics import Metrics, memory_limit_bytes, private_bytes
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.node.machine import StateMachine

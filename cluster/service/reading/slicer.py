@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from lastgood_server.cluster.answer import Answer, Reply, problem
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.service.barrier import JOB_POLL_S, Barrier
+from lastgood_server.cluster.service.reading.barrier import JOB_POLL_S, Barrier
 from lastgood_server.cluster.threads import drained
 
 RUNNING_MAX: Final = 2  # long reads at a time

@@ -11,20 +11,20 @@ from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.address_book import AddressBook
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.consensus.succession import Succession
-from lastgood_server.cluster.service.feed import EventFeed
-from lastgood_server.cluster.service.forward import Forwarder, PeerHistory
-from lastgood_server.cluster.service.holders import HolderConnections, Holders
-from lastgood_server.cluster.service.levels import LevelCheck
+from lastgood_server.cluster.service.peers.forward import Forwarder, PeerHistory
+from lastgood_server.cluster.service.peers.reachability import Reachability
+from lastgood_server.cluster.service.peers.roster import Roster
+from lastgood_server.cluster.service.peers.skips import Skips
 from lastgood_server.cluster.service.phase import Phase
-from lastgood_server.cluster.service.pipeline import WritePipeline
-from lastgood_server.cluster.service.reachability import Reachability
-from lastgood_server.cluster.service.recent_writers import Writers
 from lastgood_server.cluster.service.repairs import Repairs
 from lastgood_server.cluster.service.rollback.searches import SearchSandbox
-from lastgood_server.cluster.service.roster import Roster
-from lastgood_server.cluster.service.skips import Skips
+from lastgood_server.cluster.service.status.feed import EventFeed
 from lastgood_server.cluster.service.timeline import Timeline
-from lastgood_server.cluster.service.write_leases import WriteLeases
+from lastgood_server.cluster.service.writing.holders import HolderConnections, Holders
+from lastgood_server.cluster.service.writing.levels import LevelCheck
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
+from lastgood_server.cluster.service.writing.recent_writers import Writers
+from lastgood_server.cluster.service.writing.write_leases import WriteLeases
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.storage.disk_space import DiskWatch
 from lastgood_server.cluster.storage.lost_state import LostState

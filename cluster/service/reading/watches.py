@@ -9,8 +9,8 @@ from typing import Final
 from lastgood import requests
 from lastgood.answers import SpacesWatched, SpaceVersion
 from lastgood_server.cluster.answer import Answer, Reply
-from lastgood_server.cluster.service.barrier import Barrier
-from lastgood_server.cluster.service.waits import Question, Waiter, Waits
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.waits import Question, Waiter, Waits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 

@@ -28,14 +28,14 @@ from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.sandbox.new_json import checked_at_once
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
 from lastgood_server.cluster.service import conditions
-from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import is_snapshot, unwrap
-from lastgood_server.cluster.service.decoding import Decoders
-from lastgood_server.cluster.service.gate import Gate
 from lastgood_server.cluster.service.pace import Places
-from lastgood_server.cluster.service.ranges import ANY, if_none_match_holds, live_etag, snapshot_etag
-from lastgood_server.cluster.service.reads import Reads, result_of
-from lastgood_server.cluster.service.repeats import Repeats, with_digest
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.ranges import ANY, if_none_match_holds, live_etag, snapshot_etag
+from lastgood_server.cluster.service.reading.reads import Reads, result_of
+from lastgood_server.cluster.service.saved.decoding import Decoders
+from lastgood_server.cluster.service.saved.repeats import Repeats, with_digest
+from lastgood_server.cluster.service.writing.gate import Gate
 from lastgood_server.node.archive.step import STEPS_MAX, Back
 from lastgood_server.node.log.commands import Authored, Key, Tx
 from lastgood_server.node.log.results import Refusal

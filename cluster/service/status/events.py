@@ -11,11 +11,11 @@ from lastgood import requests
 from lastgood.answers import Happening
 from lastgood_server.cluster.answer import OWN_EVENT_TYPES, Answer, FallenBehind, Reply, parse_wait_ms
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import refusal, unwrap
-from lastgood_server.cluster.service.feed import AnyEvent, EventFeed, EventLines, event_body
-from lastgood_server.cluster.service.history import recent_activity
 from lastgood_server.cluster.service.pace import Places
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.status.feed import AnyEvent, EventFeed, EventLines, event_body
+from lastgood_server.cluster.service.status.history import recent_activity
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 

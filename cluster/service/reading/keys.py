@@ -28,8 +28,8 @@ from lastgood.routes.state import (
     spaces_key,
 )
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, rfc3339
-from lastgood_server.cluster.service.barrier import Barrier, behind_barrier
-from lastgood_server.cluster.service.waits import Question, Waiter, Waits
+from lastgood_server.cluster.service.reading.barrier import Barrier, behind_barrier
+from lastgood_server.cluster.service.reading.waits import Question, Waiter, Waits
 from lastgood_server.node.log.results import KeptKeys, KvRow, UpdateInfo
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.keys import KeyReader

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from lastgood_server.cluster.service.batcher import Reply
+from lastgood_server.cluster.service.writing.batcher import Reply
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import WHOLE_ENTRIES
 from lastgood_server.node.log.results import Outcome, Refusal

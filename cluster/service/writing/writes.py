@@ -19,16 +19,16 @@ from lastgood_server.cluster.security.rights import has_update
 from lastgood_server.cluster.security.tokens import Prefixes
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import about_of, about_space, answer_of, operation_of
-from lastgood_server.cluster.service.keys import (
+from lastgood_server.cluster.service.reading.keys import (
     check_fleet_stays,
     check_no_release,
     check_no_release_below,
     check_route_has_rules,
 )
-from lastgood_server.cluster.service.levels import LevelCheck
-from lastgood_server.cluster.service.pipeline import WritePipeline
-from lastgood_server.cluster.service.recent_writers import Writers
-from lastgood_server.cluster.service.write_leases import WriteLeases
+from lastgood_server.cluster.service.writing.levels import LevelCheck
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
+from lastgood_server.cluster.service.writing.recent_writers import Writers
+from lastgood_server.cluster.service.writing.write_leases import WriteLeases
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log import results
 from lastgood_server.node.log.commands import DRAWN_SESSIONS

@@ -20,9 +20,9 @@ from lastgood_server.cluster.answer import (
     problem,
 )
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import about_of, unwrap
-from lastgood_server.cluster.service.holders import CHECK_S, PAUSE_S
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.writing.holders import CHECK_S, PAUSE_S
 from lastgood_server.node.machine import StateMachine
 
 # A waiting client gets an answer after this time at most, and asks again: so the leader knows that it still waits.

@@ -29,8 +29,8 @@ from lastgood_server.cluster.answer import (
     problem,
 )
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.conditions import about_of, space_answer, unwrap, update_answer
+from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.cluster.transfer.wire import acknowledged_bytes
 from lastgood_server.node.log.results import OPEN, UpdateInfo

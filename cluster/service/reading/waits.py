@@ -15,7 +15,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, parse_wait_ms, problem
-from lastgood_server.cluster.service.barrier import Barrier
+from lastgood_server.cluster.service.reading.barrier import Barrier
 
 WAITS_MAX: Final = 10_000
 NAMES_LOOKED_AT: Final = 1_000  # of one change; if it has more, all clients are answered

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 from lastgood.api.operation import Author
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, Unknown
 from lastgood_server.cluster.consensus.seams import Outcome as ProposalResult
-from lastgood_server.cluster.service.batcher import Batch, Batcher, Overloaded, Reply, Stamper
+from lastgood_server.cluster.service.writing.batcher import Batch, Batcher, Overloaded, Reply, Stamper
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import (
     COMMAND_BYTES_MAX,

@@ -34,7 +34,7 @@ from lastgood_server.node.reads.pinned import PinnedVersion
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.replica import Replica
-    from lastgood_server.cluster.service.relay import Relay
+    from lastgood_server.cluster.service.peers.relay import Relay
 
 
 OPEN_MAX: Final = 1024  # unanswered requests on a connection

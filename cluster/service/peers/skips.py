@@ -29,7 +29,7 @@ from lastgood_server.wal.disk import Disk
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.replica import Replica
-    from lastgood_server.cluster.service.forward import Forwarder
+    from lastgood_server.cluster.service.peers.forward import Forwarder
     from lastgood_server.cluster.storage.lost_state import LostState
     from lastgood_server.node.machine import StateMachine
 
