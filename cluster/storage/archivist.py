@@ -29,7 +29,7 @@ from lastgood_server.node.archive.run_lookup import Between
 from lastgood_server.node.archive.runs import FINENESS, Newest, Runs, is_same_state
 from lastgood_server.node.archive.sampling import Room, Samples
 from lastgood_server.node.archive.shelves import DAY_MS, FOREVER_MS, KEPT_MS, Fate
-from lastgood_server.node.archive.step import STEPS_MAX, Authored, Back, Past
+from lastgood_server.node.archive.step import STEPS_MAX, Authored, Back, OlderState
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.archive.worker import LEAST_BYTES, NOWHERE, Archive, Loss, some_steps
 from lastgood_server.node.log.results import Refusal, VersionRow
@@ -39,7 +39,7 @@ from lastgood_server.node.reads.long_reads import STEPS_BYTES_MAX, finished
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.tables.log_clock import Then, shown
+from lastgood_server.node.tables.log_clock import LogTime, shown
 from lastgood_server.node.writes.catalogue import unknown_space
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.undo_log import UndoLog
@@ -258,7 +258,7 @@ class Archivist:
         """Ends the period if the changes up to that version are not in the archive yet."""
         await self._recorder.catch_up({uid: lvc})
 
-    async def _versions_at(self, lvcs_max: Mapping[int, int], then: Then) -> dict[int, Between]:
+    async def _versions_at(self, lvcs_max: Mapping[int, int], then: LogTime) -> dict[int, Between]:
         """Returns what is known of the versions of some spaces at that time. `lvcs_max`: uid -> the latest one that it
         may have been. `high` is never None."""
 
@@ -444,7 +444,9 @@ class Archivist:
         if small is None:
             return None
         epoch, content = small
-        return await self.take(Past(base, lvc, epoch, len(content), {0: content.ljust(base.heap.page_size, b"\0")}))
+        return await self.take(
+            OlderState(base, lvc, epoch, len(content), {0: content.ljust(base.heap.page_size, b"\0")})
+        )
 
     async def _pin_sample(self, name: str, space: SpaceState, lvc: int) -> PinnedVersion | Refusal | None:
         """Pins a sampled state, or that of a snapshot."""
@@ -511,7 +513,7 @@ class Archivist:
         """See `Archive.signed`."""
         return await self._thread.do(partial(self._archive.signed, uid, step))
 
-    async def take(self, past: Past) -> PinnedVersion | Refusal:
+    async def take(self, past: OlderState) -> PinnedVersion | Refusal:
         """Makes the pages of an older state on this node, and keeps it for a while."""
         pinned: PinnedVersion | Refusal = await self._thread.drained(lambda: pasts.pin(self._machine.registry, past))
         return pinned if isinstance(pinned, Refusal) else self._keep_pinned(pinned)

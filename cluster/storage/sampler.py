@@ -18,7 +18,7 @@ from msgspec import UNSET
 from lastgood_server.cluster.storage.archive_thread import REST, REST_SHORT, ArchiveThread, Changed
 from lastgood_server.node.archive.deltas import Pair, StateRef
 from lastgood_server.node.archive.sampling import GAP_MS, Samples
-from lastgood_server.node.archive.step import Past
+from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.results import Refusal
@@ -310,7 +310,7 @@ class Sampler:
         steps = few_back(registry, newer, lvc)
         if steps and steps[-1].lvc == lvc:  # as with nearly all of very many spaces, which then stay packed
             pages = {page: content for step in steps for page, content in step.pages}
-            past = Past(newer, recorded.lvc, newer.epoch, steps[-1].size, pages)
+            past = OlderState(newer, recorded.lvc, newer.epoch, steps[-1].size, pages)
             pinned = await self._thread.drained(lambda: pasts.pin(registry, past))
             if isinstance(pinned, Refusal):
                 return None

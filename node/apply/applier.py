@@ -79,12 +79,12 @@ from lastgood_server.node.log.limits import SPACES_MAX, SPACES_MAX_FIRST, StateL
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.log.results import NoResult, Outcome, Refusal, Result, SessionDone, TxDone
 from lastgood_server.node.pages.damage import Repairable
-from lastgood_server.node.rollback.catch_up import FOLLOWING_A_TICK, FOLLOWING_AN_ENTRY, Follower
+from lastgood_server.node.rollback.catch_up import FOLLOWING_A_TICK, FOLLOWING_AN_ENTRY, CatchUp
 from lastgood_server.node.rollback.many_spaces import ManySpaces
 from lastgood_server.node.rollback.new_content import replace_spaces
 from lastgood_server.node.rollback.revert import Reverter, outside_window
 from lastgood_server.node.snapshots.take import (
-    Moment,
+    EntryTime,
     before_update,
     bound_labelled,
     due_reason,
@@ -123,12 +123,12 @@ class Applier:
     def __init__(self, registry: Registry, on_snapshot: Callable[[SpaceState, SnapshotState], None]) -> None:
         self.registry = registry
         self.reverter = Reverter(registry.book, registry.events, registry.limits)
-        self.follower = Follower(registry, self.reverter, self._taken, self._left)
+        self._catch_up = CatchUp(registry, self.reverter, self._taken, self._left)
         self.catalogue = Catalogue(registry, self.find, on_snapshot, self._replace)
         self.keys = KeyChanges(registry, self.catalogue)
         self.many = ManySpaces(registry, self.catalogue, self.keys)
         self.updater = Updater(registry, self.catalogue, self.reverter, self._rolled_back, self.keys, self.many)
-        self.moment = Moment(0, 0, 0)
+        self.moment = EntryTime(0, 0, 0)
         self.audit: Callable[[int], Iterator[None]] = lambda index: iter(())  # sets up an audit of the state
         self._handlers: dict[type, Callable[[Any, int], Result | Iterator[Result | None]]] = {
             Tx: self._tx,
@@ -186,7 +186,7 @@ class Applier:
         registry.clock.see(index, command.wall_ms, registry.counter)
         if command.stamp_ms > RESUMED:
             registry.jumps.see(registry.now_ms, command.wall_ms)
-        self.moment = self.catalogue.moment = Moment(index, registry.now_ms, command.wall_ms, registry.level)
+        self.moment = self.catalogue.moment = EntryTime(index, registry.now_ms, command.wall_ms, registry.level)
         if registry.bulk.pending:
             self._follow_some(command)
         due = happen(registry, self.catalogue)
@@ -201,7 +201,7 @@ class Applier:
 
     def _follow(self, space: SpaceState) -> None:
         self.registry.changed.add(space.uid)
-        self.follower.follow(space, self.moment.index << 12)
+        self._catch_up.follow(space, self.moment.index << 12)
         self.registry.bulk.replaced(space.uid)
 
     def _follow_some(self, command: Command) -> None:
@@ -617,7 +617,7 @@ def happen(registry: Registry, catalogue: Catalogue) -> Iterator[None]:
 # a session or an LVC of the old cluster is refused.
 
 
-def refound(registry: Registry, cluster_id: str, moment: Moment) -> Iterator[None]:
+def refound(registry: Registry, cluster_id: str, moment: EntryTime) -> Iterator[None]:
     """Gives the cluster and all spaces new numbers, one space in each slice. Snapshots, labels and policies stay. Undo
     windows are dropped, because their LVCs must follow one another."""
     registry.cluster_id = cluster_id

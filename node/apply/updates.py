@@ -45,7 +45,7 @@ from lastgood_server.node.log.results import (
 )
 from lastgood_server.node.rollback.many_spaces import ManySpaces, made_under
 from lastgood_server.node.rollback.revert import Reverter
-from lastgood_server.node.snapshots.take import Moment, end_recreation, resolve_kind, settle_snapshot
+from lastgood_server.node.snapshots.take import EntryTime, end_recreation, resolve_kind, settle_snapshot
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.writes.catalogue import (
@@ -95,7 +95,7 @@ class Updater:
         self.many = many
 
     @property
-    def _moment(self) -> Moment:
+    def _moment(self) -> EntryTime:
         return self.catalogue.moment
 
     # ------------------------------------------------------------ opening

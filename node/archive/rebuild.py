@@ -9,7 +9,7 @@ import numpy as np
 
 from lastgood_server.node.archive.deltas import BrokenDelta, Chain, Delta, StateRef, moved, pages_max
 from lastgood_server.node.archive.lookup import route
-from lastgood_server.node.archive.step import Past
+from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.archive.store import Head, Store
 
 
@@ -22,19 +22,19 @@ class Rebuild:
         self.base = base
         self.checksum: int | None = None  # set by the last step; 0 if an older release recorded the state
         self._lvc, self._from_anchor = lvc, from_anchor
-        self._steps: tuple[Store, Iterator[Past]] | None = None
+        self._steps: tuple[Store, Iterator[OlderState]] | None = None
 
-    def step(self, store: Store) -> Past:
+    def step(self, store: Store) -> OlderState:
         """Returns the next pages. Raises LookupError if a delta is missing, BrokenDelta, RottenSlot."""
         self._steps = self._steps or (store, self._run(store))
         if self._steps[0] is not store:
             raise LookupError("the archive has begun anew")
         return next(self._steps[1])
 
-    def _past(self, pages: dict[int, bytes]) -> Past:
-        return Past(self.base, self._lvc, self.base.epoch, self.base.size, pages)
+    def _past(self, pages: dict[int, bytes]) -> OlderState:
+        return OlderState(self.base, self._lvc, self.base.epoch, self.base.size, pages)
 
-    def _run(self, store: Store) -> Iterator[Past]:
+    def _run(self, store: Store) -> Iterator[OlderState]:
         uid, page_size = self.base.uid, self.base.heap.page_size
         whole, deltas, head = route(store, uid, None if self._from_anchor else self.base.lvc, self._lvc)
         if whole is not None:
@@ -53,7 +53,7 @@ class Rebuild:
             raise BrokenDelta(f"the state of LVC {self._lvc} can't be checked")
         yield past if facts is None else past._replace(epoch=facts.epoch, size=facts.size)
 
-    def _become(self, store: Store, whole: Delta) -> Iterator[Past]:
+    def _become(self, store: Store, whole: Delta) -> Iterator[OlderState]:
         """Yields the steps that turn `base` into a whole state."""
         heap, present = self.base.heap, []
         for piece in store.pieces(self.base.uid, whole):

@@ -37,10 +37,10 @@ from lastgood_server.node.archive.runs import (
     is_same_state,
 )
 from lastgood_server.node.archive.shelves import FOREVER_MS, SPANS_MS
-from lastgood_server.node.archive.step import Authored, Back, Past, add_authors
+from lastgood_server.node.archive.step import Authored, Back, OlderState, add_authors
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.log.results import VersionRow
-from lastgood_server.node.tables.log_clock import Then
+from lastgood_server.node.tables.log_clock import LogTime
 from lastgood_server.node.undo.record import SMALL_BYTES
 
 UNDONE_BYTES_MAX: Final = 64 << 20  # of the pages in which a state differs from the later one that it is made from
@@ -72,7 +72,7 @@ def _has_start(run: Run) -> bool:
     return bool(run.flags & (ALL_STATES if run.has_heads else HAS_STATE))
 
 
-def version_at(runs: Runs, uid: int, then: Then) -> Between:
+def version_at(runs: Runs, uid: int, then: LogTime) -> Between:
     """Returns what is known of the version at that time."""
     had = f"(first_index < ? OR first_index < ? AND first_ms <= ?) {NEWEST_FIRST}"
     run = runs.run(uid, had, then.first >> 12, then.stop >> 12, then.at_ms)
@@ -156,7 +156,7 @@ def _changes_back(runs: Runs, uid: int, lvc: int) -> Iterator[tuple[list[int], b
         lvc = run.lvc
 
 
-def undone(runs: Runs, base: StateRef, lvc: int) -> Past | None:
+def undone(runs: Runs, base: StateRef, lvc: int) -> OlderState | None:
     """Makes the state of `lvc` from a later one; None if a change in between can't be undone, or too many pages differ.
     Raises BrokenDelta, RottenSlot."""
     state, changes = Undone(base.page, base.heap.page_size), _changes_back(runs, base.uid, base.lvc)
@@ -166,7 +166,7 @@ def undone(runs: Runs, base: StateRef, lvc: int) -> Past | None:
             break
         if at == lvc:
             pages = {page: bytes(content) for page, content in state.pages.items()}
-            return Past(base, lvc, head[EPOCH], head[SIZE_BEFORE], pages)
+            return OlderState(base, lvc, head[EPOCH], head[SIZE_BEFORE], pages)
     return None
 
 

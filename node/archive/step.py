@@ -56,7 +56,7 @@ def add_authors(authors: dict[K, Authored], more: Iterable[tuple[K, Authored]]) 
         authors[author] = authors[author] | new if author in authors else new
 
 
-class Past(NamedTuple):
+class OlderState(NamedTuple):
     """An older state: these pages, and all others as in `base`."""
 
     base: StateRef

@@ -27,7 +27,7 @@ from lastgood_server.node.archive.rebuild import Rebuild
 from lastgood_server.node.archive.runs import FINENESS, Gap, Runs
 from lastgood_server.node.archive.sampling import GAP_MS, Room, Samples
 from lastgood_server.node.archive.shelves import DAYS, IMAGES, LEVELS, MINUTE_MS, Batch, Cut, Fate, Shares, Shelves
-from lastgood_server.node.archive.step import Authored, Back, Past, add_authors
+from lastgood_server.node.archive.step import Authored, Back, OlderState, add_authors
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.pages.digest import Buffer
 from lastgood_server.wal.disk import Disk
@@ -341,10 +341,10 @@ class Archive:
         sampled = self.of_samples(uid, of_samples, (nothing, -1))
         return self.changes.do(lambda runs: run_lookup.reach(runs, uid, lvc, *sampled), [None, *nothing])
 
-    def step(self, rebuild: Rebuild) -> Past | None:
+    def step(self, rebuild: Rebuild) -> OlderState | None:
         """Returns the next step; None if no deltas lead to the state, or a checksum is wrong. Raises RottenSlot."""
 
-        def work(samples: Samples) -> Past | None:
+        def work(samples: Samples) -> OlderState | None:
             try:
                 return rebuild.step(samples)
             except LookupError:

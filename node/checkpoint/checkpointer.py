@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 from blake3 import blake3
 
-from lastgood_server.node.checkpoint.ledger import Ledger, Plan
+from lastgood_server.node.checkpoint.ledger import CheckpointPlan, Ledger
 from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, decode, unseal
 from lastgood_server.node.checkpoint.store import Ballast, CheckpointTarget, NoRoom, no_fault
 from lastgood_server.node.log.levels import PACKED
@@ -181,12 +181,12 @@ class Checkpointer:
         self._fault("undo synced")
         replace = replace or run.anew
         ledger = Ledger(storage.ledger.next_leaf_id) if replace else storage.ledger
-        plan = Plan(ledger, run.frozen, content.packed, self._columns_of, replace=replace)
+        plan = CheckpointPlan(ledger, run.frozen, content.packed, self._columns_of, replace=replace)
         self._commit(plan, run)
         plan.settle()
         run.ledger = ledger
 
-    def _commit(self, plan: Plan, run: CheckpointRun) -> None:
+    def _commit(self, plan: CheckpointPlan, run: CheckpointRun) -> None:
         store, ballast = self.storage.store, self.storage.ballast
         write = store.write_anew if run.anew else store.write
         try:

@@ -1,7 +1,7 @@
 """Index of the checkpoint file in memory, so that a new checkpoint writes only differences.
 
-`Plan` compares a frozen state with the ledger and changes nothing. `Plan.tables` yields the rows, and may be called
-again. `Plan.settle` records them in the ledger once they are durable.
+`CheckpointPlan` compares a frozen state with the ledger and changes nothing. Its `tables` yields the rows, and may be
+called again. `settle` records them in the ledger once they are durable.
 
 A leaf is a part of a space's page table. Live state, snapshots and undo records share leaves, so each is stored once,
 and its owners are counted. The undo window of a space is stored in chunks: each checkpoint adds one. A packed space
@@ -75,7 +75,7 @@ class Ledger:
         self.spaces: dict[int, StoredSpace] = {}
 
 
-class Plan:
+class CheckpointPlan:
     """Difference between a ledger and a frozen state. Changes neither until `settle`.
 
     `replace`: the state comes from another node (an install), so all rows are written anew. The ledger must be empty.

@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.sampling import GAP_MS
-from lastgood_server.node.archive.step import Past
+from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.archive.store import Place
 from lastgood_server.node.log.results import Refusal, SnapshotInfo
 from lastgood_server.node.pages.damage import LocalCorruption
@@ -27,7 +27,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import MOMENT, SpaceState
 from lastgood_server.node.state.space_cache import Deleted
 from lastgood_server.node.tables.bulk import is_away
-from lastgood_server.node.tables.log_clock import Then, shown
+from lastgood_server.node.tables.log_clock import LogTime, shown
 from lastgood_server.node.undo.record import UndoRecord
 from lastgood_server.node.undo.window import UndoWindow
 from lastgood_server.node.writes.catalogue import unknown_space
@@ -146,7 +146,7 @@ def had(registry: Registry, name: str, at_ms: int) -> str | Refusal:
     return Refusal("not_found", f"space {name!r} was made at {shown(now.created_ms)}, later than {shown(at_ms)}")
 
 
-def was_there(space: Brief | SpaceState, then: Then) -> bool:
+def was_there(space: Brief | SpaceState, then: LogTime) -> bool:
     """Tells whether the name led to the space then."""
     gone = has_gone(space, then.has, then.at_ms) or is_away(space.away, then.has)
     return then.has(space.uid, space.created_ms) and not gone
@@ -163,7 +163,7 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
     yield from lvc_then(registry, space, then)
 
 
-def lvc_then(registry: Registry, space: Brief | SpaceState, then: Then) -> Iterator[int | Unwritten | None]:
+def lvc_then(registry: Registry, space: Brief | SpaceState, then: LogTime) -> Iterator[int | Unwritten | None]:
     """Does the same for a space that was there then."""
     if registry.bulk.reverts(space):
         # Each rollback that its undo window does not know yet takes a snapshot of the state before it. The next one may
@@ -270,7 +270,7 @@ def _near(before: Place | None, after: Place | None) -> dict[str, int | None]:
     return {name: None if place is None else place.lvc for name, place in places.items()}
 
 
-def pin(registry: Registry, past: Past) -> Iterator[PinnedVersion | Refusal | None]:
+def pin(registry: Registry, past: OlderState) -> Iterator[PinnedVersion | Refusal | None]:
     """Makes the pages of an older state and pins it like any other version."""
     base, pages = past.base, past.pages
     heap = base.heap

@@ -18,7 +18,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.state.space_cache import Deleted
 from lastgood_server.node.tables.bulk import NEVER, BulkSnapshot
-from lastgood_server.node.tables.log_clock import EVER, Then
+from lastgood_server.node.tables.log_clock import EVER, LogTime
 
 RECALLED_MAX: Final = 131_072  # most spaces changed since; the log must carry the old state of each
 A_SLICE: Final = 128  # spaces of which only a number is looked at
@@ -147,7 +147,7 @@ def has_gone(space: Brief | SpaceState, has: Callable[[int, int], bool], at_ms: 
     return space.gone is not None and space.gone.at_ms <= at_ms  # below level NAMES
 
 
-def is_unchanged(registry: Registry, space: Brief | SpaceState, then: Then) -> bool:
+def is_unchanged(registry: Registry, space: Brief | SpaceState, then: LogTime) -> bool:
     """True if the space has certainly not changed since a time at which it existed. Needs no undo record. Bulk
     operations that it has yet to follow don't count."""
     if then.first == EVER or not space.log_seq:

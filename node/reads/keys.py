@@ -10,7 +10,7 @@ from lastgood_server.node.log.results import KeptKeys, KvRow, Refusal, UpdateInf
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.tables.keys import KvChange
 from lastgood_server.node.tables.lineage import recoveries
-from lastgood_server.node.writes.keys import ROUTES, Past, before_change, changes, has_fleet_map, keys_then, past
+from lastgood_server.node.writes.keys import ROUTES, OldRows, before_change, changes, has_fleet_map, keys_then, past
 
 
 class KeyReader(Reader):
@@ -61,6 +61,6 @@ class KeyReader(Reader):
         """Finds the last change before a time."""
         return keys_then(self.registry, prefix, at_ms)
 
-    def old_row_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[Past | Refusal | None]:
+    def old_row_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[OldRows | Refusal | None]:
         """Finds the rows that changed keys had at that index; with `undo`, those that this one change has replaced."""
         return (before_change if undo else past)(self.registry, prefix, index)

@@ -14,7 +14,7 @@ from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.state.space_cache import Deleted
 from lastgood_server.node.tables.bulk import is_away
-from lastgood_server.node.tables.log_clock import EVER, Then
+from lastgood_server.node.tables.log_clock import EVER, LogTime
 
 
 class Edge(NamedTuple):
@@ -40,7 +40,7 @@ class Period:
     def __init__(self, reader: Reader, since_ms: int, until_ms: int | None) -> None:
         self._registry = registry = reader.registry
         self._since = registry.clock.when(since_ms)
-        self._until = Then(EVER) if until_ms is None else registry.clock.when(until_ms)
+        self._until = LogTime(EVER) if until_ms is None else registry.clock.when(until_ms)
 
     def key_slices(self, prefix: str) -> Iterator[list[str] | Refusal | None]:
         """Finds the keys of the spaces below a prefix, also of those that were deleted since. Refuses if there is
@@ -68,7 +68,7 @@ class Period:
         return Life(space.name, *edges, is_gone is not None, is_gone is None and was_gone is not None)
 
 
-def _edge(space: Brief | SpaceState, then: Then, deleted_ms: int | None) -> Edge:
+def _edge(space: Brief | SpaceState, then: LogTime, deleted_ms: int | None) -> Edge:
     """Version 0 counts for a space that was made later, and its last one for a deleted space."""
     if then.at_ms == EVER or has_gone(space, then.has, then.at_ms):
         return Edge(None, space.lvc)
@@ -77,7 +77,7 @@ def _edge(space: Brief | SpaceState, then: Then, deleted_ms: int | None) -> Edge
     return Edge(then.at_ms if deleted_ms is None else deleted_ms - 1)
 
 
-def _deleted_ms(space: Brief | SpaceState, then: Then) -> int | None:
+def _deleted_ms(space: Brief | SpaceState, then: LogTime) -> int | None:
     """Returns when the space had been deleted, None if it was not deleted at that time."""
     if space.gone is not None and has_gone(space, then.has, then.at_ms):
         return space.gone.at_ms

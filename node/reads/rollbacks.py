@@ -23,7 +23,7 @@ from lastgood_server.node.rollback.count import Run, rollbacks_beyond, rollbacks
 from lastgood_server.node.rollback.many_spaces import (
     NAMED_MAX,
     TOO_LATE,
-    Plan,
+    SwitchPlan,
     at_bulk_snapshot,
     plan_of,
     restores_namesakes,
@@ -159,7 +159,7 @@ class RollbackReader(Reader):
     def dry_run_slices(self, rollback: RollbackOp) -> Iterator[DryRun | Refusal | None]:
         return self._of_present(lambda registry: slices.dry_run(registry, rollback))
 
-    def plan_slices(self, asked: RollbackSpacesOp) -> Iterator[Plan | Refusal | None]:
+    def plan_slices(self, asked: RollbackSpacesOp) -> Iterator[SwitchPlan | Refusal | None]:
         """Plans a rollback of many spaces: see `plan_of`."""
         return self._of_present(lambda registry: plan_of(registry, asked))
 
@@ -195,12 +195,12 @@ class RollbackReader(Reader):
         writes = writes_back(past.heap, now.table.leaves, past.leaves, past.size)
         return Recalled(past.uid, now.lvc, past.lvc, past.size, writes)
 
-    def restores_namesakes(self, plan: Plan | Refusal) -> bool:
+    def restores_namesakes(self, plan: SwitchPlan | Refusal) -> bool:
         return restores_namesakes(self.registry, plan)
 
     # ------------------------------------------------------------ reporting
 
-    def first_deleted(self, plan: Plan) -> list[str]:
+    def first_deleted(self, plan: SwitchPlan) -> list[str]:
         """Names the first spaces that a plan deletes."""
         by_uid = self.registry.by_uid
         return [by_uid[uid].name for uid in plan.made[:NAMED_MAX] if uid in by_uid]

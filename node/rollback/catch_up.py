@@ -10,7 +10,7 @@ from lastgood_server.node.log.levels import RESOLVED
 from lastgood_server.node.rollback.count import WHOLE, part_of
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.node.snapshots.take import (
-    Moment,
+    EntryTime,
     end_recreation,
     resolve_kind,
     settle_snapshot,
@@ -29,7 +29,7 @@ FOLLOWING_AN_ENTRY: Final = 8  # spaces that follow pending bulk operations with
 FOLLOWING_A_TICK: Final = 32  # spaces that follow with an entry that has no other operation
 
 
-class Follower:
+class CatchUp:
     """Brings spaces up to the newest bulk operation. Calls `taken` for each snapshot and `rolled_back` for each
     rollback."""
 
@@ -58,7 +58,7 @@ class Follower:
         space.forget_taken(bulk.operations)
 
     def _follow(self, space: SpaceState, operation: BulkOperation, key: int, ends: list[BulkEnd]) -> None:
-        moment = Moment(operation.index, operation.now_ms, operation.wall_ms, self._registry.level)
+        moment = EntryTime(operation.index, operation.now_ms, operation.wall_ms, self._registry.level)
         if isinstance(operation, BulkSnapshot):
             # The snapshot taken before a rollback must not push out the rollback's target.
             following = (end for end in ends if end.index == operation.index and end.seq > operation.seq)
@@ -82,7 +82,7 @@ class Follower:
             self._end(space, operation, moment, key)
         space.epoch = max(space.epoch, operation.fence)
 
-    def _take(self, space: SpaceState, operation: BulkSnapshot, moment: Moment) -> None:
+    def _take(self, space: SpaceState, operation: BulkSnapshot, moment: EntryTime) -> None:
         registry = self._registry
         if operation.update and space.has_any(registry.bulk.of_update(operation.update)):
             return  # the update has covered the space before, and it goes back to that snapshot
@@ -108,7 +108,7 @@ class Follower:
         space.taken = (*space.taken, (operation.seq, snapshot.id))
         self._taken(space, snapshot, operation.seq)
 
-    def _end(self, space: SpaceState, operation: BulkEnd, moment: Moment, key: int) -> None:
+    def _end(self, space: SpaceState, operation: BulkEnd, moment: EntryTime, key: int) -> None:
         """Restores the snapshot of the first bulk snapshot that `operation` ends. Does nothing if the space has not
         changed since."""
         target = _target(space, operation)
@@ -144,7 +144,7 @@ def resolved(registry: Registry, space: SpaceState, rolled_back: Callable[[Space
         return space
     twin = space.twin()
     reverter = Reverter(NoBook(registry.book.log, registry.limits), EventBook(1), registry.limits)
-    Follower(registry, reverter, lambda *told: None, rolled_back).follow(twin)
+    CatchUp(registry, reverter, lambda *told: None, rolled_back).follow(twin)
     return twin
 
 

@@ -61,7 +61,7 @@ LISTED_MAX: Final = 65_536  # most spaces that a rollback lists as changed, for 
 TOO_LATE: Final = Refusal("rate_limited", "too much has happened to these spaces since this began: try it again")
 
 
-class Plan(NamedTuple):
+class SwitchPlan(NamedTuple):
     """Result of planning a rollback of many spaces: what it changes, or would change in a dry run.
 
     `takes`: the bulk snapshots to go back to. If there are none, snapshots were taken one by one: `listed`, with their
@@ -198,14 +198,14 @@ class ManySpaces:
         if (refused := check_reason(asked.reason)) is not None:
             yield refused
             return
-        plan: Plan | Refusal | None = None
+        plan: SwitchPlan | Refusal | None = None
         for plan in plan_of(registry, asked):
             if plan is None:
                 yield None
-        if isinstance(plan, Plan) and asked.fence is not None:
+        if isinstance(plan, SwitchPlan) and asked.fence is not None:
             other = registry.updates.beside(asked.fence, 0, EVERY, 0)
             plan = plan if other is None else in_progress(other.id, f"spaces that begin with {asked.fence!r}")
-        if not isinstance(plan, Plan):
+        if not isinstance(plan, SwitchPlan):
             yield plan
             return
         keys: Result | None = None
@@ -304,7 +304,7 @@ def made_under(registry: Registry, info: UpdateInfo) -> Iterator[SpaceState]:
             yield space
 
 
-def plan_of(registry: Registry, asked: RollbackSpacesOp) -> Iterator[Plan | Refusal | None]:
+def plan_of(registry: Registry, asked: RollbackSpacesOp) -> Iterator[SwitchPlan | Refusal | None]:
     """Plans a rollback of many spaces and changes nothing, for the log and for dry runs. In slices: None, and at last
     the plan or a refusal."""
     if asked.then is not None:
@@ -319,14 +319,14 @@ def plan_of(registry: Registry, asked: RollbackSpacesOp) -> Iterator[Plan | Refu
         yield moment
 
 
-def restores_namesakes(registry: Registry, plan: Plan | Refusal) -> bool:
+def restores_namesakes(registry: Registry, plan: SwitchPlan | Refusal) -> bool:
     """Tells whether the plan restores two spaces of one name, as it may below level NAMES."""
-    restored = set(plan.restored if isinstance(plan, Plan) else ())
+    restored = set(plan.restored if isinstance(plan, SwitchPlan) else ())
     names = [name for _, uid, name in registry.gone if uid in restored]
     return len(set(names)) < len(names)
 
 
-def _prepared(registry: Registry, asked: RollbackSpacesOp, then: PastMoment) -> Iterator[Plan | Refusal | None]:
+def _prepared(registry: Registry, asked: RollbackSpacesOp, then: PastMoment) -> Iterator[SwitchPlan | Refusal | None]:
     """Plans a rollback to a time. Spaces that changed after the leader had resolved it go back to the bulk snapshot
     taken then."""
     take = registry.bulk.at(then.snapshot_index)
@@ -357,7 +357,7 @@ def _any_returned(registry: Registry, take: BulkOperation) -> Generator[None, No
 
 def _together(
     registry: Registry, asked: RollbackSpacesOp, moment: Together, existed: Together
-) -> Iterator[Plan | Refusal | None]:
+) -> Iterator[SwitchPlan | Refusal | None]:
     """Plans a rollback to bulk snapshots. `moment` has the targets, `existed` decides which spaces existed."""
     below, takes, then, only = asked.prefix or "", moment.takes, existed.takes, existed.only
     for take in then:
@@ -423,7 +423,7 @@ def _together(
             goes.append(uid)
             targets[uid] = target.lvc
         changed, writes = changed + (undone is not None), writes + (undone or 0)
-    yield Plan(takes, [], goes, changed, writes, list(made), restored, targets)
+    yield SwitchPlan(takes, [], goes, changed, writes, list(made), restored, targets)
 
 
 def _differs(registry: Registry, has_other_lvc: bool, undone: int | None) -> bool:
@@ -437,7 +437,7 @@ def _undone(registry: Registry, space: Counted, lvc: int) -> int | None:
     return changes_since(space, lvc) if registry.level >= UNDONE else (space.lvc - lvc or None)
 
 
-def _apart(registry: Registry, asked: RollbackSpacesOp, moment: Apart) -> Generator[None, None, Plan | Refusal]:
+def _apart(registry: Registry, asked: RollbackSpacesOp, moment: Apart) -> Generator[None, None, SwitchPlan | Refusal]:
     """Plans a rollback to snapshots of single spaces. Every space that the moment is about must have one."""
     info, below, is_exact = moment.info, asked.prefix or "", registry.level >= RESOLVED
     if asked.prefix is not None or info is None:
@@ -478,7 +478,7 @@ def _apart(registry: Registry, asked: RollbackSpacesOp, moment: Apart) -> Genera
         for name in registry.shown_from("", info.prefix):
             if name not in parts and info.covers(name):
                 return _made_later(name, asked.to, [info.opened_ms])
-    return Plan([], found.listed, [*found.goes], found.changed, found.writes, [], restored, found.goes)
+    return SwitchPlan([], found.listed, [*found.goes], found.changed, found.writes, [], restored, found.goes)
 
 
 def _made_later(name: str, to: str, taken_ms: list[int]) -> Refusal:

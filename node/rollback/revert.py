@@ -19,7 +19,7 @@ from lastgood_server.node.pages.damage import Repairable
 from lastgood_server.node.pages.page_table import Bools, Leaf, Table, pages_since, shrink, stamp_versions, used_pages
 from lastgood_server.node.rollback.count import WHOLE, changes_since, remember
 from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_back
-from lastgood_server.node.snapshots.take import Moment, resolve_kind, take_snapshot
+from lastgood_server.node.snapshots.take import EntryTime, resolve_kind, take_snapshot
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.undo.record import (
@@ -67,7 +67,7 @@ class Reverter:
         self,
         space: SpaceState,
         target: SnapshotState,
-        moment: Moment,
+        moment: EntryTime,
         key: int,
         reason: str | None,
         *,
@@ -88,7 +88,7 @@ class Reverter:
         self,
         space: SpaceState,
         target: SnapshotState | None,
-        moment: Moment,
+        moment: EntryTime,
         key: int,
         reason: str | None,
         *,
@@ -115,7 +115,7 @@ class Reverter:
         self,
         space: SpaceState,
         made: Replacement,
-        moment: Moment,
+        moment: EntryTime,
         key: int,
         reason: str | None,
         *,
@@ -148,7 +148,7 @@ class Reverter:
         return then
 
     def to_lvc(
-        self, space: SpaceState, lvc: int, moment: Moment, key: int, reason: str | None
+        self, space: SpaceState, lvc: int, moment: EntryTime, key: int, reason: str | None
     ) -> Iterator[RollbackDone | None]:
         """Undoes all changes after `lvc`, which is in the window. Yields None between slices, and at last the answer.
 
@@ -168,7 +168,7 @@ class Reverter:
         yield self._finish(space, past, left, lvc, 0, moment, key, reason)
 
     def _keep_left(
-        self, space: SpaceState, led_to: int | None, moment: Moment, target: SnapshotState | None = None
+        self, space: SpaceState, led_to: int | None, moment: EntryTime, target: SnapshotState | None = None
     ) -> _Left:
         """Takes a snapshot of the state before a rollback, unless a bulk rollback has just taken one. If the ring is
         full, `target` is not the one dropped, because it may be needed again. `led_to`: the version that comes back;
@@ -200,7 +200,7 @@ class Reverter:
         left: _Left,
         to_lvc: int,
         target: int,
-        moment: Moment,
+        moment: EntryTime,
         key: int,
         reason: str | None,
         changed: tuple[list[int], Bools] | None = None,

@@ -25,7 +25,7 @@ PREPARING_MS: Final = 1_800_000  # longest time to prepare a rollback of many sp
 Removed = tuple[SnapshotInfo, str]  # a dropped snapshot, and the reason for users
 
 
-class Moment:
+class EntryTime:
     """When a command applies: Raft index, replicated time, wall time for display, and the cluster's feature level.
 
     `removed`: labelled snapshots that the present operation has pushed out. `stamp`: what a space that changes now
@@ -70,7 +70,7 @@ def resolve_kind(space: SpaceState, asked: str, limits: StateLimits) -> str:
 
 def take_snapshot(
     space: SpaceState,
-    moment: Moment,
+    moment: EntryTime,
     events: EventBook,
     limits: StateLimits,
     *,
@@ -123,7 +123,7 @@ def take_snapshot(
 
 
 def snapshot_older_state(
-    space: SpaceState, then: SpaceState, moment: Moment, events: EventBook, limits: StateLimits
+    space: SpaceState, then: SpaceState, moment: EntryTime, events: EventBook, limits: StateLimits
 ) -> SnapshotState:
     """Adds a snapshot of `then`, an older state of the space, as the target of a rollback to a point in time. The
     caller trims the rings."""
@@ -169,12 +169,12 @@ def _event_body(info: SnapshotInfo) -> dict[str, Any]:
     }
 
 
-def trim_rings(space: SpaceState, moment: Moment, events: EventBook) -> None:
+def trim_rings(space: SpaceState, moment: EntryTime, events: EventBook) -> None:
     """Drops the oldest unpinned snapshots beyond the bound of each ring, and of the labelled ones."""
     deque(trim_in_slices(space, moment, events), 0)
 
 
-def trim_in_slices(space: SpaceState, moment: Moment, events: EventBook) -> Iterator[None]:
+def trim_in_slices(space: SpaceState, moment: EntryTime, events: EventBook) -> Iterator[None]:
     """Like `trim_rings`, in slices. Also thins the automatic snapshots of the last hour to `lately_max`."""
     policy = space.policy
     for ring in space.rings(moment.level):
@@ -196,7 +196,7 @@ def trim_in_slices(space: SpaceState, moment: Moment, events: EventBook) -> Iter
         yield
 
 
-def settle_snapshot(space: SpaceState, snapshot: SnapshotState, moment: Moment, events: EventBook) -> None:
+def settle_snapshot(space: SpaceState, snapshot: SnapshotState, moment: EntryTime, events: EventBook) -> None:
     """Treats a snapshot that is no longer pinned or needed like any other: drops it if its time to live is over, and
     trims the rings."""
     if snapshot.due_ms is not None and snapshot.due_ms <= moment.now_ms:
@@ -205,7 +205,7 @@ def settle_snapshot(space: SpaceState, snapshot: SnapshotState, moment: Moment, 
 
 
 def expire_snapshot(
-    space: SpaceState, identity: int, moment: Moment, events: EventBook, cause: str, **more: str
+    space: SpaceState, identity: int, moment: EntryTime, events: EventBook, cause: str, **more: str
 ) -> None:
     """Drops a snapshot because of `ttl`, `ring` or `labelled`, and adds an event."""
     snapshot = space.snapshots[identity]
@@ -232,7 +232,7 @@ def begin_recreation(space: SpaceState) -> None:
 
 
 def end_recreation(
-    space: SpaceState, moment: Moment, events: EventBook, *, back: bool, but: SnapshotState | None = None
+    space: SpaceState, moment: EntryTime, events: EventBook, *, back: bool, but: SnapshotState | None = None
 ) -> None:
     """Ends the update for a space that was created again: restores its old settings with `back`, else keeps the new
     ones. Its snapshots become like any other, except `but`, which is still needed."""

@@ -29,7 +29,7 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[list[int], list[int], list[int]])
 Stamp: TypeAlias = tuple[int, int]  # index and wall time of a log entry
 
 
-class Then(NamedTuple):
+class LogTime(NamedTuple):
     """A wall time `at_ms` as a place in the log.
 
     Entries with keys below `first` had happened by then, entries from `stop` on had not. Events that raised the counter
@@ -97,31 +97,31 @@ class LogClock:
         """Returns how long after the newest entry that time is, or 0. The same on all nodes from level NAMES on."""
         return max(0, wall_ms - self._walls[-1]) if self._walls else 0
 
-    def when(self, at_ms: int) -> Then:
+    def when(self, at_ms: int) -> LogTime:
         """Returns the last place in the log at which the clock had reached that time."""
         walls, stop = self._walls, len(self._walls)
         if not stop:
-            return Then(at_ms, first=0, low=0)
+            return LogTime(at_ms, first=0, low=0)
         for start in (*reversed(self._falls), 0):
             if walls[start] <= at_ms:
                 break
             stop = start
         after = bisect_right(walls, at_ms, start, stop)
         if after == len(walls):
-            return Then(at_ms)
+            return LogTime(at_ms)
         key, counter = self._indexes[after] << 12, self._counters[after]
         if not after:  # before all that is known
-            return Then(at_ms, 0, key, 0, counter)
+            return LogTime(at_ms, 0, key, 0, counter)
         is_over = (at_ms + 1) // SECOND_MS > walls[
             after - 1
         ] // SECOND_MS  # the second of that row, and all its entries
-        return Then(at_ms, key if is_over else (self._indexes[after - 1] + 1) << 12, key, counter, counter)
+        return LogTime(at_ms, key if is_over else (self._indexes[after - 1] + 1) << 12, key, counter, counter)
 
-    def after(self, index: int, at_ms: int) -> Then:
+    def after(self, index: int, at_ms: int) -> LogTime:
         """Returns the place right after a log entry, which has that time."""
         row, key = bisect_right(self._indexes, index), (index + 1) << 12
         counter = self._counters[row] if row < len(self._counters) else EVER
-        return Then(at_ms, key, key, counter if row else 0, counter)
+        return LogTime(at_ms, key, key, counter if row else 0, counter)
 
     # ------------------------------------------------------------ freezing and recovery
 

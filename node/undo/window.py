@@ -26,7 +26,7 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.pages.page_table import Leaves, read_leaves
-from lastgood_server.node.tables.log_clock import EVER, Stamp, Then
+from lastgood_server.node.tables.log_clock import EVER, LogTime, Stamp
 from lastgood_server.node.tables.rows import Rows
 from lastgood_server.node.undo.eviction import EvictionQueue
 from lastgood_server.node.undo.record import (
@@ -773,7 +773,7 @@ class UndoBook:
         invariant(found == (window.uid, lvc), "an undo record is that of its LVC", lvc=lvc)
         return record
 
-    def reaches(self, window: UndoWindow, then: Then) -> bool:
+    def reaches(self, window: UndoWindow, then: LogTime) -> bool:
         """True if all changes whose records were evicted had certainly happened by then."""
         since = self.meta.stamped_since
         return since is not None and (then.had(window.evicted, EVER) if window.evicted else then.had(*since))

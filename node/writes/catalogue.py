@@ -35,7 +35,7 @@ from lastgood_server.node.log.results import (
 )
 from lastgood_server.node.snapshots.policy import POLICY_DEFAULT, POLICY_FIRST, make_policy
 from lastgood_server.node.snapshots.take import (
-    Moment,
+    EntryTime,
     begin_recreation,
     expire_snapshot,
     remember_label,
@@ -110,7 +110,7 @@ class Catalogue:
         self.find = find
         self.on_snapshot = on_snapshot
         self.replace = replace
-        self.moment = Moment(0, 0, 0)  # of the entry that is being applied
+        self.moment = EntryTime(0, 0, 0)  # of the entry that is being applied
 
     # ------------------------------------------------------------ spaces
 
@@ -525,7 +525,7 @@ class Catalogue:
         self.on_snapshot(space, snapshot)
         return snapshot
 
-    def _take(self, space: SpaceState, moment: Moment, *, kind: str, reason: str, **options: Any) -> SnapshotState:
+    def _take(self, space: SpaceState, moment: EntryTime, *, kind: str, reason: str, **options: Any) -> SnapshotState:
         registry = self.registry
         registry.changed.add(space.uid)
         snapshot = take_snapshot(space, moment, registry.events, registry.limits, kind=kind, reason=reason, **options)

@@ -11,7 +11,7 @@ from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP
 from lastgood_server.node.log.commands import KvOp, KvStep, RollbackKvOp, UndoKvOp
 from lastgood_server.node.log.levels import KEYS_FENCE, OWN_KEYS, REAL_MAP
 from lastgood_server.node.log.results import KeptKeys, KvDone, KvFound, KvRolledBack, KvRow, Refusal, Result, UpdateInfo
-from lastgood_server.node.snapshots.take import Moment
+from lastgood_server.node.snapshots.take import EntryTime
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkEnd
 from lastgood_server.node.tables.keys import (
@@ -234,7 +234,7 @@ def changes(book: KvBook, prefix: str, limit: int) -> Iterator[list[tuple[KvChan
     yield made
 
 
-Past = dict[str, KvRow | None]
+OldRows = dict[str, KvRow | None]
 
 
 def has_fleet_map(book: KvBook) -> bool:
@@ -260,7 +260,7 @@ def _going_back(registry: Registry, prefix: str) -> Callable[[str], bool]:
     )
 
 
-def past(registry: Registry, prefix: str, index: int) -> Iterator[Past | Refusal | None]:
+def past(registry: Registry, prefix: str, index: int) -> Iterator[OldRows | Refusal | None]:
     """Finds the rows that keys below a prefix had at that index, for keys that have changed since. Yields None between
     two slices, and at last the rows or a refusal.
 
@@ -270,7 +270,7 @@ def past(registry: Registry, prefix: str, index: int) -> Iterator[Past | Refusal
     if index > book.meta.newest:
         yield Refusal("bad_request", f"index is {index}, the newest change of any key is {book.meta.newest}")
         return
-    found: Past = {}
+    found: OldRows = {}
     for number, change in enumerate(reversed(book.log), 1):
         if change.index <= index:
             break
@@ -289,7 +289,7 @@ def past(registry: Registry, prefix: str, index: int) -> Iterator[Past | Refusal
     yield found if known else Refusal("outside_window", detail, {"oldest_index": oldest})
 
 
-def before_change(registry: Registry, prefix: str, index: int) -> Iterator[Past | Refusal | None]:
+def before_change(registry: Registry, prefix: str, index: int) -> Iterator[OldRows | Refusal | None]:
     """Finds the rows that the change with that index replaced below a prefix. Yields as `past` does."""
     book, covers = registry.kv, _going_back(registry, prefix)
     if len(book.log) < book.meta.log_seq and index <= book.log[0].index:  # a part of it may be dropped
@@ -298,7 +298,7 @@ def before_change(registry: Registry, prefix: str, index: int) -> Iterator[Past 
             "outside_window", f"change {index} is no longer kept, only from {oldest} on", {"oldest_index": oldest}
         )
         return
-    found: Past = {}
+    found: OldRows = {}
     for number, change in enumerate(reversed(book.log), 1):
         if change.index < index:
             break
@@ -320,7 +320,7 @@ def keys_then(registry: Registry, prefix: str, at_ms: int) -> Iterator[int | Ref
             break
         if number % LOOKED_AT_A_SLICE == 0:
             yield None
-    found: Past | Refusal | None = None
+    found: OldRows | Refusal | None = None
     for found in past(registry, prefix, index):  # noqa: B007 - the last one is the answer
         yield None
     since_ms = registry.known_since_ms()
@@ -334,7 +334,7 @@ def keys_then(registry: Registry, prefix: str, at_ms: int) -> Iterator[int | Ref
 def roll_back_keys(registry: Registry, asked: RollbackKvOp, log_index: int, at_ms: int) -> Iterator[Result | None]:
     """Rolls keys back. Yields None between two slices, and at last the result. It is a change like any other, so it can
     be rolled back too."""
-    found: Past | Refusal | None = None
+    found: OldRows | Refusal | None = None
     book, undoes = registry.kv, isinstance(asked, UndoKvOp)
     for found in (before_change if undoes else past)(registry, asked.prefix, asked.index):
         if found is None:
@@ -384,7 +384,7 @@ def moved_spaces(book: KvBook, since: int) -> list[str]:
     return sorted(found)
 
 
-def tell_routes(registry: Registry, moment: Moment, since: int, reason: str | None) -> None:
+def tell_routes(registry: Registry, moment: EntryTime, since: int, reason: str | None) -> None:
     """Adds one event for each service whose keys have changed since `log_seq` of the book."""
     book = registry.kv
     changed = (change.key for change in islice(reversed(book.log), book.meta.log_seq - since))

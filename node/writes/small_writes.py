@@ -14,7 +14,7 @@ from lastgood_server.node.log.levels import ALIKE, TAILS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Outcome, TxDone
 from lastgood_server.node.pages.heap import VERIFIED
-from lastgood_server.node.snapshots.take import Moment, due_reason
+from lastgood_server.node.snapshots.take import EntryTime, due_reason
 from lastgood_server.node.state.partly_unpacked import has_entries
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
@@ -77,7 +77,7 @@ def is_small(space: SpaceState, tx: Tx, limits: StateLimits, level: int) -> bool
 
 
 def commit_small(
-    registry: Registry, space: SpaceState, operations: Entry, outcomes: list[Outcome], at_moment: Moment
+    registry: Registry, space: SpaceState, operations: Entry, outcomes: list[Outcome], at_moment: EntryTime
 ) -> SpaceState | None:
     """Applies the first operation without an outcome, which is on `space`, and those that follow it as long as they are
     small transactions on spaces that need no preparation. Adds each outcome to the list and to the idempotency table,
@@ -131,7 +131,7 @@ def commit_small(
             book.keep_bounds(space.window, key, space.policy.undo_bytes)
 
 
-def _commit(space: SpaceState, tx: Tx, author: int, book: UndoBook, at_moment: Moment, position: int) -> TxDone:
+def _commit(space: SpaceState, tx: Tx, author: int, book: UndoBook, at_moment: EntryTime, position: int) -> TxDone:
     """Writes the ranges of one small transaction, and adds its undo record. Raises RottenSlot before any effect."""
     table, heap, page_size, interval = space.table, space.heap, space.page_size, space.interval
     size = size_before = space.size

@@ -15,7 +15,7 @@ from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import LEAF_PAGES
 from lastgood_server.node.pages.heap import MANY_PAGES, VERIFIED, RottenSlot
 from lastgood_server.node.pages.page_table import FROZEN, Leaf, Leaves
-from lastgood_server.node.snapshots.take import Moment
+from lastgood_server.node.snapshots.take import EntryTime
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import (
     AUTHOR,
@@ -136,7 +136,7 @@ def stale_epoch(space: SpaceState, named: int) -> Refusal:
 
 
 def apply_slices(
-    space: SpaceState, tx: Tx, writes: Writes, book: UndoBook, moment: Moment, position: int
+    space: SpaceState, tx: Tx, writes: Writes, book: UndoBook, moment: EntryTime, position: int
 ) -> Iterator[None]:
     """Applies a transaction that was checked, with its pages. In slices.
 
@@ -178,7 +178,9 @@ def check_pages(space: SpaceState, tx: Tx, writes: Writes) -> Iterator[None]:
                 yield
 
 
-def _apply(space: SpaceState, tx: Tx, writes: Writes, book: UndoBook, moment: Moment, position: int) -> Iterator[None]:
+def _apply(
+    space: SpaceState, tx: Tx, writes: Writes, book: UndoBook, moment: EntryTime, position: int
+) -> Iterator[None]:
     index, wall_ms = moment.index, moment.wall_ms
     context = space.context()
     size_before = space.size

@@ -28,7 +28,7 @@ PREFIXES: Final = ("s", "s", "s", "s0", "s1", "")
 LABELS: Final = ("good", "better")
 
 
-class Moment(NamedTuple):
+class KnownMoment(NamedTuple):
     """All that was below a prefix, or a share of it: uid -> LVC. And others that are named in `spaces` only.
 
     `changes`, if a rollback left it: the spaces that it changed or deleted, and those that it brought back. To
@@ -47,7 +47,7 @@ class ManyTruth:
 
     def __init__(self, truth: Truth) -> None:
         self._truth = truth
-        self.moments: list[Moment] = []
+        self.moments: list[KnownMoment] = []
         self.gone: list[SpaceTruth] = []  # the one that was deleted last is the last
         self.done: dict[str, str] = {}  # reason of each rollback -> label of the state before it
 
@@ -116,7 +116,7 @@ class ManyTruth:
         truth.touch(names)
         if asked.prefix is not None and asked.label is not None and truth.level >= WIDE:
             spaces = {truth.living[name].uid: truth.living[name].lvc for name in names}
-            self.moments.append(Moment(asked.prefix, asked.label, spaces))
+            self.moments.append(KnownMoment(asked.prefix, asked.label, spaces))
 
     # ---------------------------------------------------------------- rollbacks
 
@@ -190,7 +190,7 @@ class ManyTruth:
             if space.uid not in covered:
                 self._truth.fence(index, space, space.lvc, outcome.epoch)
 
-    def _find(self, asked: RollbackSpacesOp) -> Moment | None:
+    def _find(self, asked: RollbackSpacesOp) -> KnownMoment | None:
         """The moment, if it is one of all spaces that are asked for."""
         prefix = asked.prefix
         if asked.to.startswith(UPDATE):
@@ -199,7 +199,7 @@ class ManyTruth:
             update = next((one for one in reversed(known) if wanted in (one.label, str(one.id))), None)
             if update is None or update.prefix is None:
                 return None
-            found = [Moment(update.prefix, "", update.spaces, update.high)]
+            found = [KnownMoment(update.prefix, "", update.spaces, update.high)]
         else:
             found = [moment for moment in self.moments if moment.label == asked.to[1:]]
         if prefix is None:
@@ -234,7 +234,7 @@ class ManyTruth:
                 goes.add(uid)
             self._truth.fence(index, space, lvc, outcome.epoch)
         high = 0 if asked.prefix is None else 1 << 32
-        self.moments.append(Moment(asked.prefix or "", outcome.undo, undo, high, self._changes(goes - back, back)))
+        self.moments.append(KnownMoment(asked.prefix or "", outcome.undo, undo, high, self._changes(goes - back, back)))
         return uids
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from lastgood.memento.anything import pack_anything, unpack_anything
 from lastgood.memento.placing import place, read_placed
-from lastgood_server.chaos.sim.cluster.many import LABELS, PREFIXES, RULE, Moment, roll_back
+from lastgood_server.chaos.sim.cluster.many import LABELS, PREFIXES, RULE, KnownMoment, roll_back
 from lastgood_server.chaos.verdict.model import PAGE
 from lastgood_server.cluster.service.rollback.ask import LAST_GOOD
 from lastgood_server.node.log.commands import (
@@ -48,7 +48,7 @@ class PlannedTruth:
     def recalled(self, asked: PrepareSpacesOp | RecallSpacesOp) -> None:
         self._recalled.setdefault(asked.snapshot_index, {}).update((one.uid, one.lvc) for one in asked.spaces)
 
-    def moment(self, asked: RollbackSpacesOp, then: PastMoment) -> Moment | None:
+    def moment(self, asked: RollbackSpacesOp, then: PastMoment) -> KnownMoment | None:
         """Returns the spaces at the time that a rollback names, if each one is about to get the LVC that it had then.
         The clocks of leaders differ, so a time may have occurred several times."""
         spaces, prefix = self._truth.spaces, asked.prefix or ""
@@ -59,7 +59,7 @@ class PlannedTruth:
         for (from_ms, lvcs), (until_ms, _) in reversed([*pairwise([*cuts, (at_ms + 1, {})])]):
             below = {uid: lvc for uid, lvc in lvcs.items() if spaces[uid].name.startswith(prefix)}
             if from_ms <= at_ms < until_ms and below.items() <= coming.items():
-                return Moment(prefix, "", below)
+                return KnownMoment(prefix, "", below)
         return None
 
     def replaced(self, index: int, asked: ReplaceSpacesOp, outcome: Any) -> None:
@@ -80,7 +80,9 @@ class PlannedTruth:
             if not is_right:
                 truth.bad(RULE, f"entry {index}: {space.name} at lvc {space.lvc} gets {one}, for {asked.to}")
             truth.fence(index, space, one.lvc, outcome.epoch)
-        many.moments.append(Moment(asked.prefix or "", outcome.undo, {one.uid: one.base for one in asked.spaces}, 0))
+        many.moments.append(
+            KnownMoment(asked.prefix or "", outcome.undo, {one.uid: one.base for one in asked.spaces}, 0)
+        )
 
 
 # ---------------------------------------------------------------- clients

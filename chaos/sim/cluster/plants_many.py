@@ -16,7 +16,7 @@ from lastgood_server.chaos.sim.cluster.planting import (
     planted,
 )
 from lastgood_server.node.apply.applier import Applier
-from lastgood_server.node.rollback.catch_up import Follower
+from lastgood_server.node.rollback.catch_up import CatchUp
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.tables.bulk import BulkBook
@@ -32,13 +32,13 @@ def passed_by(patches: Patches) -> None:
 @planted("many", sizes=WIDE)
 def followed_twice(patches: Patches) -> None:
     """A space follows the newest bulk operation twice."""
-    follow = Follower.follow
+    follow = CatchUp.follow
 
-    def forgetful(self: Follower, space: SpaceState, key: int = 0) -> None:
+    def forgetful(self: CatchUp, space: SpaceState, key: int = 0) -> None:
         follow(self, space, key)
         space.seen -= 1
 
-    patches.set(Follower, "follow", forgetful)
+    patches.set(CatchUp, "follow", forgetful)
 
 
 @planted("many", sizes=WIDE)
@@ -55,15 +55,15 @@ def wrong_moment(patches: Patches) -> None:
 @planted("many", sizes=WIDE)
 def idle_unfenced(patches: Patches) -> None:
     """Spaces that have not changed keep their epoch when many go back."""
-    follow = Follower._follow
+    follow = CatchUp._follow
 
-    def lazy(self: Follower, space: SpaceState, *rest: Any) -> None:
+    def lazy(self: CatchUp, space: SpaceState, *rest: Any) -> None:
         before = space.lvc, space.epoch
         follow(self, space, *rest)
         if space.lvc == before[0]:
             space.epoch = before[1]
 
-    patches.set(Follower, "_follow", lazy)
+    patches.set(CatchUp, "_follow", lazy)
 
 
 @planted("many", sizes=WIDE)

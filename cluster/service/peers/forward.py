@@ -29,7 +29,7 @@ from lastgood_server.cluster.security.tls import node_names
 from lastgood_server.cluster.security.tokens import headers as pass_headers
 from lastgood_server.cluster.telemetry.tracing import Tracer
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.node.archive.step import Past
+from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.reads.pinned import PinnedVersion
 
 if TYPE_CHECKING:
@@ -362,7 +362,7 @@ class PeerHistory:
     def __init__(self, replica: Replica, peers: Forwarder) -> None:
         self._replica, self._peers = replica, peers
 
-    async def find(self, space: str, at: str, live: PinnedVersion, refused: Answer, index: int = 0) -> Past:
+    async def find(self, space: str, at: str, live: PinnedVersion, refused: Answer, index: int = 0) -> OlderState:
         """Returns the state of a space at the moment `at`, as the present state `live` and the pages that differ.
 
         `refused`: answer of this node, which does not have that moment. Raises ProblemError if no other node has it, or
@@ -414,7 +414,7 @@ class PeerHistory:
 
     async def _fetch(
         self, peer: str, space: str, when: str, then: Mapping[str, Any], live: PinnedVersion
-    ) -> Past | None:
+    ) -> OlderState | None:
         """Copies the version `then` (its size, LVC and epoch) from a node. Returns None if that node has dropped it, or
         the name leads to another space there."""
         when = f"lvc:{then['lvc']}" if live.space == space else when  # only the time leads to a deleted space
@@ -432,7 +432,7 @@ class PeerHistory:
                 page = piece[at : at + size].ljust(size, b"\0")
                 if page != live.pages([((start + at) // size, 1)]):
                     pages[(start + at) // size] = page
-        return Past(live.as_base(space), then["lvc"], then["epoch"], then["size"], pages)
+        return OlderState(live.as_base(space), then["lvc"], then["epoch"], then["size"], pages)
 
     async def _ask(self, peer: str, op: str, args: requests.Request) -> Any:
         """Returns the body of a successful answer, else None."""

@@ -19,7 +19,7 @@ from lastgood_server.node.rollback.count import FORGOTTEN, WHOLE
 STEPS: Final = (16, 128, 1_024)  # steps that are read at once, at first and later
 
 
-class Then(NamedTuple):
+class OldContent(NamedTuple):
     """State of a space at the moment to go back to. `after`: see `Job`."""
 
     lvc: int
@@ -34,7 +34,7 @@ class Shortcut(NamedTuple):
     base: int
     steps: list[Back]
     without: frozenset[str]  # members that have no good state
-    then: Then | None
+    then: OldContent | None
 
     @property
     def nbytes(self) -> int:
@@ -42,11 +42,11 @@ class Shortcut(NamedTuple):
         return sum(step.nbytes for step in self.steps) + sum(map(len, contents))
 
 
-class Past:
+class StepsBack:
     """`then`: the content that the space goes back to, if a moment is named. Otherwise `steps` lead back from the
     present content, as far as it is known which versions were rolled back: to `horizon`."""
 
-    def __init__(self, pinned: PinnedVersion, content: bytes, then: Then | None = None) -> None:
+    def __init__(self, pinned: PinnedVersion, content: bytes, then: OldContent | None = None) -> None:
         self.pinned, self.content, self.then = pinned, content, then
         self.steps: list[Back] = []
         self.horizon = 0

@@ -26,7 +26,7 @@ from lastgood_server.cluster.sandbox.tasks import BAD, SAME, UNKNOWN, Check, Jud
 from lastgood_server.cluster.sandbox.where import is_query, parse
 from lastgood_server.cluster.service.reading.reads import Author, Reads
 from lastgood_server.cluster.service.rollback.ask import Ask
-from lastgood_server.cluster.service.rollback.past import STEPS, Past, Shortcut, Then
+from lastgood_server.cluster.service.rollback.past import STEPS, OldContent, Shortcut, StepsBack
 from lastgood_server.cluster.service.rollback.searches import Process, Unreadable, each
 from lastgood_server.cluster.service.rollback.select import (
     UNKNOWN_AUTHOR,
@@ -183,11 +183,11 @@ class Plan:
 
     # ------------------------------------------------------------ to a moment
 
-    async def _at_moment(self, some: list[Content]) -> list[Past]:
+    async def _at_moment(self, some: list[Content]) -> list[StepsBack]:
         """Collects the state of each space at the moment, without spaces that stay as they are."""
         known = [(one, shortcut.then) for one in some if (shortcut := self._shortcuts.get(one[0].uid)) is not None]
         pasts, new = (
-            [Past(*one, then) for one, then in known],
+            [StepsBack(*one, then) for one, then in known],
             [one for one in some if one[0].uid not in self._shortcuts],
         )
         for (now, content), then in zip(new, await self.selection.then([now for now, _ in new]), strict=True):
@@ -197,7 +197,7 @@ class Plan:
                 await self._spare(now, Spared.UNCHANGED)
             elif await self._is_by_author(now, then.lvc):
                 after = await self._after(then) if self.ask.is_undo and self.ask.only is not None else None
-                pasts.append(Past(now, content, Then(then.lvc, await self._reads.content(then), after)))
+                pasts.append(StepsBack(now, content, OldContent(then.lvc, await self._reads.content(then), after)))
         return pasts
 
     async def _spare(self, now: PinnedVersion, why: Spared | str) -> None:
@@ -226,9 +226,9 @@ class Plan:
 
     # ------------------------------------------------------------ to the last good state
 
-    async def _last_few(self, some: list[Content]) -> list[Past]:
+    async def _last_few(self, some: list[Content]) -> list[StepsBack]:
         """Collects the last few states of each space."""
-        pasts, machine = [Past(*one) for one in some], self._machine
+        pasts, machine = [StepsBack(*one) for one in some], self._machine
         found = await self._reads.found(partial(machine.of_versions.few_back_slices, [past.pinned for past in pasts]))
         for past in pasts:
             past.note_rollbacks(machine.of_rollbacks, self._part)
@@ -242,7 +242,7 @@ class Plan:
                 await past.read_more(self._reads)
         return pasts
 
-    async def _goes_on(self, past: Past, made: Made) -> bool:
+    async def _goes_on(self, past: StepsBack, made: Made) -> bool:
         """Prepares the next part of a search, for members without a good value so far. False: it has ended."""
         if made.paused_at is not None:
             past.examined(made.paused_at, made.used)
@@ -262,7 +262,7 @@ class Plan:
 
     # ------------------------------------------------------------ new contents
 
-    async def _mend(self, todo: list[Past]) -> None:
+    async def _mend(self, todo: list[StepsBack]) -> None:
         while todo:
             pairs, todo = zip(todo, await self._made(todo), strict=True), []
             for past, made in pairs:
@@ -271,7 +271,7 @@ class Plan:
                 else:
                     await self._keep(past, made)
 
-    async def _made(self, todo: list[Past]) -> list[Made]:
+    async def _made(self, todo: list[StepsBack]) -> list[Made]:
         try:
             raw = await self.process.do(Mend([past.job() for past in todo], self.ask.where, self.ask.only))
         except ProblemError as refused:
@@ -280,7 +280,7 @@ class Plan:
             return [Made([], without=[""], why=_why_unread(refused, todo[0].pinned.space))]
         return msgspec.msgpack.decode(raw, type=list[Made])
 
-    async def _keep(self, past: Past, made: Made) -> None:
+    async def _keep(self, past: StepsBack, made: Made) -> None:
         now, at_ms = past.pinned, self.ask.at_ms
         lvc = past.oldest if past.then is None else past.then.lvc
         if past.then is None and made.used:
@@ -302,7 +302,7 @@ class Plan:
             before, self._shortcuts[now.uid] = self._shortcuts.get(now.uid), past.shortened(made.used, made.without)
             self._shortcut_bytes += self._shortcuts[now.uid].nbytes - (0 if before is None else before.nbytes)
 
-    def _without_good(self, past: Past, without: list[str]) -> str:
+    def _without_good(self, past: StepsBack, without: list[str]) -> str:
         """Names the members without a good value, and says so if an older one may have existed."""
         members, end = listed(without), ""
         if past.then is None and past.shortcut is None and past.oldest > 1:

@@ -21,7 +21,7 @@ from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Count, Counted, Counting
 from lastgood_server.cluster.service.reading.barrier import JOB_POLL_S
 from lastgood_server.cluster.service.reading.reads import Author, Reads
-from lastgood_server.cluster.service.rollback.past import Past
+from lastgood_server.cluster.service.rollback.past import StepsBack
 from lastgood_server.cluster.service.rollback.plan import LOOKED_BYTES, MENDED, Plan, Row
 from lastgood_server.cluster.service.rollback.searches import each
 from lastgood_server.cluster.service.rollback.select import UNKNOWN_AUTHOR, authors_of, others_than
@@ -192,7 +192,7 @@ class _PartCosts:
         if not self._has_time():
             return
         try:
-            pasts = [Past(row.now, await self._reads.content(row.now)) for row in rows]
+            pasts = [StepsBack(row.now, await self._reads.content(row.now)) for row in rows]
             few = await self._reads.found(partial(self._machine.of_versions.few_back_slices, [row.now for row in rows]))
             for past, steps in zip(pasts, few, strict=True):
                 past.note_rollbacks(self._machine.of_rollbacks, part_of(self._only))
@@ -207,10 +207,10 @@ class _PartCosts:
         except ProblemError:
             return
 
-    def _row(self, past: Past) -> Row:
+    def _row(self, past: StepsBack) -> Row:
         return self._plan.rows[past.pinned.uid]
 
-    async def _has_more(self, past: Past) -> bool:
+    async def _has_more(self, past: StepsBack) -> bool:
         """Reads the next steps, if changes are left and kept."""
         left = self._left[past.pinned.uid]
         if not left:
@@ -220,7 +220,7 @@ class _PartCosts:
         past.steps = past.steps[: 1 + sum(step.lvc > left[-1][0] for step in past.steps)]
         return True
 
-    def _note(self, past: Past, counted: Counted) -> None:
+    def _note(self, past: StepsBack, counted: Counted) -> None:
         left = self._left[past.pinned.uid]
         for step in map(past.steps.__getitem__, counted.steps):
             within = ((max(after, step.lvc), min(upto, step.newer_lvc)) for after, upto in left)
