@@ -26,7 +26,7 @@ SUITES = (
         "nodes",
         "fleet",
     ),
-    *("idle", "join", "keys", "security", "overload", "parts", "bare", "etcd"),
+    *("idle", "join", "keys", "security", "overload", "parts", "etcd"),
 )
 ASKED_FOR = (
     "rooms",
