@@ -23,9 +23,8 @@ from lastgood_server.cluster.transfer.wire import PeerAddress, TransferContext, 
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import Repairable
 from lastgood_server.node.pages.digest import page_digest
-from lastgood_server.node.pages.heap import HASHED, U32, Heap, HeapSet, RottenSlot, StillRotten
-from lastgood_server.node.pages.page_table import Leaf, Leaves
-from lastgood_server.node.state.packed import unpack
+from lastgood_server.node.pages.heap import HASHED, Heap, HeapSet, RottenSlot, StillRotten
+from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.state.registry import Registry
 
 log = get_log("cluster.repair")
@@ -413,7 +412,8 @@ def owners_of(registry: Registry, heap: Heap, slots: Iterable[int]) -> Iterator[
     kept: list[Leaf] = []  # keeps the leaves alive while their ids are in use
     looked = 0
     for uid in registry.by_uid:
-        name, tables = _tables(registry, uid, heap, wanted)
+        tables = registry.spaces.tables_with(uid, heap, wanted)
+        name = registry.spaces.name_of(uid) if tables else ""
         for snapshot, leaves in tables:
             for number, leaf in list(leaves.items()):
                 rows = seen.get(id(leaf))
@@ -428,25 +428,6 @@ def owners_of(registry: Registry, heap: Heap, slots: Iterable[int]) -> Iterator[
         looked += 1
         if looked % LEAVES_A_SLICE == 0:
             yield None
-
-
-def _tables(registry: Registry, uid: int, heap: Heap, wanted: U32) -> tuple[str, list[tuple[int | None, Leaves]]]:
-    """Returns name and page tables of a space. Returns none if it uses another heap, or is packed and has no wanted
-    slot."""
-    image = registry.spaces.packed(uid)
-    space = None if image else registry.spaces.objects.get(uid)
-    if space is not None and space.heap is heap:
-        tables: list[tuple[int | None, Leaves]] = [(None, space.table.leaves)]
-        tables += [(identity, snapshot.leaves) for identity, snapshot in space.snapshots.items()]
-        return space.name, tables + [(0, leaves) for leaves in space.window.retained.values()]
-    if image is None or image.heap is not heap:
-        return "", []
-    if not np.isin(np.frombuffer(image.slots, np.uint32), wanted).any():
-        return "", []
-    opened = unpack(image)
-    tables = [(None, opened.leaves)]
-    tables += [(snapshot.meta.facts.id, snapshot.leaves) for snapshot in opened.snapshots]
-    return opened.meta.name, tables + [(0, leaves) for leaves in opened.window.retained.values()]
 
 
 def _rows(leaf: Leaf, wanted: np.ndarray) -> list[tuple[int, int, int]]:

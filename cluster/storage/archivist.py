@@ -77,9 +77,7 @@ class Kept(NamedTuple):
 def _fate(registry: Registry, uid: int) -> Fate:
     if uid not in registry.by_uid:
         return Fate.PURGED if uid <= registry.counter else Fate.LIVING  # the node may be replaying its journal
-    packed = registry.spaces.last_packed(uid)
-    space = None if packed is not None and not packed.is_special else registry.look_up(uid)
-    return Fate.LIVING if space is None or space.gone is None else Fate.DELETED
+    return Fate.DELETED if registry.spaces.is_deleted(uid) else Fate.LIVING
 
 
 def _in_windows(registry: Registry, names: Iterable[str], at_ms: int) -> Iterator[dict[str, object] | None]:

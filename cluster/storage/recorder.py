@@ -20,7 +20,6 @@ from lastgood_server.node.archive.shelves import FOREVER_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.heap import RottenSlot
-from lastgood_server.node.pages.page_table import slot_of
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.undo.record import SMALL_BYTES
 from lastgood_server.node.writes.catalogue import is_receiving
@@ -41,19 +40,14 @@ T = TypeVar("T")
 
 
 def _copied(registry: Registry, uid: int) -> Copied | None:
-    """Returns the present version of a space, and the beginning of its state. A packed one stays packed."""
-    if (space := registry.spaces.objects.get(uid)) is not None:
-        lvc, size, heap, slot = space.lvc, space.size, space.heap, slot_of(space.table.leaves, 0)
-        name = space.name if space.left is None else space.left[0].name  # see node/state/partly_unpacked.py
-    elif (packed := registry.spaces.packed(uid)) is not None:
-        row, name, heap = packed.row, packed.name, packed.heap
-        lvc, size, slot = row.lvc, row.size, packed.first_slot(row)
-    else:
+    """Returns the present version of a space, and the beginning of its state."""
+    if (found := registry.spaces.first_page(uid)) is None:
         return None
+    space, heap, slot = found
     with suppress(RottenSlot):
-        if not is_receiving(name):
-            return Copied(lvc, bytes((heap.page(slot) if slot else heap.zeros)[: min(size, SMALL_BYTES)]))
-    return Copied(lvc, None)
+        if not is_receiving(registry.spaces.name_of(uid)):
+            return Copied(space.lvc, bytes((heap.page(slot) if slot else heap.zeros)[: min(space.size, SMALL_BYTES)]))
+    return Copied(space.lvc, None)
 
 
 class Recorder:

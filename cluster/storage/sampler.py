@@ -25,10 +25,9 @@ from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads import at_time as pasts
 from lastgood_server.node.reads.long_reads import few_back
-from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.state.space_cache import Deleted
+from lastgood_server.node.state.space_cache import Deleted, SpaceFacts
 from lastgood_server.node.tables.lineage import JUMP
 from lastgood_server.node.undo.record import SMALL_BYTES
 from lastgood_server.node.undo.window import UndoWindow
@@ -163,8 +162,7 @@ class Sampler:
         pairs: list[Pair] = []
         for number, uid in enumerate(changes, 1):
             await self._pause(number)
-            # Packed spaces have no unfinished leaves.
-            while (space := self._registry.spaces.objects.get(uid)) is not None and space.table.finish_some():
+            while self._registry.spaces.finish_some(uid):
                 await self._pause(0)
             pairs += self._pairs(uid, before_ms)
             if number % PAIRS_AT_ONCE == 0 or number == len(changes):
@@ -180,7 +178,7 @@ class Sampler:
             await self._pause(not start)
             spaces = self._registry.spaces
             for uid in uids[start : start + SIZES_A_TICK]:
-                space = spaces.objects.get(uid) or ((packed := spaces.packed(uid)) and packed.row)
+                space = spaces.numbers(uid)
                 if space and space.size > SMALL_BYTES:
                     found.add(uid)
         return found
@@ -197,15 +195,14 @@ class Sampler:
             for uid, lvc, size, is_anchored in rows:
                 if size is not None and size <= SMALL_BYTES and is_anchored:  # its chain needs no later state
                     continue
-                if space := spaces.objects.get(uid) or ((packed := spaces.packed(uid)) and packed.row):
+                if space := spaces.numbers(uid):
                     self._sampled.add(uid)
                     if space.lvc != lvc:
                         found.add(uid)
                     elif size is None or size <= SMALL_BYTES:
                         self._unanchored.append(uid)
         await self._quiet()
-        spaces = self._registry.spaces
-        return found | {uid for uid in spaces.whole if len(spaces.objects[uid].table.leaves) > LARGE_LEAVES}
+        return found | self._registry.spaces.large(LARGE_LEAVES)
 
     def _pairs(self, uid: int, before_ms: int) -> list[Pair]:
         registry = self._registry
@@ -230,7 +227,7 @@ class Sampler:
         between = self._timed(space, pasts.of_snapshot(registry.by_uid[uid], left))
         return [Pair(between, older, until_ms), Pair(newer, between, self._until_ms(space, between, left.created_ms))]
 
-    def _timed(self, space: Brief | SpaceState, state: StateRef) -> StateRef:
+    def _timed(self, space: SpaceFacts, state: StateRef) -> StateRef:
         """Sets the time at which a state was made, if that is known. A look that takes long sees it much later."""
         window = self._registry.window_of(state.uid)
         if state.lvc == space.lvc and space.changed and len(window):  # with an empty one, that may be a recovery
@@ -240,7 +237,7 @@ class Sampler:
         left = pasts.left_at(space, state.lvc - 1)
         return state if left is None or left.led_to is UNSET else state._replace(at_ms=left.created_ms)
 
-    def _until_ms(self, space: Brief | SpaceState, older: StateRef, unchanged_ms: int) -> int:
+    def _until_ms(self, space: SpaceFacts, older: StateRef, unchanged_ms: int) -> int:
         """Returns a time until which an older state lasted. `unchanged_ms`: apply had not changed the space by then. A
         bulk rollback before that time may still have ended the state, if the space followed it later."""
         until_ms, window = max(unchanged_ms, older.at_ms), self._registry.window_of(older.uid)

@@ -9,10 +9,9 @@ from lastgood_server.node.reads.at_time import lvc_then, was_there
 from lastgood_server.node.reads.long_reads import finished, past_of
 from lastgood_server.node.reads.pinned import AtIndex, PinnedVersion, pin_live
 from lastgood_server.node.rollback.catch_up import resolved
-from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.state.space import SnapshotState, SpaceState
-from lastgood_server.node.state.space_cache import Deleted
+from lastgood_server.node.state.space import SnapshotState
+from lastgood_server.node.state.space_cache import Deleted, SpaceFacts
 
 ENOUGH_BYTES: Final = 1 << 20
 
@@ -66,7 +65,7 @@ def _of_undo_log(registry: Registry, uid: int, index: int, at_ms: int) -> Genera
     return _of(space, pinned if isinstance(pinned, PinnedVersion) else None)
 
 
-def _of(space: Brief | SpaceState, pinned: PinnedVersion | None) -> AtIndex:
+def _of(space: SpaceFacts, pinned: PinnedVersion | None) -> AtIndex:
     pins = (one.pins if isinstance(one, SnapshotState) else one.facts.pins for one in space.snapshots.values())
     holders = sorted(set[str]().union(*pins))
     return AtIndex(pinned, space.epoch if space.gone is None else None, holders)

@@ -22,10 +22,9 @@ from lastgood_server.node.pages.page_table import Table
 from lastgood_server.node.reads.changed_since import has_gone, is_unchanged
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.rollback.catch_up import resolved
-from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import MOMENT, SpaceState
-from lastgood_server.node.state.space_cache import Deleted
+from lastgood_server.node.state.space_cache import Deleted, SpaceFacts
 from lastgood_server.node.tables.bulk import is_away
 from lastgood_server.node.tables.log_clock import LogTime, shown
 from lastgood_server.node.undo.record import UndoRecord
@@ -48,19 +47,14 @@ class Unwritten(NamedTuple):
     lvc_max: int
 
 
-def present(registry: Registry, space: Brief | SpaceState, at_ms: int) -> StateRef:
+def present(registry: Registry, space: SpaceFacts, at_ms: int) -> StateRef:
     """Returns the present state by reference. A packed space stays packed. Not right after a rollback: see
     `Table.finish_in_slices`."""
-    packed = registry.spaces.packed(space.uid)
-    if packed is not None:
-        heap, leaves = packed.heap, packed.leaves()
-    else:
-        table = registry.by_uid[space.uid].table
-        heap, leaves = table.heap, table.freeze()
+    heap, leaves = registry.spaces.frozen(space.uid)
     return StateRef(space.uid, space.name, space.lvc, space.epoch, space.size, at_ms, heap, leaves)
 
 
-def left_since(space: Brief | SpaceState, lvc: int) -> Iterator[SnapshotInfo]:
+def left_since(space: SpaceFacts, lvc: int) -> Iterator[SnapshotInfo]:
     """Yields the snapshots that rollbacks and imports took of that state or of later ones, newest first. Skips
     snapshots of the present state, which a bulk rollback takes even of a space that it does not change."""
     for identity in reversed(space.snapshots.keys()):
@@ -71,7 +65,7 @@ def left_since(space: Brief | SpaceState, lvc: int) -> Iterator[SnapshotInfo]:
             yield facts
 
 
-def left_at(space: Brief | SpaceState, lvc: int) -> SnapshotInfo | None:
+def left_at(space: SpaceFacts, lvc: int) -> SnapshotInfo | None:
     """Returns the newest of these snapshots that has the state of that LVC."""
     return next((facts for facts in left_since(space, lvc) if facts.lvc == lvc), None)
 
@@ -101,7 +95,7 @@ def snapshots_from(space: SpaceState, lvc: int) -> list[StateRef]:
     return [of_snapshot(space, facts) for facts in sorted(known, key=lambda facts: facts.lvc)[:BASES_MAX]]
 
 
-def lvc_at_index(space: Brief | SpaceState, window: UndoWindow, index: int) -> int | None:
+def lvc_at_index(space: SpaceFacts, window: UndoWindow, index: int) -> int | None:
     """Returns the LVC that the space had after that log entry; None if its undo window does not go back so far."""
     records = window.before((index + 1) << 12)
     return window.from_lvc + records if records or is_whole(space.log_seq, window) else None
@@ -146,7 +140,7 @@ def had(registry: Registry, name: str, at_ms: int) -> str | Refusal:
     return Refusal("not_found", f"space {name!r} was made at {shown(now.created_ms)}, later than {shown(at_ms)}")
 
 
-def was_there(space: Brief | SpaceState, then: LogTime) -> bool:
+def was_there(space: SpaceFacts, then: LogTime) -> bool:
     """Tells whether the name led to the space then."""
     gone = has_gone(space, then.has, then.at_ms) or is_away(space.away, then.has)
     return then.has(space.uid, space.created_ms) and not gone
@@ -163,7 +157,7 @@ def lvc_at(registry: Registry, name: str, at_ms: int) -> Iterator[int | Unwritte
     yield from lvc_then(registry, space, then)
 
 
-def lvc_then(registry: Registry, space: Brief | SpaceState, then: LogTime) -> Iterator[int | Unwritten | None]:
+def lvc_then(registry: Registry, space: SpaceFacts, then: LogTime) -> Iterator[int | Unwritten | None]:
     """Does the same for a space that was there then."""
     if registry.bulk.reverts(space):
         # Each rollback that its undo window does not know yet takes a snapshot of the state before it. The next one may

@@ -13,10 +13,9 @@ from typing import Final, NamedTuple
 from lastgood_server.node.log.commands import CLOCKS_MS, PastMoment
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.rollback.resolve import none
-from lastgood_server.node.state.packed import Brief, Packed
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.state.space_cache import Deleted
+from lastgood_server.node.state.space_cache import Deleted, SpaceFacts
 from lastgood_server.node.tables.bulk import NEVER, BulkSnapshot
 from lastgood_server.node.tables.log_clock import EVER, LogTime
 
@@ -91,7 +90,7 @@ def since(
         uid = registry.spaces.uids.get(name, 0)
         if uid <= counter and not (uid in registry.returned and then.misses(registry.by_uid[uid].away)):
             there = True
-            key = _newest_key(registry, uid)
+            key = registry.spaces.newest_key(uid)
             if name in changed:
                 pass  # none counts twice
             elif not key:
@@ -139,7 +138,7 @@ def too_many(prefix: str) -> Refusal:
     return Refusal("too_large", detail)
 
 
-def has_gone(space: Brief | SpaceState, has: Callable[[int, int], bool], at_ms: int) -> bool:
+def has_gone(space: SpaceFacts, has: Callable[[int, int], bool], at_ms: int) -> bool:
     """Tells whether the space was deleted by then and has not been restored since. `has`: see `is_away`."""
     if space.away and space.away[-1][1] == NEVER:
         deleted, _, deleted_ms, _ = space.away[-1]
@@ -147,7 +146,7 @@ def has_gone(space: Brief | SpaceState, has: Callable[[int, int], bool], at_ms: 
     return space.gone is not None and space.gone.at_ms <= at_ms  # below level NAMES
 
 
-def is_unchanged(registry: Registry, space: Brief | SpaceState, then: LogTime) -> bool:
+def is_unchanged(registry: Registry, space: SpaceFacts, then: LogTime) -> bool:
     """True if the space has certainly not changed since a time at which it existed. Needs no undo record. Bulk
     operations that it has yet to follow don't count."""
     if then.first == EVER or not space.log_seq:
@@ -165,11 +164,3 @@ def _changed_ms(registry: Registry, space: SpaceState) -> Generator[None, None, 
     if lvc > window.from_lvc:
         return registry.book.read(window, lvc).head.at_ms
     return inf if space.lvc else 0
-
-
-def _newest_key(registry: Registry, uid: int) -> int:
-    """Returns the place of the last change in the log, 0 if the undo window does not have it."""
-    space, image = registry.spaces.objects.get(uid), registry.spaces.images.get(uid)
-    if space is not None:
-        return space.window.newest_key
-    return image.newest_key if isinstance(image, Packed) else 0

@@ -54,8 +54,7 @@ def at_once(slices: Iterator[Any]) -> Any:
 
 def finished(registry: Registry, name: str) -> Iterator[None]:
     """Finishes the work that a rollback may have left for a space's table. Runs right before the table is frozen."""
-    spaces = registry.spaces  # packed ones have none
-    while (space := spaces.objects.get(spaces.uid_of(name) or 0)) is not None and space.table.finish_some():
+    while registry.spaces.finish_some(registry.spaces.uid_of(name) or 0):
         yield
 
 

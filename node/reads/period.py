@@ -10,9 +10,7 @@ from lastgood_server.node.reads.changed_since import A_SLICE, has_gone
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.reads.scope import names_below, none_below
 from lastgood_server.node.rollback.catch_up import brief
-from lastgood_server.node.state.packed import Brief
-from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.state.space_cache import Deleted
+from lastgood_server.node.state.space_cache import Deleted, SpaceFacts
 from lastgood_server.node.tables.bulk import is_away
 from lastgood_server.node.tables.log_clock import EVER, LogTime
 
@@ -68,7 +66,7 @@ class Period:
         return Life(space.name, *edges, is_gone is not None, is_gone is None and was_gone is not None)
 
 
-def _edge(space: Brief | SpaceState, then: LogTime, deleted_ms: int | None) -> Edge:
+def _edge(space: SpaceFacts, then: LogTime, deleted_ms: int | None) -> Edge:
     """Version 0 counts for a space that was made later, and its last one for a deleted space."""
     if then.at_ms == EVER or has_gone(space, then.has, then.at_ms):
         return Edge(None, space.lvc)
@@ -77,7 +75,7 @@ def _edge(space: Brief | SpaceState, then: LogTime, deleted_ms: int | None) -> E
     return Edge(then.at_ms if deleted_ms is None else deleted_ms - 1)
 
 
-def _deleted_ms(space: Brief | SpaceState, then: LogTime) -> int | None:
+def _deleted_ms(space: SpaceFacts, then: LogTime) -> int | None:
     """Returns when the space had been deleted, None if it was not deleted at that time."""
     if space.gone is not None and has_gone(space, then.has, then.at_ms):
         return space.gone.at_ms

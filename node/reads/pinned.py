@@ -104,10 +104,10 @@ class PinnedVersion:
 
 def pin_live(registry: Registry, name: str, *, for_long: bool) -> PinnedVersion | Refusal:
     """Pins the live state. `for_long`: it is read after this tick too, so the table is frozen (later writes copy)."""
-    packed = registry.spaces.packed(registry.spaces.uid_of(name)) if for_long else None
-    if packed is not None and not registry.bulk.reverts(now := packed.brief()):
+    now = registry.look_up(registry.spaces.uid_of(name)) if for_long else None
+    if now is not None and not registry.bulk.reverts(now):
         epoch = registry.bulk.epoch_of(now)
-        return PinnedVersion(name, now.uid, now.size, now.lvc, epoch, None, packed.heap, packed.leaves())
+        return PinnedVersion(name, now.uid, now.size, now.lvc, epoch, None, *registry.spaces.frozen(now.uid))
     found = registry.by_name.get(name)
     if found is None:
         return unknown_space(name)

@@ -94,7 +94,7 @@ class StateReader(Reader):
     # ------------------------------------------------------------ catalogue
 
     def space(self, name: str) -> SpaceRecord | Refusal:
-        known = self.registry.spaces.brief(self.registry.spaces.uids.get(name, 0))
+        known = self.registry.spaces.numbers(self.registry.spaces.uids.get(name, 0))
         if known and known.seen == self.registry.bulk.seq and not self.registry.updates.is_over(known.uid, name):
             return self.at_a_glance(name)
         space = find(self.registry, name)
@@ -104,8 +104,8 @@ class StateReader(Reader):
         """Returns a space for lists. A packed space stays packed."""
         registry = self.registry
         uid = registry.spaces.uids[name]
-        if (packed := registry.spaces.packed(uid)) is not None:
-            meta, first_lvc = packed.look()
+        if (resting := registry.spaces.resting(uid)) is not None:
+            meta, first_lvc = resting
             kept = meta.policy
             unused = _Unused(name, uid, meta.epoch, kept.seen or 0, kept.taken or (), kept.away or ())
             if not registry.bulk.reverts(unused):
@@ -408,10 +408,8 @@ def _all_names(registry: Registry) -> Iterator[list[str]]:
 def _rank(registry: Registry, uid: int, *, by_size: bool) -> tuple[int, int]:
     """Sort key of a space: its size, or its newest change. Of two spaces that were never written to, the newer one
     comes first."""
-    if (packed := registry.spaces.packed(uid)) is not None:
-        return (packed.row.size if by_size else packed.newest_key), uid
-    space = registry.by_uid[uid]
-    return (space.size if by_size else space.window.newest_key), uid
+    space = registry.spaces.numbers(uid) if by_size else None
+    return (registry.spaces.newest_key(uid) if space is None else space.size), uid
 
 
 def glances(reader: StateReader, names: list[str]) -> Iterator[list[Glance] | None]:

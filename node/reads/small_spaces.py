@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from lastgood.memento.small import BYTES_MAX
-from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.pages.digest import (
     root_of_data,
 )
 from lastgood_server.node.pages.heap import Heap, RottenSlot
-from lastgood_server.node.pages.page_table import slot_of
 from lastgood_server.node.reads.pinned import SmallSpace
-from lastgood_server.node.state.packed import Row
 from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.tables.bulk import BulkOperation, BulkSnapshot
 
 
@@ -23,16 +17,9 @@ def read_small(registry: Registry, name: str) -> SmallSpace | None:
     wrong: it is larger, unknown or damaged, or a rollback of many spaces has yet to reach it."""
     spaces, bulk = registry.spaces, registry.bulk
     uid = spaces.uids.get(name)
-    if uid is None:
+    if uid is None or (found := spaces.first_page(uid)) is None:
         return None
-    facts: SpaceState | Row
-    if (space := spaces.objects.get(uid)) is not None:
-        facts, heap, slot = space, space.heap, slot_of(space.table.leaves, 0)
-    elif (packed := spaces.packed(uid)) is not None:
-        facts, heap = packed.row, packed.heap
-        slot = packed.first_slot(facts)
-    else:
-        return None
+    facts, heap, slot = found
     size, epoch, lvc = facts.size, facts.epoch, facts.lvc
     if size > BYTES_MAX:
         return None
@@ -49,13 +36,13 @@ def read_small_snapshot(registry: Registry, name: str, ref: str) -> tuple[SmallS
     """Reads a snapshot, given by id or `@label`, and returns it with its root. Returns None as `read_small` does."""
     spaces, bulk = registry.spaces, registry.bulk
     uid = spaces.uids.get(name, 0)
-    space, found, root = spaces.objects.get(uid), None, None
+    space, found, root = spaces.numbers(uid), None, None
     known = None if space is not None and space.seen == bulk.seq else registry.look_up(uid)
     pending = known and [one for one in bulk.since(known.seen) if one.covers(known)]
     if pending:  # the space has not changed since the newest of them
         if _takes(pending[-1], ref) and uid not in bulk.replacements:
             found = read_small(registry, name)
-    elif (snapshot := _find(registry, uid, ref)) is not None and snapshot.facts.size <= BYTES_MAX:
+    elif (snapshot := spaces.first_page_at(uid, ref)) is not None and snapshot.facts.size <= BYTES_MAX:
         heap, facts, slot, root = snapshot
         if (content := _content(heap, slot, facts.size)) is not None:
             found = SmallSpace(content, uid, facts.epoch, facts.lvc)
@@ -67,24 +54,6 @@ def _takes(operation: BulkOperation, ref: str) -> bool:
     if type(operation) is not BulkSnapshot or operation.update or operation.fence:
         return False
     return ref.startswith("@") and operation.label == ref[1:]
-
-
-class _Snapshot(NamedTuple):
-    heap: Heap
-    facts: SnapshotInfo
-    slot: int  # of page 0
-    root: bytes | None
-
-
-def _find(registry: Registry, uid: int, ref: str) -> _Snapshot | None:
-    space = registry.spaces.objects.get(uid)
-    if space is not None and space.left is None:
-        found = space.find(ref)
-        return None if found is None else _Snapshot(space.heap, found.facts, slot_of(found.leaves, 0), found.root)
-    packed = registry.spaces.last_packed(uid)
-    if packed is None or (facts_and_slot := packed.snapshot(ref)) is None:
-        return None
-    return _Snapshot(packed.heap, *facts_and_slot, None)
 
 
 def _content(heap: Heap, slot: int, size: int) -> bytes | None:

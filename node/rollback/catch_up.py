@@ -18,9 +18,9 @@ from lastgood_server.node.snapshots.take import (
     take_snapshot,
     trim_rings,
 )
-from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
+from lastgood_server.node.state.space_cache import SpaceFacts
 from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkReplace, BulkReplacePart, BulkSnapshot
 from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.undo.window import NoBook
@@ -157,13 +157,13 @@ def pending_authors(registry: Registry, name: str) -> dict[int, int]:
     return authors
 
 
-def brief(registry: Registry, uid: int, *, snapshots: bool = True) -> Brief | SpaceState | None:
+def brief(registry: Registry, uid: int, *, snapshots: bool = True) -> SpaceFacts | None:
     """Returns a space for reading its facts. A packed one stays packed if possible.
 
     Without `snapshots`, those that bulk operations have yet to take may be missing.
     """
     found, bulk = registry.look_up(uid), registry.bulk
-    if isinstance(found, Brief) and found.seen != bulk.seq and (snapshots or bulk.reverts(found)):
+    if found is not None and found.seen != bulk.seq and (snapshots or bulk.reverts(found)):
         found = registry.by_uid.get(uid)
     return resolved(registry, found) if isinstance(found, SpaceState) else found
 

@@ -42,8 +42,7 @@ def moved(registry: Registry, bases: list[tuple[int, int]]) -> Iterator[list[int
 
 def _is_at(registry: Registry, uid: int, lvc: int) -> bool:
     """Tells whether the space exists and is still at that LVC."""
-    packed = registry.spaces.packed(uid)
-    if packed is not None and packed.is_plainly_at(lvc, registry.bulk.seq):
+    if registry.spaces.is_plainly_at(uid, lvc, registry.bulk.seq):
         return True  # of ten thousand, nearly all
     now = brief(registry, uid, snapshots=False)
     return now is not None and now.gone is None and now.lvc == lvc

@@ -20,9 +20,9 @@ from lastgood_server.node.log.levels import DELETED_PARTS, NAMES, OWN_UPDATE, RE
 from lastgood_server.node.log.results import Refusal, SnapshotInfo, Spared, UpdateInfo
 from lastgood_server.node.rollback.catch_up import brief, resolved
 from lastgood_server.node.snapshots.take import REMOVED_MAX, before_update, hint_at_time, unknown_snapshot
-from lastgood_server.node.state.packed import Brief
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
+from lastgood_server.node.state.space_cache import SpaceFacts
 from lastgood_server.node.tables.bulk import BulkReplacePart, BulkSnapshot, BulkWayBack, is_away
 
 LOOKED_AT_A_SLICE: Final = 256
@@ -59,7 +59,7 @@ class Together(NamedTuple):
     only: set[int] | None = None
     returned: frozenset[int] = frozenset()
 
-    def target(self, registry: Registry, space: Brief | SpaceState) -> Target:
+    def target(self, registry: Registry, space: SpaceFacts) -> Target:
         """Returns the snapshot that the space goes back to."""
         if self.only is not None and space.uid not in self.only:
             return Spared.RESTORED if space.uid in self.returned else Spared.NOT_COVERED
@@ -80,7 +80,7 @@ class Together(NamedTuple):
         """Tells whether a space of that name would be covered if it had existed."""
         return any(take.could_cover(name) for take in self.takes)
 
-    def snapshot_of(self, space: Brief | SpaceState) -> SnapshotInfo | None:
+    def snapshot_of(self, space: SpaceFacts) -> SnapshotInfo | None:
         seqs = [take.seq for take in self.takes]
         return next(
             (space.snapshots[one].facts for take, one in space.taken if take in seqs and one in space.snapshots), None
@@ -247,7 +247,7 @@ def _has_all_snapshots(registry: Registry, info: UpdateInfo) -> bool:
     return info.prefix is UNSET or (shares >= (info.high or 0) and all(named))
 
 
-def _labelled(space: Brief | SpaceState, to: str) -> Iterator[SnapshotInfo]:
+def _labelled(space: SpaceFacts, to: str) -> Iterator[SnapshotInfo]:
     return (one.facts for one in space.snapshots.values() if one.facts.label == to[1:])
 
 

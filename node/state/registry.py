@@ -35,9 +35,9 @@ from lastgood_server.node.state.image import (
     Gone,
     StageImage,
 )
-from lastgood_server.node.state.packed import Brief, Due
+from lastgood_server.node.state.packed import Due
 from lastgood_server.node.state.space import SnapshotState, SpaceState
-from lastgood_server.node.state.space_cache import ByName, ByUid, Spaces
+from lastgood_server.node.state.space_cache import ByName, ByUid, SpaceFacts, Spaces
 from lastgood_server.node.tables.authors import AuthorBook
 from lastgood_server.node.tables.bulk import NEVER, Absences, BulkBook, BulkOperation, BulkSnapshot
 from lastgood_server.node.tables.clock_jumps import ClockJumps
@@ -425,7 +425,7 @@ class Registry:
                 space.interval_due_ms = self.now_ms + interval_ms(policy)
                 self.set_timer(space.interval_due_ms, SNAPSHOT_INTERVAL, space.uid)
 
-    def look_up(self, uid: int | None) -> Brief | SpaceState | None:
+    def look_up(self, uid: int | None) -> SpaceFacts | None:
         """Returns a space for reading its fields, without pending bulk operations applied. A packed one stays
         packed."""
         return None if uid is None else self.spaces.brief(uid) or self.by_uid.get(uid)

@@ -2,6 +2,8 @@
 
 An object is whole, or has only what small writes need (node/state/partly_unpacked.py). Looking a space up gives the
 whole object in each case. Decisions of apply never depend on which it was.
+
+Readers get a space's facts from `Registry.look_up`, and ask `Spaces` for what else they need: neither unpacks it.
 """
 
 from __future__ import annotations
@@ -13,10 +15,15 @@ from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple, TypeAlias
 
-from lastgood_server.node.log.results import PolicyRecord
-from lastgood_server.node.state.packed import AnyImage, Brief, Packed, Summary, lasting_at, policy_at
+import numpy as np
+
+from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo
+from lastgood_server.node.pages.heap import U32, Heap
+from lastgood_server.node.pages.page_table import Leaves, slot_of
+from lastgood_server.node.state.image import SpaceMeta
+from lastgood_server.node.state.packed import AnyImage, Brief, Packed, Row, Summary, lasting_at, policy_at, unpack
 from lastgood_server.node.state.partly_unpacked import repack
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.window import Entry, Weight
@@ -30,6 +37,19 @@ TRIED_AT_ONCE: Final = 2  # spaces that may be packed for each that is used agai
 UNPACKED_MAX: Final = 128  # before the collector has to look at them
 PIECE_NAMES: Final = 1_024
 GONE_FEW: Final = 64
+
+SpaceFacts: TypeAlias = Brief | SpaceState  # a space for reading: the fields of `Brief`
+Numbers: TypeAlias = Row | SpaceState  # its `size`, `lvc`, `epoch` and `seen`, which cost far less
+Tables: TypeAlias = list[tuple[int | None, Leaves]]  # by snapshot; None: the live state, 0: kept by undo records
+
+
+class FirstPage(NamedTuple):
+    """A snapshot, and the slot of its page 0."""
+
+    heap: Heap
+    facts: SnapshotInfo
+    slot: int
+    root: bytes | None
 
 
 class Spaces:
@@ -159,6 +179,8 @@ class Spaces:
         packed = self.last_packed(uid)
         return None if packed is None else packed.brief(self.objects.get(uid))
 
+    # ------------------------------------------------------------ questions that unpack nothing
+
     def page_size(self, uid: int) -> int:
         """Returns the page size of a space, which stays packed; 0 if there is no such space."""
         space = self.objects.get(uid) or self.packed(uid)
@@ -168,6 +190,99 @@ class Spaces:
         """Returns the policy of an existing space, which stays packed."""
         packed = None if uid in self.objects else self.packed(uid)
         return self.objects[uid].policy if packed is None else policy_at(packed.raw, lasting_at(packed.row))
+
+    def numbers(self, uid: int) -> Numbers | None:
+        if (space := self.objects.get(uid)) is not None:
+            return space
+        packed = self.packed(uid)
+        return None if packed is None else packed.row
+
+    def name_of(self, uid: int) -> str:
+        """Returns the name of an existing space."""
+        return (self.last_packed(uid) or self.objects[uid]).name
+
+    def is_deleted(self, uid: int) -> bool:
+        """Tells whether an existing space is deleted, and can be restored."""
+        if (packed := self.last_packed(uid)) is None:
+            return self.objects[uid].gone is not None
+        return packed.is_special and packed.brief().gone is not None
+
+    def is_plainly_at(self, uid: int, lvc: int, seen: int) -> bool:
+        """True if a space is certainly living, at that LVC, and has followed bulk operation `seen`."""
+        packed = self.packed(uid)
+        return packed is not None and packed.is_plainly_at(lvc, seen)
+
+    def newest_key(self, uid: int) -> int:
+        """Returns the place of the last change in the log, 0 if the undo window does not have it."""
+        if (space := self.objects.get(uid)) is not None:
+            return space.window.newest_key
+        packed = self.packed(uid)
+        return 0 if packed is None else packed.newest_key
+
+    def resting(self, uid: int) -> tuple[SpaceMeta, int] | None:
+        """Returns a space's settings and counters, and the first LVC of its undo window. None: it is in use, and
+        looking it up costs no more."""
+        packed = self.packed(uid)
+        return None if packed is None else packed.look()
+
+    def first_page(self, uid: int) -> tuple[Numbers, Heap, int] | None:
+        """Returns a space with the slot of its page 0, which is valid within this tick."""
+        if (space := self.objects.get(uid)) is not None:
+            return space, space.heap, slot_of(space.table.leaves, 0)
+        if (packed := self.packed(uid)) is None:
+            return None
+        row = packed.row
+        return row, packed.heap, packed.first_slot(row)
+
+    def first_page_at(self, uid: int, ref: str) -> FirstPage | None:
+        """Does the same for the snapshot with that id or `@label`."""
+        space = self.objects.get(uid)
+        if space is not None and space.left is None:
+            found = space.find(ref)
+            return None if found is None else FirstPage(space.heap, found.facts, slot_of(found.leaves, 0), found.root)
+        packed = self.last_packed(uid)
+        if packed is None or (facts_and_slot := packed.snapshot(ref)) is None:
+            return None
+        return FirstPage(packed.heap, *facts_and_slot, None)
+
+    def frozen(self, uid: int) -> tuple[Heap, Leaves]:
+        """Returns the present page table of an existing space, which later writes leave unchanged."""
+        if (packed := self.packed(uid)) is not None:
+            return packed.heap, packed.leaves()
+        table = self.objects[uid].table
+        return table.heap, table.freeze()
+
+    def finish_some(self, uid: int) -> bool:
+        """Does some of the work that a rollback has left for `frozen`. Returns whether there was any."""
+        space = self.objects.get(uid)
+        return space is not None and space.table.finish_some()
+
+    def tables_with(self, uid: int, heap: Heap, slots: U32) -> Tables:
+        """Returns all page tables of a space, unless they certainly have none of these slots."""
+        if (packed := self.packed(uid)) is not None:
+            if packed.heap is not heap or not np.isin(np.frombuffer(packed.slots, np.uint32), slots).any():
+                return []
+            image = unpack(packed)
+            live, kept = image.leaves, image.window.retained
+            taken = [(snapshot.meta.facts.id, snapshot.leaves) for snapshot in image.snapshots]
+        elif (space := self.objects.get(uid)) is not None and space.heap is heap:
+            live, kept = space.table.leaves, space.window.retained
+            taken = [(identity, snapshot.leaves) for identity, snapshot in space.snapshots.items()]
+        else:
+            return []
+        return [(None, live), *taken, *((0, leaves) for leaves in kept.values())]
+
+    def large(self, leaves: int) -> set[int]:
+        """Returns the spaces in use whose page tables have more leaves."""
+        return {uid for uid in self.whole if len(self.objects[uid].table.leaves) > leaves}
+
+    @property
+    def snapshots(self) -> int:
+        """Snapshots of all living spaces."""
+        living = (space for uid in self.whole if (space := self.objects[uid]).gone is None)
+        return sum(len(space.snapshots) for space in living) + self.packed_snapshots
+
+    # ------------------------------------------------------------ unpacking and packing
 
     def use(self, uid: int) -> SpaceState | None:
         """Makes the object of a packed space and returns it; None if there is no such space. The object may lack parts
