@@ -1,12 +1,13 @@
-"""Applies every committed command once, in order, and a few at a time, so that heartbeats never wait for it.
-
-Other parts that it uses: engine, install, membership, proposals.
-"""
+"""Applies every committed command once, in order, and a few at a time, so that heartbeats never wait for it."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
+from lastgood_server.cluster.consensus.core_state import CoreState
+from lastgood_server.cluster.consensus.membership import Membership
+from lastgood_server.cluster.consensus.proposals import Proposals
 from lastgood_server.cluster.consensus.seams import (
     ApplyJob,
 )
@@ -17,10 +18,6 @@ from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation, invariant
 
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
-
-
 # Errors of this node only. Other nodes may have applied and acknowledged the entry, so no node may skip it.
 OWN_TROUBLE: Final = (BadCommand, FailStop, HeapFull, MemoryError, OSError)
 REPLAYED: Final = "; it was committed before this start"
@@ -30,8 +27,13 @@ class ApplyQueue:
     """Applies committed entries to the machine. A long one runs as a job in slices; it counts as applied, and the next
     one begins, when the job is done."""
 
-    def __init__(self, core: ConsensusCore) -> None:
+    def __init__(
+        self, core: CoreState, membership: Membership, proposals: Proposals, on_lost: Callable[[Exception], None]
+    ) -> None:
         self._core = core
+        self._membership = membership
+        self._proposals = proposals
+        self._on_lost = on_lost
         self._job: tuple[int, int, ApplyJob] | None = None  # index, term, job
         self.paused = False  # a copied state is being installed: entries applied now would be missing in it
         self.halted_at = 0  # entry that this node failed to apply before its start; it does not try again
@@ -49,7 +51,7 @@ class ApplyQueue:
         if self._job is not None:
             return not self.job_waits
         core = self._core
-        may_go_on = core.engine.behind and not self.paused and not core.installer.state_invalid
+        may_go_on = core.engine.behind and not self.paused and not core.state_invalid
         return may_go_on and core.engine.applied < self._limit()
 
     def _limit(self) -> int:
@@ -70,7 +72,7 @@ class ApplyQueue:
         if self._job is not None and not self._step_job():
             return
         following, limit = engine.applied + 1, self._limit()
-        if following > limit or self.paused or core.installer.state_invalid:
+        if following > limit or self.paused or core.state_invalid:
             return
         settings, log = core.settings, core.journal.log
         stop = min(limit + 1, following + settings.apply_entries_max)
@@ -82,7 +84,7 @@ class ApplyQueue:
                 following += 1
                 # Checked after every entry: one may have a thousand operations, and hundreds wait after a restart.
                 # tests/unit/cluster/consensus/test_core.py::test_a_turn_that_applies_ends_in_time
-                if self._job is not None or core.installer.state_invalid or core.io.now() > ends_at:
+                if self._job is not None or core.state_invalid or core.io.now() > ends_at:
                     return
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
@@ -136,13 +138,13 @@ class ApplyQueue:
     def _lost(self, error: Exception) -> None:
         """Copies another node's state, because this one's is damaged and an entry is half applied."""
         self._job = None
-        self._core.lost_state(error)
+        self._on_lost(error)
 
     def _applied(self, index: int, term: int, result: Any) -> None:
         core = self._core
         core.engine.applied = index
-        core.membership.on_applied(index)
-        core.proposals.complete(index, term, result)
+        self._membership.on_applied(index)
+        self._proposals.complete(index, term, result)
 
     def jumped(self) -> None:
         """Drops the running job after another state was installed."""

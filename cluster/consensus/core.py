@@ -7,12 +7,13 @@ A host uses only `ConsensusCore`. It calls `advance` after each everyday message
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from lastgood_server.cluster.consensus.applying import ApplyQueue
+from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.elections import PreVote
-from lastgood_server.cluster.consensus.engine import LEADER, Engine, PeerNode, Progress
+from lastgood_server.cluster.consensus.engine import LEADER, Engine, Overrides, Progress
 from lastgood_server.cluster.consensus.install import Installer
 from lastgood_server.cluster.consensus.journal_adapter import SNAPSHOT, JournalAdapter
 from lastgood_server.cluster.consensus.log_matching import Contradicted, Deliver, decide
@@ -28,7 +29,6 @@ from lastgood_server.cluster.consensus.seams import (
     CoreSettings,
     Done,
     Message,
-    News,
     ReadDone,
     ReplicatedMachine,
 )
@@ -47,11 +47,8 @@ COMMIT_NEWS_S: Final = 0.005
 COMMIT_KEPT_S: Final = 0.1
 
 
-class ConsensusCore:
+class ConsensusCore(CoreState):
     """Raft member without I/O. All methods run on one thread. FailStop and InvariantViolation must end the process."""
-
-    # Read from the journal at once while applying; a tick that runs out of time reads the rest again.
-    apply_bytes = 64 * 1024
 
     def __init__(
         self,
@@ -64,27 +61,34 @@ class ConsensusCore:
     ) -> None:
         """`state_invalid`: the journal is whole, but the state is lost. The node copies another one's before it applies
         anything."""
-        self.settings, self.machine, self.io = settings, machine, io
-        # All nodes that this one has been in contact with, members or not.
-        self.peers = {peer: Progress(peer) for peer in settings.peers}
-        self.addresses: Mapping[str, tuple[str, str, str]] = {}  # raft, bulk, http addresses from this node's own file
-        self.wall_ms: Callable[[], int] = lambda: 0  # for display
-        self.on_members: Callable[[], None] | None = None  # called when members or contacts change
         self.stats: Counter[str] = Counter()
         self._base = machine.checkpoint_base()
         if not state_invalid:
             self._meet_checkpoint(log, self._base)
-        self.journal = JournalAdapter(log, message_bytes=settings.message_bytes)
-        self.rewind_detector = RewindDetector(self)
-        self.membership, self.changes = Membership(self), Changes(self)
-        self.wire, self.flow, self.prevote = Wire(self), ReplicationFlow(self), PreVote(self)
-        self.proposals, self.applier = Proposals(self), ApplyQueue(self)
-        self.reads, self.installer = ReadIndex(self), Installer(self)
-        self.installer.state_invalid = state_invalid
+        journal = JournalAdapter(log, message_bytes=settings.message_bytes)
+        super().__init__(settings, journal, machine, io, state_invalid=state_invalid)
+        # The parts, lowest first. Each sees this object as a `CoreState`; only the installer needs all of it.
+        self.proposals = Proposals(self)
+        self.membership = Membership(self, self.proposals)
+        self.changes = Changes(self, self.membership, self.propose)
+        self.rewind_detector = RewindDetector(self, self.membership)
+        self.prevote = PreVote(self, self.membership)
+        self.applier = ApplyQueue(self, self.membership, self.proposals, self.lost_state)
+        self.wire = Wire(self, self.prevote, self.rewind_detector)
+        self.flow = ReplicationFlow(self, self.membership, self.rewind_detector, self.wire)
+        self.reads = ReadIndex(self, self.membership, self.prevote, self.applier, self.flow)
+        self.installer = Installer(self)
+        # Where a lower part calls a higher one.
+        self.proposals.send_now = self.flow.send_now
+        self.wire.append_to = self.flow.append_to
+        self.flow.installer = self.installer
+        overrides = Overrides(
+            lambda: self.prevote.may_stand(), self.applier.run, self.flow.send_appends, self.proposals.drain
+        )
         covered = log.base if state_invalid else self._base.index if self._base is not None else 1
         self.journal.setRaftCommitIndex(max(covered, log.committed))
         nodes = [peer.node for peer in self.peers.values()]
-        self.engine = Engine(self, self.journal, PeerNode(settings.node_id), nodes)
+        self.engine = Engine(settings, io, journal, nodes, self.wire, overrides)
         self.engine.applied = max(1, covered)
         self.membership.restore()
         self.journal.observer = self.membership
@@ -93,12 +97,9 @@ class ConsensusCore:
         self._seen = (self.engine.role, self.engine.leader, self.engine.term)
         self._standing = self.engine.standing
         self._depth = 0
-        self._term_opened = (0, 0)  # term and index of the command of `open_term`
         self.on_role_change: Callable[[], None] | None = None
         # Whether there is disk space to apply this command.
         self.has_room: Callable[[bytes], bool] = lambda _command: True
-        self.full = False  # no command that takes disk space can be applied: another node should lead
-        self.news: News | None = None  # report about this node; sent to the leader with the next acknowledgement
         # Gets a member's digest of its state at an index.
         self.on_audit: Callable[[str, int, bytes], None] | None = None
         # The others' last known leader, while this node neither votes nor acknowledges.
@@ -126,13 +127,6 @@ class ConsensusCore:
         if log.term_at(base.index) != base.term:
             _begin_at(log, base)
 
-    def peer(self, peer_id: str) -> Progress:
-        """Progress of that node; a new one if it is not known yet."""
-        found = self.peers.get(peer_id)
-        if found is None:
-            found = self.peers[peer_id] = Progress(peer_id)
-        return found
-
     # ---------------------------------------------------------------- state
     @property
     def role(self) -> str:
@@ -158,14 +152,6 @@ class ConsensusCore:
     def accepting_writes(self) -> bool:
         return self.membership.accepting_writes
 
-    def visible_commit(self) -> int:
-        """Index of the last entry that is committed and, on a leader, also on its own disk. A sole voter is a majority,
-        but has to wait for its own fsync too."""
-        commit = self.engine.commit
-        if commit > self.journal.durable_index and self.engine.is_leader:
-            return min(commit, max(self.journal.durable_index, self.engine.applied))
-        return commit
-
     @property
     def has_work(self) -> bool:
         """True if a tick has something to do at once: entries to apply, commands to journal, or followers that can take
@@ -177,10 +163,6 @@ class ConsensusCore:
         than the leader's step-down timeout."""
         silent_s = self.io.now() - min(self.engine.answered_at(peer.node), peer.progress_at)
         return peer.probing or silent_s > self.settings.fallback_s
-
-    def has_committed_in_its_term(self) -> bool:
-        commit = self.visible_commit()
-        return self.journal.term_at(commit) == self.engine.term and (self.engine.term, commit) >= self._term_opened
 
     # ---------------------------------------------------------------- events
     def advance(self) -> None:
@@ -378,7 +360,7 @@ class ConsensusCore:
         elif kind == "read_answer":
             self.reads.on_answer(peer, message)
         elif kind == "timeout_now":
-            if self.membership.lost_disk is None and not self.installer.state_invalid:
+            if self.membership.lost_disk is None and not self.state_invalid:
                 self.engine.receive(peer.node, message)
         elif kind == "witness":
             self.rewind_detector.on_told(peer, message)
@@ -416,7 +398,7 @@ class ConsensusCore:
             or message["prevLogIdx"] != log.last_index
             or message["prevLogTerm"] != log.last_term
             or term != journal.term
-            or self.installer.state_invalid
+            or self.state_invalid
             or self.membership.heard is not None
             or self.membership.lost_disk is not None
             or not self.engine.hears(peer.node, self.io.now())
@@ -509,11 +491,6 @@ class ConsensusCore:
         return self.put(peer, {"type": "pong", "term": term, "round": message["round"]})
 
     # ---------------------------------------------------------------- after every event
-    def put(self, peer: Progress, message: Message) -> None:
-        """Sends a message that promises nothing durable, ahead of those that wait for this node's disk."""
-        if peer.cid is not None:
-            self.io.send(peer.id, peer.cid, message)
-
     def _tell_commit(self) -> None:
         """Tells the commit index to followers and to the own journal. Usually the next entries carry it; this sends it
         alone if none come soon."""

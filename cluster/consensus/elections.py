@@ -4,21 +4,18 @@ A member wins if it is the first to hear no leader for an election timeout, and 
 majority. A member lets others go first if its disk is full, or if a member with a newer log asks for votes. PreVote:
 a member asks whether it could win before it raises its term, so that a node that was cut off can't disrupt the
 cluster. The engine counts the votes.
-
-Other parts that it uses: engine, install, membership.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.engine import Progress
+from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.seams import (
     Message,
 )
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
 
 LONG_AGO: Final = -1e9
 LOST_HEARTBEATS: Final = 4  # heartbeats to wait after the election timer has fired; less than a second election timeout
@@ -27,8 +24,9 @@ LOST_HEARTBEATS: Final = 4  # heartbeats to wait after the election timer has fi
 class PreVote:
     """Asks the other voters before the engine may stand for election, and answers their questions."""
 
-    def __init__(self, core: ConsensusCore) -> None:
+    def __init__(self, core: CoreState, membership: Membership) -> None:
         self._core = core
+        self._membership = membership
         self._round = 0
         self._granted: set[str] | None = None
         self._ask_again_at = LONG_AGO
@@ -72,13 +70,13 @@ class PreVote:
         fired."""
         core = self._core
         self._give_up_leader()
-        if not core.membership.may_lead or core.membership.listens or core.installer.state_invalid:
+        if not self._membership.may_lead or self._membership.listens or core.state_invalid:
             return False
-        if core.membership.is_majority(()) or core.engine.transfer_asked:
+        if self._membership.is_majority(()) or core.engine.transfer_asked:
             return True
         if self._vote_lsn is not None:
             return False
-        if self._granted is not None and core.membership.lets_stand(self._granted):
+        if self._granted is not None and self._membership.lets_stand(self._granted):
             self._granted = None
             # Terms follow the clock, so a new term is higher than any that a restored disk has forgotten. No term is
             # used twice, and this leader can't overwrite entries that another node committed in a forgotten term.
@@ -117,8 +115,8 @@ class PreVote:
         self._granted = set()
         self._ask_again_at = now + 2 * core.settings.heartbeat_s + 4 * core.settings.heartbeat_s * core.io.random()
         log = core.journal
-        for peer in core.membership.followers:
-            if peer.id not in core.membership.voters:
+        for peer in self._membership.followers:
+            if peer.id not in self._membership.voters:
                 continue
             message = {"type": "prevote", "round": self._round, "term": log.term}
             core.put(peer, message | {"last_index": log.last_index, "last_term": log.last_term})
@@ -127,7 +125,7 @@ class PreVote:
         core = self._core
         if core.engine.leader == peer.id:  # a candidate does not lead any more: it hears no majority
             core.engine.forget_leader()
-        if core.membership.lost_disk is not None:
+        if self._membership.lost_disk is not None:
             return
         log = core.journal
         silent = core.io.now() - self.leader_heard_at > core.settings.election_min_s

@@ -3,8 +3,6 @@
 The engine decides elections, terms, votes, commits and the follower's log. Overridden are: who may stand for election
 (PreVote), the apply loop (bounded, one call per command, jobs), the command queue (no command is forwarded), and which
 members get an append now (flow control, members that need a snapshot).
-
-Other parts that it uses: applying, elections, proposals, replication, wire.
 """
 
 from __future__ import annotations
@@ -12,20 +10,17 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, NamedTuple
 
 from pysyncobj.config import SyncObjConf
 from pysyncobj.node import Node
+from pysyncobj.transport import Transport
 
 from lastgood_server.cluster.consensus import guard
-from lastgood_server.cluster.consensus.seams import APPEND_BATCH_BYTES, Base, Message, News
+from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
+from lastgood_server.cluster.consensus.seams import APPEND_BATCH_BYTES, Base, CoreIO, CoreSettings, Message, News
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.checks import FailStop
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
-    from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
-
 
 # ------------------------------------------------------------------
 # The engine.
@@ -67,19 +62,36 @@ class DumpStub:
         return None, entry, entry, ()
 
 
+class Overrides(NamedTuple):
+    """Functions that the engine calls in place of its own."""
+
+    may_stand: Callable[[], bool]
+    apply: Callable[[], None]
+    send_appends: Callable[[Callable[[], None]], None]  # gets the engine's own way to send them
+    journal_proposals: Callable[[], None]
+
+
 class Engine:
     """Wraps one SyncObj with the adapter's overrides, and shows its private state as plain properties."""
 
-    def __init__(self, core: ConsensusCore, journal: JournalAdapter, me: PeerNode, others: list[PeerNode]) -> None:
-        settings = core.settings
-        module = guard.load_engine(now=core.io.now, random=core.io.random, journal=journal)
+    def __init__(
+        self,
+        settings: CoreSettings,
+        io: CoreIO,
+        journal: JournalAdapter,
+        others: list[PeerNode],
+        wire: Transport,
+        overrides: Overrides,
+    ) -> None:
+        me = PeerNode(settings.node_id)
+        module = guard.load_engine(now=io.now, random=io.random, journal=journal)
         self.dump = DumpStub()
         self._me, self._journal = me, journal
         self._disks: dict[PeerNode, str] = {}
-        self.raw: Any = _engine_class(module, core)(
+        self.raw: Any = _engine_class(module, io, journal, overrides)(
             me,
             others,
-            transport=core.wire,
+            transport=wire,
             conf=SyncObjConf(
                 autoTick=False,
                 useFork=False,
@@ -278,12 +290,14 @@ class Engine:
         return answers == [0]
 
 
-def _engine_class(module: Any, core: ConsensusCore) -> Any:
+def _engine_class(module: Any, io: CoreIO, journal: JournalAdapter, overrides: Overrides) -> Any:
+    may_stand, apply, send_appends, journal_proposals = overrides
+
     class HardenedSyncObj(module.SyncObj):  # type: ignore[misc]  # made at run time, see guard.load_engine
-        _lastgood_now = staticmethod(core.io.now)
+        _lastgood_now = staticmethod(io.now)
 
         def _SyncObj__getCurrentLogIndex(self) -> int:
-            return core.journal.log.last_index  # called a dozen times for every entry
+            return journal.log.last_index  # called a dozen times for every entry
 
         def _SyncObj__getEntries(self, index: int, count: int | None = None, bytes_max: int | None = None) -> Any:
             """Returns a single entry without its command, because the engine needs only its term.
@@ -293,26 +307,26 @@ def _engine_class(module: Any, core: ConsensusCore) -> Any:
             """
             if count != 1:
                 return super()._SyncObj__getEntries(index, count, bytes_max)
-            term = core.journal.log.term_at(index)
+            term = journal.log.term_at(index)
             return [] if term is None else [(b"", index, term)]
 
         def _SyncObj__connectedToAnyone(self) -> bool:
             """Asks PreVote whether this node may stand. The engine calls this only after the election timer has
             fired."""
-            return core.prevote.may_stand()
+            return may_stand()
 
         def _SyncObj__applyLogEntries(self) -> bool:
-            core.applier.run()
+            apply()
             return False  # the next append carries the commit index, or the next tick of the core does
 
         def _SyncObj__doApplyCommand(self, command: bytes) -> None:
             raise FailStop("the engine applies by itself", length=len(command))
 
         def _SyncObj__sendAppendEntries(self) -> None:
-            core.flow.send_appends(super()._SyncObj__sendAppendEntries)
+            send_appends(super()._SyncObj__sendAppendEntries)
 
         def _checkCommandsToApply(self) -> None:
-            core.proposals.drain()
+            journal_proposals()
 
         def _SyncObj__tryLogCompaction(self) -> None: ...  # the core cuts the journal after its own checkpoints
 

@@ -40,8 +40,6 @@ class Installer:
         self._ready: Base | None = None  # the base that the machine has, but not yet the log
         self._leave_at: float | None = None
         self._asked_at = -1e9
-        # The machine's state is invalid: this node applies nothing to it, does not answer from it, and does not lead.
-        self.state_invalid = False
 
     @property
     def fetching(self) -> Base | None:
@@ -60,14 +58,14 @@ class Installer:
         The journal is whole, so this node goes on voting and acknowledging. It does not stand for election, apply or
         answer.
         """
-        self.state_invalid = True
+        self._core.state_invalid = True
         self._ready = None  # it belonged to the discarded state
         self._core.reads.close()
         self.advance()
 
     def advance(self) -> None:
         """Replaces an invalid state: copies one, and then connects the log to it. Called in every tick."""
-        if not self.state_invalid:
+        if not self._core.state_invalid:
             return
         core = self._core
         if core.engine.is_leader:
@@ -141,7 +139,7 @@ class Installer:
         if self._fetching is None:
             self._fetching, self._offered_in = base, message["term"]
             core.io.fetch(base, peer.id, self._fetched)
-        elif not self.state_invalid and base.index < self._fetching.index and message["term"] > self._offered_in:
+        elif not self._core.state_invalid and base.index < self._fetching.index and message["term"] > self._offered_in:
             # The node that offered the newer one does not lead any more, and may be lost with its disk: perhaps no
             # other has it.
             self._fetching, self._offered_in = base, message["term"]
@@ -153,7 +151,7 @@ class Installer:
         message."""
         core = self._core
         self._fetching = None
-        if base.index <= core.engine.applied and not self.state_invalid:
+        if base.index <= core.engine.applied and not self._core.state_invalid:
             return
         self._ready = base
         core.applier.jumped()
@@ -162,7 +160,7 @@ class Installer:
             # other entries there, or none:
             # tests/unit/cluster/consensus/test_core.py::test_a_state_from_a_newer_term_is_not_the_old_leaders
             core.engine.learn_term(base.term)
-        if self.state_invalid:
+        if self._core.state_invalid:
             self.advance()
             return
         leader = core.peers.get(core.engine.leader or "")
@@ -175,7 +173,7 @@ class Installer:
         the base."""
         core = self._core
         base, self._ready = self._ready, None
-        if base is None or (base.index <= core.engine.applied and not self.state_invalid):
+        if base is None or (base.index <= core.engine.applied and not self._core.state_invalid):
             return
         core.engine.dump.base = base
         message = {"type": "append_entries", "term": core.journal.term, "commit_index": base.index, "serialized": True}
@@ -194,6 +192,6 @@ class Installer:
         # The engine ignores every error while loading, and acknowledges anyway: S3.
         if core.engine.applied != base.index or core.journal.last_index < base.index:
             raise FailStop("a snapshot did not load", index=base.index, applied=core.engine.applied)
-        if self.state_invalid:
-            self.state_invalid, self._leave_at = False, None
+        if self._core.state_invalid:
+            self._core.state_invalid, self._leave_at = False, None
             core.membership.restore()

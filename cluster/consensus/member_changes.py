@@ -2,17 +2,18 @@
 
 A change is appended only once an entry of the current term and the previous change are committed. A new member is a
 learner without an incarnation. Its first hello names that, and when its log has nearly caught up, it becomes a voter.
-
-Other parts that it uses: engine, membership.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
+from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.engine import Progress
+from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.seams import (
     Declined,
     Done,
@@ -28,9 +29,6 @@ from lastgood_server.node.log.commands import (
 )
 from lastgood_server.node.log.members import MEMBERS_MAX, Configuration, MemberRecord
 
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
-
 UNSETTLED: Final = NotSubmitted("the change before is not committed yet")
 
 
@@ -38,8 +36,10 @@ class Changes:
     """Adds, updates and removes members. `done` gets EntryCommitted once the change is permanent, or the reason why
     it was not made."""
 
-    def __init__(self, core: ConsensusCore) -> None:
+    def __init__(self, core: CoreState, membership: Membership, propose: Callable[[bytes, Done], None]) -> None:
         self._core = core
+        self._membership = membership
+        self._replicate = propose
         self._proposing = False
 
     # ---------------------------------------------------------------- asked for
@@ -121,7 +121,7 @@ class Changes:
         """Records the incarnation of a learner, and makes it a voter when it has nearly caught up. Called in every tick
         of the leader."""
         core = self._core
-        found = core.membership.configuration
+        found = self._membership.configuration
         learner = None if found is None else found.joining
         if learner is None or found is None or not self._settled():
             return
@@ -147,31 +147,31 @@ class Changes:
         core = self._core
         match = core.engine.match_index.get(peer.node, 0)
         behind = core.journal.last_index - match
-        known = core.membership.follows(peer) and match >= core.membership.configured_at
+        known = self._membership.follows(peer) and match >= self._membership.configured_at
         return known and behind <= core.settings.promote_lag_entries
 
     # ---------------------------------------------------------------- what must hold first
     @property
     def _configuration(self) -> Configuration:
-        found = self._core.membership.configuration
+        found = self._membership.configuration
         return found if found is not None else Configuration(0, ())
 
     def _settled(self) -> bool:
         """True if no change is under way: an entry of this term and the newest configuration are committed."""
         core = self._core
-        known = core.has_committed_in_its_term() and core.membership.configured_at <= core.visible_commit()
+        known = core.has_committed_in_its_term() and self._membership.configured_at <= core.visible_commit()
         return known and not self._proposing
 
     def _why_not_now(self) -> Outcome | None:
         core = self._core
         if not core.engine.is_leader:
             return NotLeader(core.engine.leader)
-        if not core.membership.accepting_writes:
+        if not self._membership.accepting_writes:
             return NotSubmitted("the cluster is not open yet")
         if not core.has_committed_in_its_term():
             return NotSubmitted("the leader is new and has not committed an entry of its term yet")
-        if not core.membership.is_majority(peer.id for peer in self._answering()):
-            voters = len(core.membership.voters)
+        if not self._membership.is_majority(peer.id for peer in self._answering()):
+            voters = len(self._membership.voters)
             return NotSubmitted(f"no majority of the {voters} voters answers")
         return None
 
@@ -191,8 +191,8 @@ class Changes:
         since = core.io.now() - core.settings.election_max_s
         return [
             peer
-            for peer in core.membership.followers
-            if peer.cid is not None and core.membership.counts(peer) and core.engine.answered_at(peer.node) >= since
+            for peer in self._membership.followers
+            if peer.cid is not None and self._membership.counts(peer) and core.engine.answered_at(peer.node) >= since
         ]
 
     # ---------------------------------------------------------------- doing it
@@ -215,7 +215,7 @@ class Changes:
 
         self._proposing = True
         command = encode_command([Configure(configuration, request_id)], stamp_ms=0, wall_ms=self._core.wall_ms())
-        self._core.propose(command, ended)
+        self._replicate(command, ended)
 
 
 def _ignore(_outcome: Outcome) -> None:

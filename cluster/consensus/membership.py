@@ -4,16 +4,16 @@ The cluster's first command names the initial members with the incarnations of t
 replace it, one member at a time (`Changes`). A member that comes with an empty disk under an old id has forgotten its
 votes and acknowledgements, so they must not count. And no client may write before every initial member has the first
 command on disk, so that such a member can be recognised. docs/raft.md, "Configurations".
-
-Other parts that it uses: engine, install, proposals, rewinds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.engine import FOLLOWER, Progress
+from lastgood_server.cluster.consensus.proposals import Proposals
 from lastgood_server.node.log.commands import (
     CONFIGURE_HEAD,
     RAISE_HEAD,
@@ -26,10 +26,6 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import require_level
 from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.wal.checks import FailStop, invariant
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
-
 
 HEEDED: Final = (CONFIGURE_HEAD, RAISE_HEAD)  # first bytes of commands that count as soon as they are appended
 
@@ -44,12 +40,14 @@ class Membership:
     A checkpoint is taken only of an open cluster, so it implies `opened`.
     """
 
-    def __init__(self, core: ConsensusCore) -> None:
+    def __init__(self, core: CoreState, proposals: Proposals) -> None:
         self._core = core
+        self._proposals = proposals
         self._row: list[tuple[int, Configuration]] = []  # (index, configuration), from the newest committed one on
         # Newer configuration reported by another member; decides about connections only.
         self.heard: Configuration | None = None
         self._view: MemberRecord | None = None  # this node's record in the newest known configuration
+        self.rewound: str | None = None  # what `RewindDetector` has found, with the remedy
         self.lost_disk: str | None = None
         """Why this node neither votes nor acknowledges although its id is a member's, and what to do."""
         self.opened_at: int | None = None  # index of the first command after the cluster's first
@@ -131,7 +129,7 @@ class Membership:
         """True if this node takes part in founding a cluster: it has no configuration, and has heard of none but a
         first one that names it. That cluster can't have opened, because this node lacks its first entry."""
         settings, heard = self._core.settings, self.heard
-        if self._row or settings.join or self._core.installer.state_invalid:
+        if self._row or settings.join or self._core.state_invalid:
             return False
         return heard is None or (heard.number == 0 and heard.records(settings.node_id, settings.incarnation))
 
@@ -173,7 +171,7 @@ class Membership:
             named = _init_of(command)
             if named is not None:
                 self._row.append((index, Configuration.initial(named)))
-            elif self._core.installer.state_invalid and (later := configuration_of(command)) is not None:
+            elif self._core.state_invalid and (later := configuration_of(command)) is not None:
                 self._row.append((index, later.configuration))  # the journal no longer has the first one
             return bool(self._row)
         if self.opened_at is None:
@@ -329,8 +327,8 @@ class Membership:
 
     def _why_lost(self) -> str | None:
         settings, view = self._core.settings, self._view
-        if self._core.rewind_detector.broken is not None:
-            return self._core.rewind_detector.broken
+        if self.rewound is not None:
+            return self.rewound
         if view is None or view.incarnation in ("", settings.incarnation):
             return None
         return (
@@ -347,7 +345,7 @@ class Membership:
         heard of no configuration yet."""
         settings = self._core.settings
         unknown = self.heard is None and self.configuration is None
-        if self._view is not None or (unknown and (not settings.join or self._core.installer.state_invalid)):
+        if self._view is not None or (unknown and (not settings.join or self._core.state_invalid)):
             return None
         name = settings.node_id
         if self.configuration is not None:
@@ -363,9 +361,7 @@ class Membership:
         """True if clients may propose commands here: this node leads, and every initial member has the first command on
         disk."""
         core = self._core
-        return (
-            self._applied_open and core.engine.is_leader and self.lost_disk is None and not core.installer.state_invalid
-        )
+        return self._applied_open and core.engine.is_leader and self.lost_disk is None and not core.state_invalid
 
     @property
     def is_open(self) -> bool:
@@ -396,7 +392,7 @@ class Membership:
             self._proposed = ""
 
         self._proposed = what
-        self._core.proposals.propose(command, done)
+        self._proposals.propose(command, done)
 
 
 def _init_of(command: bytes) -> dict[str, str] | None:

@@ -1,13 +1,12 @@
-"""Commands from proposal to outcome. Each `done` is called exactly once, also if the leader is lost.
-
-Other parts that it uses: engine, replication.
-"""
+"""Commands from proposal to outcome. Each `done` is called exactly once, also if the leader is lost."""
 
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
+from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.seams import (
     Done,
     EntryCommitted,
@@ -15,9 +14,6 @@ from lastgood_server.cluster.consensus.seams import (
     NotSubmitted,
     Unknown,
 )
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
 
 
 class CommandTooLarge(ValueError):
@@ -28,8 +24,9 @@ class CommandTooLarge(ValueError):
 class Proposals:
     """Commands that wait to be journalled, and callbacks of those that wait to be applied."""
 
-    def __init__(self, core: ConsensusCore) -> None:
+    def __init__(self, core: CoreState) -> None:
         self._core = core
+        self.send_now: Callable[[], None]  # sends new entries to the followers; set by the core
         self.queue: deque[tuple[bytes, Done]] = deque()
         self._pending: dict[int, tuple[int, int, Done]] = {}  # index -> (term, bytes, done)
         self.bytes = 0  # size of all queued and pending commands
@@ -40,7 +37,7 @@ class Proposals:
     @property
     def undecided(self) -> int:
         """Commands that are queued, or journalled but not committed. The next leader may not have them."""
-        commit = self._core.commit_index
+        commit = self._core.visible_commit()
         return len(self.queue) + sum(index > commit for index in self._pending)
 
     def check(self, command: bytes) -> None:
@@ -74,7 +71,7 @@ class Proposals:
             index = journal.log.last_index + 1
             journal.add(command, index, term)
             self._pending[index] = (term, len(command), done)
-        self._core.flow.send_now()
+        self.send_now()
         return None
 
     def complete(self, index: int, term: int, result: Any) -> None:

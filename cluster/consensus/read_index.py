@@ -2,23 +2,23 @@
 
 One round of pings serves all callers that came before it was sent; later ones share the next round. A follower asks
 the leader, with one question at a time for all its callers.
-
-Other parts that it uses: applying, elections, engine, install, membership, replication.
 """
 
 from __future__ import annotations
 
 import heapq
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from lastgood_server.cluster.consensus.applying import ApplyQueue
+from lastgood_server.cluster.consensus.core_state import CoreState
+from lastgood_server.cluster.consensus.elections import PreVote
 from lastgood_server.cluster.consensus.engine import Progress
+from lastgood_server.cluster.consensus.membership import Membership
+from lastgood_server.cluster.consensus.replication import ReplicationFlow
 from lastgood_server.cluster.consensus.seams import (
     Message,
     ReadDone,
 )
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
 
 UNAPPLIED_S_MAX: Final = 30.0  # how long a read waits for this node to apply the entries that it needs
 
@@ -27,8 +27,14 @@ class ReadIndex:
     """Finds the index that a linearizable read needs. Calls `done(index)` once it is applied here, or `done(None)` if
     no node can tell now."""
 
-    def __init__(self, core: ConsensusCore) -> None:
+    def __init__(
+        self, core: CoreState, membership: Membership, prevote: PreVote, applier: ApplyQueue, flow: ReplicationFlow
+    ) -> None:
         self._core = core
+        self._membership = membership
+        self._prevote = prevote
+        self._applier = applier
+        self._flow = flow
         self._waiting: list[ReadDone] = []  # callers for the next round or question
         self._round = 0
         self._round_index = 0
@@ -67,7 +73,7 @@ class ReadIndex:
         if core.engine.is_leader:
             if self._waiting and not self._round_open and core.has_committed_in_its_term():
                 self._start_round()
-            elif self._round_open and core.membership.is_majority(self._round_pongs):
+            elif self._round_open and self._membership.is_majority(self._round_pongs):
                 self._close_round()  # it waited for a member that was removed meanwhile
             elif self._round_open and core.io.now() - self._pinged_at > core.settings.heartbeat_s:
                 self._ping()
@@ -103,14 +109,14 @@ class ReadIndex:
         self._round_callers, self._waiting = self._waiting, []
         self._round_pongs = set()
         self._round_open = True
-        if core.membership.is_majority(()):
+        if self._membership.is_majority(()):
             return self._close_round()
         return self._ping()
 
     def _ping(self) -> None:
         core = self._core
         self._pinged_at = core.io.now()
-        for peer in core.membership.followers:
+        for peer in self._membership.followers:
             if peer.id not in self._round_pongs:
                 core.put(peer, {"type": "ping", "term": core.engine.term, "round": self._round})
 
@@ -120,11 +126,11 @@ class ReadIndex:
         core = self._core
         if message["term"] != core.engine.term or not core.engine.is_leader:
             return
-        if not core.flow.waits_for_us(peer):  # a leader whose disk hangs must not stay in office by answering reads
+        if not self._flow.waits_for_us(peer):  # a leader whose disk hangs must not stay in office by answering reads
             core.engine.heard_from(peer.node, core.io.now())
         if self._round_open and message["round"] == self._round:
             self._round_pongs.add(peer.id)
-            if core.membership.is_majority(self._round_pongs):
+            if self._membership.is_majority(self._round_pongs):
                 self._close_round()
 
     def _close_round(self) -> None:
@@ -155,7 +161,7 @@ class ReadIndex:
                 return
             # The index stays right if this node was deposed while it applied a long entry, but it may send no append.
             if index is not None and peer.commit_sent < index and core.engine.is_leader:
-                core.flow.send_now()
+                self._flow.send_now()
             core.put(peer, {"type": "read_answer", "id": question, "index": index})
 
         if core.engine.is_leader:
@@ -179,7 +185,7 @@ class ReadIndex:
     # ---------------------------------------------------------------- applied here
     def _when_applied(self, index: int, done: ReadDone) -> None:
         core = self._core
-        if core.engine.applied >= index and not core.applier.job_running and not core.installer.state_invalid:
+        if core.engine.applied >= index and not self._applier.job_running and not core.state_invalid:
             done(index)
         else:
             self._order += 1
@@ -192,7 +198,7 @@ class ReadIndex:
         """Answers reads that may never get their entries: the node is not told of commits (it was removed or cut off),
         or it has no disk space for entries."""
         core, now = self._core, self._core.io.now()
-        heard_at = max(core.prevote.leader_heard_at, self._waits_since)
+        heard_at = max(self._prevote.leader_heard_at, self._waits_since)
         cut_off = not core.engine.is_leader and now - heard_at > core.settings.read_timeout_s
         if not cut_off and now - self._unapplied_since <= UNAPPLIED_S_MAX:
             return
@@ -204,7 +210,7 @@ class ReadIndex:
             entry[3](None)
 
     def _release(self) -> None:
-        if self._core.applier.job_running or self._core.installer.state_invalid:
+        if self._applier.job_running or self._core.state_invalid:
             return  # the machine is between two states
         applied = self._core.engine.applied
         while self._unapplied and self._unapplied[0][0] <= applied:

@@ -362,7 +362,7 @@ class Replica:
     def state_invalid(self) -> bool:
         """True while this node has no state to answer from: its own was lost or differed, and it copies another
         node's."""
-        return self.core.installer.state_invalid
+        return self.core.state_invalid
 
     def copy_state_again(self) -> None:
         """Discards the state: hands the leadership over, copies a peer's state, and applies the journal to it."""
@@ -620,7 +620,7 @@ class Replica:
             self._applied_told = applied
             if self.on_applied is not None:
                 self._guard(self.on_applied, applied)
-        if self._invalid_logged and not self.core.installer.state_invalid:
+        if self._invalid_logged and not self.core.state_invalid:
             self._invalid_logged = False
             self._guard(self.on_state_fetched)
         self._sync()

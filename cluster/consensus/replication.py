@@ -1,32 +1,43 @@
 """Replication on the leader: which follower gets an append now, and what its answer means. The engine decides what to
 send. Members whose window is full, or that need a snapshot, are hidden from it meanwhile.
-
-Other parts that it uses: engine, install, membership, rewinds, wire.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
+from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.engine import Progress
+from lastgood_server.cluster.consensus.membership import Membership
+from lastgood_server.cluster.consensus.rewinds import RewindDetector
 from lastgood_server.cluster.consensus.seams import (
     Message,
 )
+from lastgood_server.cluster.consensus.wire import Wire
 from lastgood_server.wal.checks import FailStop
 
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
-
 DISK_FULL_REFUSALS_MAX: Final = 6  # refused appends in a row; takes 2.5 s, in which a checkpoint would have freed space
+
+
+class SnapshotOffers(Protocol):
+    """Snapshots for followers that need entries which the journal no longer has."""
+
+    def is_needed_by(self, peer: Progress) -> bool: ...
+
+    def offer(self, peer: Progress) -> None: ...
 
 
 class ReplicationFlow:
     """Send windows and acknowledgements of all followers. An entry counts only once it is on the leader's own disk
     too."""
 
-    def __init__(self, core: ConsensusCore) -> None:
+    def __init__(self, core: CoreState, membership: Membership, rewind_detector: RewindDetector, wire: Wire) -> None:
         self._core = core
+        self._membership = membership
+        self._rewind_detector = rewind_detector
+        self._wire = wire
+        self.installer: SnapshotOffers  # set by the core
         self._aside: list[Progress] | None = None  # followers hidden from the engine while it sends
         # Peer -> index, cid, newest acknowledgement beyond what is on the leader's own disk.
         self._deferred: dict[str, tuple[int, int, Message]] = {}
@@ -44,13 +55,13 @@ class ReplicationFlow:
         self.left = True
         connected = core.engine.connected
         self._aside = []
-        for peer in core.membership.followers:
+        for peer in self._membership.followers:
             if peer.cid is None:
                 continue
             if peer.inflight_bytes:
                 self._ping(peer)
-            if core.installer.is_needed_by(peer):
-                core.installer.offer(peer)
+            if self.installer.is_needed_by(peer):
+                self.installer.offer(peer)
             elif peer.is_full(core.settings.window_bytes) or core.io.now() < peer.room_at:
                 self.heartbeat(peer)
             else:
@@ -85,7 +96,7 @@ class ReplicationFlow:
         core = self._core
         engine, journal, now, window = core.engine, core.journal, core.io.now(), core.settings.window_bytes
         first, peers = 0, []
-        for peer in core.membership.followers:
+        for peer in self._membership.followers:
             if peer.cid is None:
                 continue
             following = engine.next_index[peer.node]
@@ -93,14 +104,14 @@ class ReplicationFlow:
                 return None
             first = following
             peers.append(peer)
-        if first <= journal.first_index or core.wire.needed_alone():
+        if first <= journal.first_index or self._wire.needed_alone():
             return None  # no follower is connected, or they need a snapshot
         entries = journal.log.entries(first, journal.log.last_index + 1, core.settings.message_bytes)
         term, commit, size = journal.term, engine.commit, 0
         for entry in entries:
             size += len(entry[0])
         following = first + len(entries)
-        core.rewind_detector.promises(term, commit)
+        self._rewind_detector.promises(term, commit)
         to = []
         for peer in peers:
             if peer.inflight_bytes:
@@ -115,7 +126,7 @@ class ReplicationFlow:
             "prevLogIdx": first - 1,
             "prevLogTerm": journal.term_at(first - 1),
         }
-        core.wire.require_leader()
+        self._wire.require_leader()
         core.io.send_to_all(to, message)
         engine.appends_sent(now)
         return following
@@ -141,7 +152,7 @@ class ReplicationFlow:
         entries = message["entries"]
         size, last = sum(len(entry[0]) for entry in entries), entries[-1][1] if entries else None
         seq = peer.on_its_way(size, last, message["commit_index"], core.io.now())
-        core.wire.queue(peer, message | {"seq": seq})
+        self._wire.queue(peer, message | {"seq": seq})
         if peer.is_full(core.settings.window_bytes):
             self._set_aside(peer)
         return None
@@ -152,7 +163,7 @@ class ReplicationFlow:
         now = core.io.now()
         if now - peer.heartbeat_at >= core.settings.heartbeat_s / 2:
             peer.heartbeat_at = now
-            core.wire.queue(peer, {"type": "beat", "term": core.engine.term, "seq": peer.next_seq()})
+            self._wire.queue(peer, {"type": "beat", "term": core.engine.term, "seq": peer.next_seq()})
 
     def _ping(self, peer: Progress) -> None:
         """Sends a ping, which overtakes a large message on its way, so that neither side takes the other for dead."""
@@ -172,7 +183,7 @@ class ReplicationFlow:
         has the entry too."""
         core = self._core
         journal = core.journal
-        if cid != peer.cid or not core.membership.follows(peer, message["inc"]):
+        if cid != peer.cid or not self._membership.follows(peer, message["inc"]):
             return
         if message["term"] != journal.term:
             return
@@ -235,9 +246,8 @@ class ReplicationFlow:
     def is_refused(self) -> bool:
         """True if most voters lack disk space for their next entries. Nothing can be committed then, not even a delete.
         It can once one of these voters leads."""
-        core = self._core
-        refusing = {peer.id for peer in core.membership.followers if peer.disk_full_refusals >= DISK_FULL_REFUSALS_MAX}
-        return bool(refusing) and 2 * len(refusing & core.membership.voters) > len(core.membership.voters)
+        refusing = {peer.id for peer in self._membership.followers if peer.disk_full_refusals >= DISK_FULL_REFUSALS_MAX}
+        return bool(refusing) and 2 * len(refusing & self._membership.voters) > len(self._membership.voters)
 
     def forget(self, peer_id: str) -> None:
         """Drops deferred acknowledgements of a closed connection."""
@@ -245,7 +255,7 @@ class ReplicationFlow:
 
     def _on_new_term(self) -> None:
         self._term, self.left = self._core.journal.term, True
-        for peer in self._core.membership.followers:
+        for peer in self._membership.followers:
             peer.restart_progress()
         self._deferred = {}
 
@@ -258,13 +268,13 @@ class ReplicationFlow:
         """True if some follower can take entries that it was not sent yet."""
         core = self._core
         last = core.journal.last_index
-        for peer in core.membership.followers:
+        for peer in self._membership.followers:
             if (
                 peer.cid is not None
                 and core.engine.next_index[peer.node] <= last
                 and not peer.is_full(core.settings.window_bytes)
                 and core.io.now() >= peer.room_at
-                and not core.installer.is_needed_by(peer)
+                and not self.installer.is_needed_by(peer)
             ):
                 return True
         return False

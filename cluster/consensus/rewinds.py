@@ -8,39 +8,33 @@ stops voting and acknowledging.
 These records are only in memory. If all members were down at once, one with an older disk may win a majority without
 entries that it had acknowledged. A member that still has them knows from its own journal that they were committed. It
 keeps them and does not follow that majority.
-
-Other parts that it uses: install, membership.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.engine import Progress
+from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.seams import (
     Message,
 )
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
 
 TERMS_MAX: Final = 64  # terms remembered of this run; the oldest are forgotten
 
 
 class RewindDetector:
-    """Highest (term, index) that each peer has promised, and a check of what the others remember of this node.
+    """Highest (term, index) that each peer has promised, and a check of what the others remember of this node."""
 
-    `broken`: the reason why this node neither votes nor acknowledges, with the remedy; None if all is well.
-    """
-
-    def __init__(self, core: ConsensusCore) -> None:
+    def __init__(self, core: CoreState, membership: Membership) -> None:
         self._core = core
+        self._membership = membership
         self._seen: dict[str, tuple[str, int, int]] = {}  # peer -> incarnation, term, index in that term
         log = core.journal
         self._start_term = log.term
         # Term -> highest index promised in this run; begins with the journal's end at start.
         self._promised = {log.term: log.last_index}
-        self.broken: str | None = None
 
     # ---------------------------------------------------------------- of others
     def note(self, peer: Progress, term: int, index: int) -> None:
@@ -70,13 +64,13 @@ class RewindDetector:
         journal at start. If something is missing, the disk was set back."""
         core = self._core
         term, index = message["term"], message["index"]
-        if self.broken is not None or term < self._start_term:
+        if self._membership.rewound is not None or term < self._start_term:
             return
         have = self._promised.get(term)
         if have is not None and index <= have:
             return
         name, log = core.settings.node_id, core.journal
-        self.broken = (
+        self._membership.rewound = (
             f"The journal of {name} is an older one, or its end is missing: {peer.id} heard it promise term {term} up "
             f"to entry {index}, but it began with term {self._start_term} and has entries up to {log.last_index}. "
             "Votes and acknowledgements since then are lost, so this node neither votes nor acknowledges. Nothing else "
@@ -84,26 +78,26 @@ class RewindDetector:
             f"or, if that is gone, `lastgood members remove {name}` and then `lastgood members add {name} …` with an "
             "empty directory."
         )
-        core.membership.resign()
+        self._membership.resign()
 
     def on_contradicted(self, leader: Progress, index: int) -> None:
         """Stops following a leader whose log lacks the entry that is committed here at `index`, or has another one."""
         name, core = self._core.settings.node_id, self._core
-        if core.membership.opened_at is None and not core.installer.state_invalid:
-            self.broken = (
+        if self._membership.opened_at is None and not core.state_invalid:
+            self._membership.rewound = (
                 f"{name} began to found another cluster before it heard of {leader.id}'s. Nothing is lost. Stop it, "
                 f"empty its data directory and set `join = true`; then `lastgood members remove {name}` and `lastgood "
                 f"members add {name} …`."
             )
-            return core.membership.resign()
-        self.broken = (
+            return self._membership.resign()
+        self._membership.rewound = (
             f"{leader.id} leads, and lacks what {name} knows to be committed at entry {index}: acknowledged writes are "
             "lost on the other members, which were started from older copies of their disks. "
             f"{name} still has them, and neither votes nor acknowledges. To go back to what it has, stop all nodes and "
             "run `lastgood recover` on its data directory. To go on with what the others have, `lastgood members "
             f"remove {name}` and then `lastgood members add {name} …` with an empty directory."
         )
-        return core.membership.resign()
+        return self._membership.resign()
 
 
 def promise_of(message: Message) -> int | None:

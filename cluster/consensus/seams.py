@@ -180,7 +180,7 @@ class CoreIO(Protocol):
         *in* the machine.
 
         The copied state may be newer than `base`. If the machine has applied more meanwhile, the copy is not installed,
-        but `done` is called all the same. While this node's own state is invalid (`Installer.state_invalid`), any
+        but `done` is called all the same. While this node's own state is invalid (`CoreState.state_invalid`), any
         copy from `base` on replaces it, also an older one.
 
         A second call during a copy means that an older base is enough. `done` is still called once.

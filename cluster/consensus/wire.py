@@ -2,26 +2,24 @@
 
 A vote or an acknowledgement stays in its connection's queue until the journal is durable up to the promised entry.
 Later messages wait behind it, to keep their order.
-
-Other parts that it uses: elections, engine, replication, rewinds.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from pysyncobj.transport import Transport
 
+from lastgood_server.cluster.consensus.core_state import CoreState
+from lastgood_server.cluster.consensus.elections import PreVote
 from lastgood_server.cluster.consensus.engine import PeerNode, Progress
-from lastgood_server.cluster.consensus.rewinds import promise_of
+from lastgood_server.cluster.consensus.rewinds import RewindDetector, promise_of
 from lastgood_server.cluster.consensus.seams import (
     Message,
 )
 from lastgood_server.wal.checks import FailStop, InvariantViolation
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.core import ConsensusCore
 
 WAITING_MAX: Final = 4_096  # messages on one connection that wait for this node's disk
 
@@ -41,9 +39,12 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
 
     ready = True  # the library has a property, which it reads twice in every tick
 
-    def __init__(self, core: ConsensusCore) -> None:
+    def __init__(self, core: CoreState, prevote: PreVote, rewind_detector: RewindDetector) -> None:
         super().__init__(None, None, None)
         self._core = core
+        self._prevote = prevote
+        self._rewind_detector = rewind_detector
+        self.append_to: Callable[[Progress, Message], None]  # sends an append of the engine; set by the core
         self.answering: Answering | None = None
 
     def send(self, node: PeerNode, message: Message) -> bool:
@@ -54,12 +55,12 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
             return False
         kind = message["type"]
         if kind == "append_entries":
-            core.flow.append_to(peer, message)
+            self.append_to(peer, message)
         elif kind == "next_node_idx":
             self._answer(peer, self.answering or Answering(0), message)
         elif kind in ("request_vote", "response_vote"):
             vote = message | {"inc": core.settings.incarnation}
-            core.prevote.voted(core.journal.log.lsn)
+            self._prevote.voted(core.journal.log.lsn)
             self._queue(peer, core.journal.log.lsn, vote)
         elif kind == "timeout_now":
             self._queue(peer, 0, message)
@@ -96,7 +97,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         core = self._core
         promised = promise_of(message)
         if promised is not None:
-            core.rewind_detector.promises(message["term"], promised)
+            self._rewind_detector.promises(message["term"], promised)
         peer.out.append((needs_lsn, message))
         self.flush(peer)
         if len(peer.out) > WAITING_MAX and peer.cid is not None:

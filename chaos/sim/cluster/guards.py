@@ -10,6 +10,7 @@ from typing import Any, Final, TypeAlias
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.cluster.consensus.core import ConsensusCore
+from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.elections import PreVote
 from lastgood_server.cluster.consensus.install import Installer
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
@@ -45,7 +46,7 @@ def self_durable(patches: Patches) -> None:
             on_success(self, peer, cid, message)
 
     patches.set(ReplicationFlow, "_on_success", counted)
-    patches.set(ConsensusCore, "visible_commit", lambda self: self.engine.commit)
+    patches.set(CoreState, "visible_commit", lambda self: self.engine.commit)
     rewind_detector(patches)
 
 
@@ -135,7 +136,7 @@ def incarnations(patches: Patches) -> None:
 
     patches.set(Membership, "follows", whatever_disk)
     patches.set(Membership, "is_member", lambda self, peer: True)
-    patches.set(Membership, "_why_lost", lambda self: self._core.rewind_detector.broken)
+    patches.set(Membership, "_why_lost", lambda self: self.rewound)
 
 
 def read_round(patches: Patches) -> None:
@@ -148,7 +149,7 @@ def prevote(patches: Patches) -> None:
     may_stand = PreVote.may_stand
 
     def unasked(self: PreVote) -> bool:
-        self._granted = set(self._core.membership.voters)
+        self._granted = set(self._membership.voters)
         return may_stand(self)
 
     patches.set(PreVote, "may_stand", unasked)

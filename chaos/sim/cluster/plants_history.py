@@ -103,7 +103,7 @@ def no_vote_for_new_disk(patches: Patches) -> None:
     def by_own_log(self: Membership, peer: Progress) -> bool:
         known = None if self.configuration is None else self.configuration.find(peer.id)
         replaced = known is not None and known.incarnation not in ("", peer.incarnation)
-        return is_member(self, peer) and not (replaced and self._core.leader is None)
+        return is_member(self, peer) and not (replaced and self._core.engine.leader is None)
 
     patches.set(Membership, "is_member", by_own_log)
 

@@ -62,8 +62,8 @@ class Promises:
             tick()
             if node.leads:
                 self._counts(node)
-            elif core.rewind_detector.broken is not None:
-                self._alarmed(node, core.rewind_detector.broken)
+            elif core.membership.rewound is not None:
+                self._alarmed(node, core.membership.rewound)
 
         def appended(command: bytes, index: int, term: int) -> None:
             self._roster.last_index = max(self._roster.last_index, index)

@@ -158,4 +158,4 @@ def test_a_state_that_was_ready_and_is_given_up_is_not_taken_back() -> None:
     solo.install("c", 2, Base(60, 2, 59, 2, b"e"))
     solo.sync()
     solo.tick()
-    assert solo.core.installer.state_invalid and len(solo.fetches) == 2
+    assert solo.core.state_invalid and len(solo.fetches) == 2

@@ -75,7 +75,7 @@ def test_the_journal_goes_on_from_the_fetched_state():
     take_over(solo, fetched)
     done(fetched)
     solo.tick()
-    assert not solo.core.installer.state_invalid
+    assert not solo.core.state_invalid
     assert (solo.core.applied_index, solo.machine.applied_index, solo.log.first_index) == (21, 21, 1)
     assert set(solo.core.membership.recorded) == {"a", "b", "c"}
 
@@ -89,12 +89,12 @@ def test_a_state_ahead_of_the_journal_waits_for_it():
     take_over(solo, fetched)
     done(fetched)
     solo.tick()
-    assert solo.core.installer.state_invalid  # the log does not reach it yet
+    assert solo.core.state_invalid  # the log does not reach it yet
     solo.append("b", 2, (20, 2), [(solo.open_command(), index, 2) for index in range(21, 27)], 26)
     solo.sync()
     solo.tick()
     solo.tick()
-    assert not solo.core.installer.state_invalid
+    assert not solo.core.state_invalid
     assert (solo.core.applied_index, solo.log.first_index) == (26, 1)
 
 
