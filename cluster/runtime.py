@@ -136,8 +136,16 @@ class NodeRuntime:
         self.feed = EventFeed(node_id=config.id, wall_ms=system.wall_ms)
         self.transfers = NodeTransfers(
             config=config,
-            system=system,
-            storage=self.storage,
+            disk=system.disk,
+            now=system.now,
+            rng=system.rng,
+            threads=system.threads,
+            sockets=system.sockets,
+            build=system.build,
+            machine=self.storage.machine,
+            heaps=self.storage.heaps,
+            journal=self.storage.journal,
+            term_at=self.storage.term_at,
             checkpointer=checkpointer,
             addresses=self.addresses,
             registry=TransferRegistry(
@@ -152,7 +160,8 @@ class NodeRuntime:
         self.replica.fetcher, self.replica.on_installed = self.transfers.fetcher, self.feed.signal
         self.repairs = NodeRepairs(
             config=config,
-            system=system,
+            threads=system.threads,
+            now=system.now,
             storage=self.storage,
             transfers=self.transfers,
             replica=self.replica,

@@ -11,44 +11,33 @@ import sqlite3
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
 
 from lastgood_server.cluster.api.http import ApiRunner, serve
 from lastgood_server.cluster.service.peers.forward import DialStream
 from lastgood_server.cluster.service.peers.reachability import Knock, knock
 from lastgood_server.cluster.service.rollback.searches import SearchSandbox, real_sandbox
 from lastgood_server.cluster.storage.folder_lock import DataLock
+from lastgood_server.cluster.storage.node_storage import StorageSystem
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
-from lastgood_server.node.checkpoint.store import CheckpointTarget, open_probed
-from lastgood_server.node.log.levels import THIS, Build
-from lastgood_server.wal.disk import Disk, RealDisk
+from lastgood_server.node.checkpoint.store import open_probed
+from lastgood_server.wal.disk import RealDisk
 
 
-@dataclass(frozen=True)
-class System:
-    """Operating system as a node uses it. `now`: monotonic seconds; `wall_ms`: for display and downtime. `rng`
-    draws times, ids and the secret of the process. `dial_stream` None: WebSockets to other nodes, with proof that this
-    node is a member.
+@dataclass(frozen=True, kw_only=True)
+class System(StorageSystem):
+    """Operating system as a node uses it. `wall_ms`: for display and downtime. `rng` draws times, ids and the secret
+    of the process. `dial_stream` None: WebSockets to other nodes, with proof that this node is a member."""
 
-    `work_ms` measures how long a slice of apply takes, in milliseconds from any origin.
-    """
-
-    disk: Disk
-    now: Callable[[], float]
-    work_ms: Callable[[], float]
     wall_ms: Callable[[], int]
     rng: random.Random
     session_rng: random.Random  # draws only the ids of sessions
     threads: Threads
     sockets: Sockets
     lock_folder: Callable[[str], DataLock]
-    open_store: Callable[..., CheckpointTarget]
     dial_stream: DialStream | None
     serve: Callable[..., Awaitable[ApiRunner]]
-    heap_options: dict[str, Any]
     knock: Knock | None = None  # None: the addresses of other members are not tried
-    build: Build = THIS
     search_sandbox: Callable[[], SearchSandbox] = real_sandbox
     open_sqlite: Callable[[str], sqlite3.Connection] = sqlite3.connect  # a file of `disk`
     work_s: Callable[[], float] = time.thread_time  # processor time of the calling thread

@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from lastgood_server.cluster.consensus.core import EVERYDAY, ConsensusCore
 from lastgood_server.cluster.consensus.engine import FOLLOWER
@@ -42,10 +42,6 @@ from lastgood_server.node.log.levels import FIRST, THIS, Build, NewerLevel, requ
 from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.wal.journal import RaftJournal, SyncMark
 from lastgood_server.wal.kernel_sync import KernelSync, kernel_sync
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.transfer.fetcher import Fetcher
-
 
 # ------------------------------------------------------------------
 # Configuration of a replica, and the state of its peers as it reports them.
@@ -141,6 +137,18 @@ log = get_log("cluster.consensus")
 MOVE_S: Final = 1.0  # time for handing over the leadership at stop
 
 
+class StateFetcher(Protocol):
+    """Transfers of another node's state into this node's machine."""
+
+    async def fetch(self, base: Base, source: str, /) -> Base:
+        """Gets a state from `base` on, from `source` if it can. Returns the base of that state."""
+        ...
+
+    def accept_older(self, base: Base) -> None:
+        """Lets the running transfer end with any state from `base` on."""
+        ...
+
+
 class Replica:
     """One node's consensus (see the module). All methods run on the loop's thread, and so do callbacks."""
 
@@ -171,7 +179,7 @@ class Replica:
         self.on_role_change: Callable[[], None] | None = None
         self.on_applied: Callable[[int], None] | None = None
         self.on_sync: Callable[[float], None] = lambda seconds: None  # set before `start`
-        self.fetcher: Fetcher  # set before `start`
+        self.fetcher: StateFetcher  # set before `start`
         self.on_installed: Callable[[], None] = lambda: None
         self.on_state_fetched: Callable[[], None] = lambda: None  # an invalid state was replaced
         self.on_link: Callable[[str], None] = lambda peer: None  # a connection has begun or ended

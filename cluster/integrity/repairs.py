@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 from lastgood.api.cluster import StorageReport
 from lastgood_server.cluster.config import NodeConfig
@@ -18,17 +18,13 @@ from lastgood_server.cluster.service.status.feed import EventFeed
 from lastgood_server.cluster.storage.node_storage import CheckpointKeeper, NodeStorage
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
-from lastgood_server.cluster.threads import Pool, Post, in_thread
+from lastgood_server.cluster.threads import Pool, Post, Threads, in_thread
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.host import NodeTransfers
 from lastgood_server.cluster.transfer.wire import PeerAddress, TransferContext
 from lastgood_server.node.checkpoint.scrub import ScrubReport, Steps, heap_steps, journal_steps, row_steps, undo_steps
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import Corrupt
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.system import System
-
 
 log = get_log("cluster.repair")
 T = TypeVar("T")
@@ -43,7 +39,8 @@ class NodeRepairs:
         self,
         *,
         config: NodeConfig,
-        system: System,
+        threads: Threads,
+        now: Callable[[], float],
         storage: NodeStorage,
         transfers: NodeTransfers,
         replica: Replica,
@@ -59,7 +56,7 @@ class NodeRepairs:
         self._replica = replica
         self._storage = storage
         self._keeper = keeper
-        threads, post = system.threads, loop.call_soon_threadsafe
+        post = loop.call_soon_threadsafe
         self._pools = [threads.pool(1, name="repair"), threads.pool(1, name="scrub")]  # a repair may wait for peers
         self._moving: asyncio.Task[bool] | None = None
         self._probing: asyncio.Task[None] | None = None
@@ -86,7 +83,7 @@ class NodeRepairs:
             parts=self._parts,
             pool=self._pools[1],
             post=post,
-            now=system.now,
+            now=now,
             bytes_per_s=config.scrub_bytes_per_s,
             pause_s=config.scrub_pause_ms / 1000,
             on_pass=lambda report: self.damages.passed(),

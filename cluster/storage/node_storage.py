@@ -12,7 +12,8 @@ import struct
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass
+from typing import Any, Final
 
 from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.config import NodeConfig
@@ -30,19 +31,18 @@ from lastgood_server.node.checkpoint.recovery import (
     open_storage,
     require_pages,
 )
+from lastgood_server.node.checkpoint.store import CheckpointTarget
 from lastgood_server.node.log.commands import COMMAND_BYTES_MAX
+from lastgood_server.node.log.levels import THIS, Build
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.state.image import Base
 from lastgood_server.wal.checks import Corrupt, InvariantViolation
+from lastgood_server.wal.disk import Disk
 from lastgood_server.wal.frame import NO_OWNER
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
 from lastgood_server.wal.segments import SUFFIX
 from lastgood_server.wal.undo_log import UndoConfig
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.system import System
-
 
 log = get_log("cluster.storage")
 # Writes are refused when the free disk space, not counting the emergency reserve, is less than this many segments each
@@ -51,7 +51,19 @@ SPARE_SEGMENTS: Final = 2
 SPARE_BATCHES: Final = 6
 
 
-def open_node(config: NodeConfig, system: System, pool: Pool, post: Post) -> tuple[Identity, NodeStorage]:
+@dataclass(frozen=True, kw_only=True)
+class StorageSystem:
+    """Operating system as a node's storage uses it."""
+
+    disk: Disk
+    now: Callable[[], float]  # monotonic seconds
+    work_ms: Callable[[], float]  # measures how long a slice of apply takes; from any origin
+    open_store: Callable[..., CheckpointTarget]
+    heap_options: dict[str, Any]
+    build: Build = THIS
+
+
+def open_node(config: NodeConfig, system: StorageSystem, pool: Pool, post: Post) -> tuple[Identity, NodeStorage]:
     """Opens a node's folder. Returns its identity and its storage. Raises WrongFolder, FolderDamaged, FailStop or
     OSError.
 
@@ -87,7 +99,7 @@ class NodeStorage:
     """
 
     def __init__(
-        self, config: NodeConfig, system: System, pool: Pool | Executor, post: Post, *, owner: bytes = NO_OWNER
+        self, config: NodeConfig, system: StorageSystem, pool: Pool | Executor, post: Post, *, owner: bytes = NO_OWNER
     ) -> None:
         """`owner`: the folder's incarnation."""
         folder = self._folder = posixpath.normpath(config.data)

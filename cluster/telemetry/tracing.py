@@ -25,8 +25,7 @@ from lastgood_server.cluster.config import collector_address
 from lastgood_server.cluster.telemetry.logs import get_log, plain
 
 if TYPE_CHECKING:
-    from lastgood_server.cluster.consensus.seams import ReplicatedMachine
-
+    from lastgood_server.node.machine import StateMachine
 
 CHANGING: Final = frozenset(row.id for row in OPERATIONS if row.changing)
 PARENT: Final = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f]([0-9a-f])(?:-.*)?")
@@ -131,7 +130,7 @@ class Tracer:
     def synced(self, seconds: float) -> None:
         self._syncs.append(_until_now(seconds))
 
-    def time(self, machine: ReplicatedMachine) -> None:
+    def time(self, machine: StateMachine) -> None:
         """Measures each `apply` of the state machine from now on."""
         apply = machine.apply
 

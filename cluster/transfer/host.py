@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import posixpath
+import random
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lastgood.answers import Transfer
 from lastgood_server.cluster.config import NodeConfig, split_address
@@ -16,6 +17,7 @@ from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.security.tls import NodeTls
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
+from lastgood_server.cluster.threads import Threads
 from lastgood_server.cluster.transfer.bulk_server import BulkServer, PageFinder
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.kept_journal import KeptJournal
@@ -24,16 +26,17 @@ from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSourc
 from lastgood_server.cluster.transfer.wire import (
     LoopCalls,
     PeerAddress,
+    Sockets,
     TokenBucket,
     TransferContext,
     TransferSettings,
 )
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer
-
-if TYPE_CHECKING:
-    from lastgood_server.cluster.storage.node_storage import NodeStorage
-    from lastgood_server.cluster.system import System
-
+from lastgood_server.node.log.levels import Build
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.heap import HeapSet
+from lastgood_server.wal.disk import Disk
+from lastgood_server.wal.journal import RaftJournal
 
 log = get_log("cluster.transfers")
 PROGRESS_FOLDER: Final = "transfer"
@@ -47,8 +50,16 @@ class NodeTransfers:
         self,
         *,
         config: NodeConfig,
-        system: System,
-        storage: NodeStorage,
+        disk: Disk,
+        now: Callable[[], float],
+        rng: random.Random,
+        threads: Threads,
+        sockets: Sockets,
+        build: Build,
+        machine: StateMachine,
+        heaps: HeapSet,
+        journal: RaftJournal,
+        term_at: Callable[[int], int],
         checkpointer: Checkpointer,
         registry: TransferRegistry,
         addresses: AddressBook,
@@ -58,16 +69,15 @@ class NodeTransfers:
         tls: NodeTls | None = None,
     ) -> None:
         """`lacks_room()`: this node's disk is full, or has lately been too full for an entry."""
-        self._replica, self._lacks_room, self._now = replica, lacks_room, system.now
-        self._kept_journal = KeptJournal(storage.journal)
+        self._replica, self._lacks_room, self._now = replica, lacks_room, now
+        self._kept_journal = KeptJournal(journal)
         self._kept_from: int | None = None
         self._addresses = addresses
         self.registry = registry
         self._failures_told = 0
-        threads, now = system.threads, system.now
         self._calls = LoopCalls(loop, threads)
         folder = posixpath.join(posixpath.normpath(config.data), PROGRESS_FOLDER)
-        system.disk.makedirs(folder)
+        disk.makedirs(folder)
         self.link = TransferContext(
             cluster_id=config.cluster_id,
             node=config.id,
@@ -76,28 +86,28 @@ class NodeTransfers:
             settings=TransferSettings(frame_bytes=config.transfer_frame_bytes),
             tls=tls.between_client if tls is not None else None,
             threads=threads,
-            sockets=system.sockets,
+            sockets=sockets,
         )
         self.fetcher = Fetcher(
-            machine=storage.machine,
+            machine=machine,
             checkpointer=checkpointer,
-            heaps=storage.heaps,
-            disk=system.disk,
+            heaps=heaps,
+            disk=disk,
             folder=folder,
             calls=self._calls,
             peers=self.peers,
             registry=registry,
             link=self.link,
-            new_id=lambda: system.rng.randbytes(8).hex(),
+            new_id=lambda: rng.randbytes(8).hex(),
             pause_apply=replica.pause_apply,
             is_invalid=lambda: replica.state_invalid,
-            build=system.build,
+            build=build,
         )
         self._source = StateSource(
-            machine=storage.machine,
+            machine=machine,
             on_loop=self._calls,
-            term_at=storage.term_at,
-            undo=storage.stored.undo,
+            term_at=term_at,
+            undo=checkpointer.storage.undo,
             threads=threads,
             is_invalid=lambda: replica.state_invalid,
         )
@@ -116,8 +126,8 @@ class NodeTransfers:
             now=now,
             tls=tls.between_server if tls is not None else None,
             threads=threads,
-            sockets=system.sockets,
-            find_pages=PageFinder(machine=storage.machine, heaps=storage.heaps, on_loop=self._calls).find,
+            sockets=sockets,
+            find_pages=PageFinder(machine=machine, heaps=heaps, on_loop=self._calls).find,
             on_handshake_failed=tell_failed,
             is_in_the_way=self._is_in_the_way,
         )

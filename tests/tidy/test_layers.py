@@ -52,15 +52,13 @@ def against(package: str, path: Path) -> list[str]:
 
 
 def upwards(package: str, path: Path, source: str) -> list[str]:
-    """Imports from a higher layer of the same folder. In `cluster`, those for annotations only don't count."""
+    """Imports from a higher layer of the same folder, those for annotations included."""
     heights = {part: height for height, layer in enumerate(LAYERS[package].split("<")) for part in layer.split()}
     own = path.relative_to(FOLDERS[package]).parts[0].removesuffix(".py")
     if own == "__init__":
         return []
     assert own in heights, f"{package}/{own} needs a place in LAYERS"
     tree = ast.parse(source)
-    if package == "cluster":
-        tree.body = [one for one in tree.body if getattr(getattr(one, "test", None), "id", "") != "TYPE_CHECKING"]
     return [
         f"{path.relative_to(ROOT)}:{node.lineno} imports {parts[2]}"
         for node in ast.walk(tree)

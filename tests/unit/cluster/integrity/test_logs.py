@@ -135,7 +135,7 @@ class Peers:
         loop = asyncio.get_running_loop()
         self.repairs = NodeRepairs(
             config=SimpleNamespace(id="n0", scrub_bytes_per_s=0, scrub_pause_ms=0),
-            system=SimpleNamespace(threads=threads, now=loop.time),
+            threads=threads, now=loop.time,
             storage=storage, transfers=transfers, replica=self.replica, keeper=keeper(),
             feed=SimpleNamespace(add_own=lambda kind, **facts: None), loop=loop, on_fatal=self.lost.append,
             probe=self.probe,
