@@ -13,7 +13,7 @@ from lastgood_server.chaos.demo.stage import DemoStage, Shown
 from lastgood_server.chaos.partition.lag import Install, resent_bytes_max
 
 MIB: Final = 1 << 20
-BULK_RATE: Final = 6 * MIB
+TRANSFER_RATE: Final = 6 * MIB
 AWAY_BYTES: Final = 24 * MIB  # three journals of the demo's settings
 CHUNK: Final = 256 * 1024
 MOVE: Final = Struct(">QQ")
@@ -75,10 +75,10 @@ async def cut_copy(stage: DemoStage, shown: Shown) -> None:
     stage.note(f"{victim} has no network. The others store {AWAY_BYTES // MIB} MiB of recorded matches without it.")
     await _record_matches(stage)
     for other in others:
-        await arena.shape(other, victim, rate=BULK_RATE, listener="bulk")
+        await arena.shape(other, victim, rate=TRANSFER_RATE, listener="bulk")
     healed = time.monotonic()
     await arena.heal()
-    stage.note(f"{victim} is back and has missed too much, so it copies the state, at {BULK_RATE // MIB} MiB/s.")
+    stage.note(f"{victim} is back and has missed too much, so it copies the state, at {TRANSFER_RATE // MIB} MiB/s.")
     row, cuts = await Install(arena, victim, known).cut_at((0.5,))
     took = time.monotonic() - healed
     await asyncio.to_thread(stage.fabric.clear)

@@ -9,7 +9,7 @@ import msgspec
 
 from lastgood_server.cluster.consensus import frames as raft
 from lastgood_server.cluster.consensus.network import PeerSession
-from lastgood_server.cluster.transfer import frames as bulk
+from lastgood_server.cluster.transfer import frames as transfer
 from lastgood_server.cluster.transfer.frames import unpack
 from lastgood_server.cluster.transfer.manifest import decode_leaves, decode_manifest, manifest_digest
 from lastgood_server.cluster.transfer.state_wire import decode_state
@@ -140,72 +140,72 @@ def raft_link(raw: bytes) -> None:
         link.data_received(head + zlib.crc32(head).to_bytes(4, "big") + payload)
 
 
-def bulk_header(raw: bytes) -> None:
+def transfer_header(raw: bytes) -> None:
     head = raw[:20].ljust(20, b"\0")
     for sealed in (raw[:24].ljust(24, b"\0"), head + zlib.crc32(head).to_bytes(4, "big")):
         try:
-            header = bulk.decode_header(sealed)
-        except bulk.Damaged:
+            header = transfer.decode_header(sealed)
+        except transfer.Damaged:
             continue
-        invariant(header.body_bytes <= bulk.BODY_BYTES_MAX, "a header that counts is bounded")
+        invariant(header.body_bytes <= transfer.BODY_BYTES_MAX, "a header that counts is bounded")
 
 
-def bulk_control(raw: bytes) -> None:
-    kinds = list(bulk.CONTROL)
+def transfer_control(raw: bytes) -> None:
+    kinds = list(transfer.CONTROL)
     if raw:
         try:
-            bulk.decode_control(kinds[raw[0] % len(kinds)], raw[1:])
-        except bulk.Damaged:
+            transfer.decode_control(kinds[raw[0] % len(kinds)], raw[1:])
+        except transfer.Damaged:
             return
 
 
-def bulk_columns(raw: bytes) -> None:
+def transfer_columns(raw: bytes) -> None:
     """Bodies that are columns of numbers, and a part of a manifest."""
     for decode in (
-        bulk.decode_page_asks,
-        bulk.decode_leaf_asks,
-        bulk.decode_chunk_asks,
-        bulk.decode_manifest_part,
-        bulk.decode_refs_body,
+        transfer.decode_page_asks,
+        transfer.decode_leaf_asks,
+        transfer.decode_chunk_asks,
+        transfer.decode_manifest_part,
+        transfer.decode_refs_body,
     ):
         try:
             decode(raw)
-        except bulk.Damaged:
+        except transfer.Damaged:
             continue
 
 
-def bulk_leaves(raw: bytes) -> None:
+def transfer_leaves(raw: bytes) -> None:
     try:
         found = decode_leaves(raw)
-    except bulk.Damaged:
+    except transfer.Damaged:
         return
     for _, at, entries, wire in found:
         invariant(len(at) <= 256, "a leaf is small")
         invariant(len(entries.versions) == 8 * len(entries.present) and len(wire) <= len(raw), "a leaf is whole")
 
 
-def bulk_manifest_sealed(raw: bytes) -> None:
+def transfer_manifest_sealed(raw: bytes) -> None:
     for whole in (raw, manifest_digest(memoryview(raw)) + raw):
         try:
             manifest = decode_manifest(whole)
-        except bulk.Damaged:
+        except transfer.Damaged:
             continue
         invariant(len(manifest.leaves) * manifest.leaves.itemsize <= len(whole), "rows are there")
 
 
-def bulk_state(raw: bytes) -> None:
+def transfer_state(raw: bytes) -> None:
     try:
         decode_state(raw)
-    except bulk.Damaged:
+    except transfer.Damaged:
         return
 
 
-def bulk_packed(raw: bytes) -> None:
+def transfer_packed(raw: bytes) -> None:
     if len(raw) < 4:
         return
     raw_bytes = min(int.from_bytes(raw[:3], "big"), UNPACKED_BYTES)
     try:
-        found = unpack(raw[4:], bulk.PageCodec(raw[3] % len(bulk.PageCodec)), raw_bytes)
-    except bulk.Damaged:
+        found = unpack(raw[4:], transfer.PageCodec(raw[3] % len(transfer.PageCodec)), raw_bytes)
+    except transfer.Damaged:
         return
     invariant(len(found) == raw_bytes, "as long as it was said to be")

@@ -18,7 +18,7 @@ FLAP_S: Final = 0.2
 FLAPS: Final = 6
 BACK_S_MAX: Final = 5.0  # from the end of a fault to the next byte
 BACK_SHARE: Final = 0.9  # of the rate before it
-BULK: Final = ("bulk",)
+TRANSFER_LISTENERS: Final = ("bulk",)
 
 
 @dataclass(frozen=True)
@@ -94,8 +94,8 @@ async def _nothing(lag: Lag) -> None:
 
 
 def cut(share: float, way: str, seconds: float = CUT_S) -> Callable[[Lag], Awaitable[None]]:
-    """`way`: "in" (what comes to the receiver), "out" (what it asks for), both on the bulk links alone; or "both", and
-    then all links of the receiver."""
+    """`way`: "in" (what comes to the receiver), "out" (what it asks for), both on the transfer links alone; or "both",
+    and then all links of the receiver."""
 
     async def run(lag: Lag) -> None:
         row = await lag.until(share)
@@ -104,7 +104,7 @@ def cut(share: float, way: str, seconds: float = CUT_S) -> Callable[[Lag], Await
             await lag.arena.isolate(lag.victim)
         else:
             pairs = [(other, lag.victim) if way == "in" else (lag.victim, other) for other in lag.others]
-            await lag.arena.cut_pairs(pairs, listeners=BULK)
+            await lag.arena.cut_pairs(pairs, listeners=TRANSFER_LISTENERS)
         await asyncio.sleep(seconds)
         lag.ended()
         await lag.heal(row)

@@ -1,9 +1,9 @@
-"""`transfer-partition` between containers of docker-compose.yml: a node's bulk links fall silent while it installs.
+"""`transfer-partition` between containers of docker-compose.yml: a node's transfer links fall silent while it installs.
 
     python -m lastgood_server.chaos.partition.compose [--seconds 60]
 
 Needs root, a Docker engine, compose, and the image (docker build -t lastgood:0.6.0 .); without, exits 5 and says so.
-The bulk links are cut by a rule of the DOCKER-USER chain, one way; rules beside it count what they carry.
+The transfer links are cut by a rule of the DOCKER-USER chain, one way; rules beside it count what they carry.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ IMAGE: Final = "lastgood:0.6.0"
 NODES: Final = {f"n{number}": f"https://127.0.0.1:{7800 + number}" for number in (1, 2, 3)}
 SECRETS: Final = "/etc/lastgood/secrets"
 CREDENTIALS: Final = ("ca.pem", "admin.token")
-BULK_PORT: Final = "7821"
+TRANSFER_PORT: Final = "7821"
 CHAIN: Final = "DOCKER-USER"
 HEAD_BYTES: Final = 52  # of a packet: IP and TCP with time stamps
 CHUNK_BYTES: Final = 256 * 1024
@@ -81,11 +81,11 @@ def _run(*command: str) -> str:
 
 
 class Links:
-    """Bulk links towards one container: counted from the start, cut and healed."""
+    """Transfer links towards one container: counted from the start, cut and healed."""
 
     def __init__(self, senders: Sequence[str], receiver: str) -> None:
         """IP addresses."""
-        self._matches = [["-s", sender, "-d", receiver, "-p", "tcp", "--sport", BULK_PORT] for sender in senders]
+        self._matches = [["-s", sender, "-d", receiver, "-p", "tcp", "--sport", TRANSFER_PORT] for sender in senders]
         self._receiver = receiver
         self._set: list[list[str]] = []
 
@@ -118,7 +118,7 @@ class Links:
         total = 0
         for line in _run("iptables", "-w", "-nvxL", CHAIN).splitlines():
             cells = line.split()
-            if len(cells) > 8 and cells[2] == "RETURN" and cells[8] == self._receiver and BULK_PORT in line:
+            if len(cells) > 8 and cells[2] == "RETURN" and cells[8] == self._receiver and TRANSFER_PORT in line:
                 total += int(cells[1]) - HEAD_BYTES * int(cells[0])
         return total
 
@@ -216,7 +216,7 @@ async def _cut(door: JudgeClient, workload: Workload, links: Links, victim: str,
 
     await install(0.5)
     await asyncio.to_thread(links.cut)
-    print(f"bulk links towards {victim} are silent for {silent_s:g} s", flush=True)
+    print(f"transfer links towards {victim} are silent for {silent_s:g} s", flush=True)
     await asyncio.sleep(QUIET_S)
     before, carried, written = await install(0), await asyncio.to_thread(links.carried), workload.acknowledged
     await asyncio.sleep(silent_s)

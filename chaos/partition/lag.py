@@ -107,7 +107,7 @@ class Install:
 
 
 class Lag(Install):
-    """`make` puts the follower `victim` behind; `carried` counts what goes to it on bulk links since."""
+    """`make` puts the follower `victim` behind; `carried` counts what goes to it on transfer links since."""
 
     def __init__(self, arena: ArenaDrill, store: lastgood.Store, victim: str, *, seed: int = 1) -> None:
         super().__init__(arena, victim, set())

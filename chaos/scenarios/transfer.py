@@ -53,7 +53,7 @@ async def transfer_cut(arena: ArenaDrill) -> None:
 
 
 async def transfer_partition(arena: ArenaDrill) -> None:
-    """The bulk links towards a follower fall silent in the middle of its install; Raft and HTTP stay up."""
+    """The transfer links towards a follower fall silent in the middle of its install; Raft and HTTP stay up."""
     half_s = arena.seconds / 2
     silent_s = min(max(half_s, SILENT_S[0]), SILENT_S[1])
     case = Case("silence", f"silent for {silent_s:g} s", cut(0.5, "in", silent_s))
@@ -97,7 +97,7 @@ SCENARIOS = (
     Scenario("transfer-cut", "cuts an install at 10, 50 and 90 %", transfer_cut, {**SMALL, "heap_step_bytes": 8 << 20}),
     Scenario(
         "transfer-partition",
-        "30 s one-way silence of the bulk links in the middle of an install",
+        "30 s one-way silence of the transfer links in the middle of an install",
         transfer_partition,
         SETTINGS,
         Shape(clients=6, think_s=0.05),

@@ -323,7 +323,7 @@ def _wants(lost: list[Lost]) -> np.ndarray:
 
 
 # ------------------------------------------------------------------
-# Requests pages from one peer by their digests, at its bulk listener. Blocking, for a thread of its own.
+# Requests pages from one peer by their digests, at its transfer listener. Blocking, for a thread of its own.
 
 PURPOSE: Final = "repair"
 SILENCE_MS: Final = 2_000

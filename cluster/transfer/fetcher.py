@@ -20,7 +20,7 @@ import msgspec
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import in_thread
-from lastgood_server.cluster.transfer.bulk_client import BulkClient, Needless, TransferStopped, list_incoming
+from lastgood_server.cluster.transfer.client import Needless, TransferClient, TransferStopped, list_incoming
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.local_pages import FrozenLocal
 from lastgood_server.cluster.transfer.manifest import META, UNDO, LeafEntries, Manifest
@@ -96,7 +96,7 @@ class Fetcher:
         self._own = build
         self._threads = link.threads
         self._stopping = link.threads.event()
-        self._client: BulkClient | None = None
+        self._client: TransferClient | None = None
         self.tracked: Tracked | None = None  # row of the running transfer
         self._active = False
         self._undo_tail = 0  # when the install began; no checkpoint begins until it ends
@@ -278,7 +278,7 @@ class Fetcher:
         def peers() -> list[PeerAddress]:
             return sorted(self._peers(), key=lambda peer: (peer.id == avoid, peer.id != source))
 
-        client = self._client = BulkClient(
+        client = self._client = TransferClient(
             want=self._older or want,
             transfer=name,
             peers=peers,

@@ -18,10 +18,10 @@ from lastgood_server.cluster.security.tls import NodeTls
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.threads import Threads
-from lastgood_server.cluster.transfer.bulk_server import BulkServer, PageFinder
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.kept_journal import KeptJournal
 from lastgood_server.cluster.transfer.registry import TransferRegistry
+from lastgood_server.cluster.transfer.server import PageFinder, TransferServer
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource
 from lastgood_server.cluster.transfer.wire import (
     LoopCalls,
@@ -117,7 +117,7 @@ class NodeTransfers:
                 with suppress(RuntimeError):  # the loop has ended, and with it the node
                     loop.call_soon_threadsafe(lambda: tls.on_handshake_failed(error))
 
-        self._server = BulkServer(
+        self._server = TransferServer(
             split_address(config.bulk_listen, name="bulk_listen"),
             self._source,
             cluster_id=config.cluster_id,

@@ -19,7 +19,7 @@ from lastgood_server.cluster.threads import Threads
 from lastgood_server.cluster.transfer.frames import GetManifest, TransferHello
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource
-from lastgood_server.cluster.transfer.wire import BulkSocket
+from lastgood_server.cluster.transfer.wire import TransferSocket
 
 log = get_log("cluster.transfer")
 
@@ -37,7 +37,7 @@ class PinnedTransfer:
 
     tracked: Tracked  # its row in the list of transfers
     checkpoint: PinnedCheckpoint | None = None  # None after a release
-    wires: list[BulkSocket] = field(default_factory=list)
+    wires: list[TransferSocket] = field(default_factory=list)
     # Page size -> for each slot, a tag of the digest of the page that was sent from it.
     sent: dict[int, np.ndarray] = field(default_factory=dict)
     asked: set[tuple[int, int]] = field(default_factory=set)  # kind and checksum of the requests for `checkpoint`
@@ -95,7 +95,9 @@ class Pins:
             with self._lock:
                 self._choosing.remove(node)
 
-    def keep(self, hello: TransferHello, wire: BulkSocket, checkpoint: PinnedCheckpoint, known: bool) -> PinnedTransfer:
+    def keep(
+        self, hello: TransferHello, wire: TransferSocket, checkpoint: PinnedCheckpoint, known: bool
+    ) -> PinnedTransfer:
         """Keeps `checkpoint` for a transfer. `known`: the receiver already has a manifest."""
         with self._lock:
             tracked = self._registry.start(hello.transfer, purpose=hello.purpose, direction="out", peer=hello.node)
@@ -122,7 +124,7 @@ class Pins:
             if checkpoint is not None and all(one.has_chunks for one in users):
                 checkpoint.shared, checkpoint.undo_hold = False, None
 
-    def leave(self, kept: PinnedTransfer, wire: BulkSocket, reason: str) -> None:
+    def leave(self, kept: PinnedTransfer, wire: TransferSocket, reason: str) -> None:
         """Ends one connection of a transfer. The checkpoint stays for the next one."""
         with self._lock:
             kept.wires.remove(wire)

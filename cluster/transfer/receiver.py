@@ -1,7 +1,7 @@
 """Protocol of an incoming state transfer, without I/O: decides what to request, what to repeat after a lost connection,
 and when the transfer is complete.
 
-Each event is a method of `Receiver`, which the client (bulk_client.py) calls through `on`. The decisions are calls of
+Each event is a method of `Receiver`, which the client (client.py) calls through `on`. The decisions are calls of
 the client's methods, made at the end of the event.
 
 One peer at a time sends. Its manifest lists everything that is needed. If the peer is lost, or lacks a page, the next
@@ -26,7 +26,7 @@ from lastgood_server.cluster.transfer.wire import WINDOW_BYTES, TokenBucket
 from lastgood_server.wal.checks import invariant
 
 if TYPE_CHECKING:
-    from lastgood_server.cluster.transfer.bulk_client import BulkClient
+    from lastgood_server.cluster.transfer.client import TransferClient
 
 
 # ------------------------------------------------------------------
@@ -205,7 +205,7 @@ class Receiver:
     def __init__(
         self,
         want: Base,
-        client: BulkClient,
+        client: TransferClient,
         bucket: TokenBucket,
         *,
         window_bytes: int = WINDOW_BYTES,

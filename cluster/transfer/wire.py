@@ -123,7 +123,7 @@ def _timeval(milliseconds: int) -> bytes:
     return TIMEVAL.pack(milliseconds // 1000, milliseconds % 1000 * 1000)
 
 
-class BulkSocket:
+class TransferSocket:
     """One connection. One thread reads, and one thread at a time sends. Every failure is an OSError."""
 
     def __init__(self, sock: socket.socket, *, silence_ms: int, send_ms: int) -> None:
@@ -257,8 +257,8 @@ def dial(
     silence_ms: int,
     tls: ssl.SSLContext | None,
     sockets: Sockets = REAL_SOCKETS,
-) -> BulkSocket:
-    """Connects to the bulk listener of node `peer` within `connect_ms`. `silence_ms`: longest wait for a byte,
+) -> TransferSocket:
+    """Connects to the transfer listener of node `peer` within `connect_ms`. `silence_ms`: longest wait for a byte,
     besides the time that the link itself needs.
 
     Raises OSError; Silent if the peer was reached but said nothing; ConnectionRefusedError if its TLS certificate does
@@ -269,7 +269,7 @@ def dial(
         silence_ms += int(SILENT_ROUND_TRIPS * delay_ms(sock))
         if tls is not None:
             sock = _greeted(sock, tls, silence_ms)
-        wire = BulkSocket(sock, silence_ms=silence_ms, send_ms=silence_ms)
+        wire = TransferSocket(sock, silence_ms=silence_ms, send_ms=silence_ms)
         names = wire.certificate_names()
         if names is not None and peer not in names:
             shown = ", ".join(sorted(names)) or "nobody"

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from lastgood_server.cluster.consensus.frames import PROTOCOL_VERSION, Hello, RaftFrameKind, encode_hello, frame_head
-from lastgood_server.cluster.transfer import frames as bulk
+from lastgood_server.cluster.transfer import frames as transfer
 from lastgood_server.tools.local import LocalCluster
 from tests.system.attacks import FRAMES, GET, REQUESTS, UPGRADE
 from tests.system.contract_client import Client
@@ -178,27 +178,29 @@ def test_the_raft_port_takes_members_only(watched: Watched) -> None:
         assert max(watched.write_s(node_id) for node_id in watched.cluster.ids) < 10
 
 
-def bulk_hello(cluster_id: str) -> bytes:
-    return bulk.encode_control(bulk.FrameKind.HELLO, bulk.TransferHello(cluster_id, "n9", "0" * 16, "install"))
+def transfer_hello(cluster_id: str) -> bytes:
+    return transfer.encode_control(
+        transfer.FrameKind.HELLO, transfer.TransferHello(cluster_id, "n9", "0" * 16, "install")
+    )
 
 
-def test_the_bulk_port_takes_receivers_only(watched: Watched) -> None:
+def test_the_transfer_port_takes_receivers_only(watched: Watched) -> None:
     node = watched.cluster.node("n1")
     address = address_of(node.bulk)
-    bomb = bulk.HEADER.pack(b"LGBK", 1, bulk.FrameKind.HELLO, 0, 0, 0, (1 << 32) - 1, 0, 0)
+    bomb = transfer.HEADER.pack(b"LGBK", 1, transfer.FrameKind.HELLO, 0, 0, 0, (1 << 32) - 1, 0, 0)
     for raw in (
         random.Random(2).randbytes(100_000),
         b"GET / HTTP/1.1\r\n\r\n" + bytes(64),
         bomb,
-        bulk_hello("another-cluster"),
-        bulk_hello(watched.cluster.cluster_id) * 2,
-        bulk_hello(watched.cluster.cluster_id) + bulk.encode_frame(bulk.FrameKind.GET_PAGES, 1, b"x" * 5),
-        bulk.encode_frame(bulk.FrameKind.GET_MANIFEST, 1, b"\xc1"),
+        transfer_hello("another-cluster"),
+        transfer_hello(watched.cluster.cluster_id) * 2,
+        transfer_hello(watched.cluster.cluster_id) + transfer.encode_frame(transfer.FrameKind.GET_PAGES, 1, b"x" * 5),
+        transfer.encode_frame(transfer.FrameKind.GET_MANIFEST, 1, b"\xc1"),
     ):
         _, closed = answer_to(address, raw)
         assert closed, raw[:40]
     with ExitStack() as held:
         for _ in range(100):
             held.enter_context(socket.create_connection(address, timeout=60))
-        hello, what = bulk_hello(watched.cluster.cluster_id), "idle connections keep a receiver out"
+        hello, what = transfer_hello(watched.cluster.cluster_id), "idle connections keep a receiver out"
         until(lambda: answer_to(address, hello, wait_s=0.5)[0].startswith(b"LGBK"), what, timeout_s=20)

@@ -40,7 +40,7 @@ from lastgood_server.tools.probe import cluster_view, link_error, ready_checks
 
 READY_TIMEOUT_S = 60.0
 HALTED_S = 10.0  # for a node that has halted at an entry to hear of a skip
-HTTP_PORT, RAFT_PORT, BULK_PORT, NODES = 7801, 7811, 7821, 3
+HTTP_PORT, RAFT_PORT, TRANSFER_PORT, NODES = 7801, 7811, 7821, 3
 
 UP_EXAMPLE = """
 \b
@@ -67,7 +67,7 @@ def _port_option(what: str, default: int) -> Callable[[FC], FC]:
 @_folder_option("~/.local/state/lastgood")
 @_port_option("HTTP", HTTP_PORT)
 @_port_option("Raft", RAFT_PORT)
-@_port_option("bulk", BULK_PORT)
+@_port_option("bulk", TRANSFER_PORT)
 @click.option("--secure", is_flag=True, help="Create certificates and tokens in its directory, and use them.")
 @click.option("--detach", is_flag=True, help="Return when the cluster is ready; the nodes keep running.")
 @json_option
@@ -149,7 +149,7 @@ def _places(root: Path, clusters: int | None, nodes: int | None, ports: Ports) -
     if not clusters and not there:
         yield root, ports
         return
-    usual = HTTP_PORT, RAFT_PORT, BULK_PORT
+    usual = HTTP_PORT, RAFT_PORT, TRANSFER_PORT
     for number, letter in enumerate(ascii_lowercase[: clusters or len(there)]):
         firsts = [first if given is None else given for given, first in zip(ports, usual, strict=True)]
         http, raft, bulk = (first + number * (nodes or 1) for first in firsts)
@@ -250,7 +250,7 @@ def _open_or_create(
     """`like`: folder of the first cluster of the fleet, whose certificates and tokens all have."""
     if read_cluster(root) is None:
         http, raft, bulk = (
-            given or usual for given, usual in zip(ports, (HTTP_PORT, RAFT_PORT, BULK_PORT), strict=True)
+            given or usual for given, usual in zip(ports, (HTTP_PORT, RAFT_PORT, TRANSFER_PORT), strict=True)
         )
         return LocalCluster.create(
             root, nodes=nodes or NODES, http_port=http, raft_port=raft, bulk_port=bulk, secure=secure, secure_like=like

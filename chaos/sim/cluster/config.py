@@ -9,7 +9,7 @@ from lastgood_server.cluster.config import NodeConfig, Peer
 from lastgood_server.node.log.limits import StateLimits
 
 RAFT_PORT = 7811
-BULK_PORT = 7821
+TRANSFER_PORT = 7821
 HTTP_PORT = 7801
 
 
@@ -44,7 +44,7 @@ class SettingsFile:
 
 def peer(name: str) -> Peer:
     """Addresses on the simulated network: a node's name and a port."""
-    return Peer(name, f"{name}:{RAFT_PORT}", f"{name}:{BULK_PORT}", f"http://{name}:{HTTP_PORT}")
+    return Peer(name, f"{name}:{RAFT_PORT}", f"{name}:{TRANSFER_PORT}", f"http://{name}:{HTTP_PORT}")
 
 
 def config_of(name: str, file: SettingsFile, scenario: Scenario) -> SimConfig:

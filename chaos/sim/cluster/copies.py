@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from lastgood_server.chaos.sim.cluster.checker import Checker
-from lastgood_server.chaos.sim.cluster.config import BULK_PORT
+from lastgood_server.chaos.sim.cluster.config import TRANSFER_PORT
 from lastgood_server.chaos.sim.cluster.judge import judge_nodes, unsettled
 from lastgood_server.chaos.sim.cluster.node import SimNode
 from lastgood_server.chaos.sim.cluster.patches import Patches
@@ -150,7 +150,7 @@ class CopyRun:
         """Attempts to connect to a bulk port get no answer."""
         network = self._world.network
         connect = network.connect
-        patches.set(network, "connect", lambda life, to, made: to[1] == BULK_PORT or connect(life, to, made))
+        patches.set(network, "connect", lambda life, to, made: to[1] == TRANSFER_PORT or connect(life, to, made))
 
     def _ask(self, op: str, args: dict[str, Any]) -> None:
         answers: list[Any] = []

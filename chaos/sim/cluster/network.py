@@ -4,7 +4,7 @@ Within one direction of a connection bytes arrive in order, once, or not at all;
 What happens: delay, bytes that wait behind a cut and arrive when it heals, loss (bytes come late, everything behind
 them too), resets that each end learns of in its own time, so that bytes of an old connection arrive after the new one
 is up, peers whose machine went off and which simply fall silent. Three things run on it: the members' connections
-(asyncio protocols), bulk transfers (blocking sockets, `sockets.py`), requests that are passed on (`streams.py`).
+(asyncio protocols), transfers (blocking sockets, `sockets.py`), requests that are passed on (`streams.py`).
 """
 
 from __future__ import annotations

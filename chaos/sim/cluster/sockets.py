@@ -1,4 +1,4 @@
-"""Blocking sockets of a simulated process, for bulk transfers: as much of `socket.socket` as `Wire` uses."""
+"""Blocking sockets of a simulated process, for transfers: as much of `socket.socket` as `Wire` uses."""
 
 from __future__ import annotations
 

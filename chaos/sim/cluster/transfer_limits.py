@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.cluster.transfer.bulk_client import BulkClient
+from lastgood_server.cluster.transfer.client import TransferClient
 from lastgood_server.cluster.transfer.frames import FrameKind
 from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver
 from lastgood_server.cluster.transfer.registry import Tracked
@@ -170,28 +170,28 @@ class TransferLimits:
         patches.set(TransferStore, "remove_file", removed)
 
     def _observe_client(self, patches: Patches) -> None:
-        on, ask = BulkClient.on, BulkClient.ask
+        on, ask = TransferClient.on, TransferClient.ask
 
-        def lives(client: BulkClient) -> bool:
+        def lives(client: TransferClient) -> bool:
             """False while a killed process unwinds, because its last messages are never delivered."""
             return client._hello.node in self._stores
 
-        def heard(client: BulkClient, event: Any, *arguments: Any) -> None:
+        def heard(client: TransferClient, event: Any, *arguments: Any) -> None:
             if lives(client):
                 self._heard(client, event, *arguments)
             on(client, event, *arguments)
 
-        def asked(client: BulkClient, request: int, wanted: FetchRequest, *rest: Any) -> None:
+        def asked(client: TransferClient, request: int, wanted: FetchRequest, *rest: Any) -> None:
             if wanted.kind is FrameKind.GET_PAGES and lives(client):
                 self._asked(client, request, wanted)
             ask(client, request, wanted, *rest)
 
-        patches.set(BulkClient, "on", heard)
-        patches.set(BulkClient, "ask", asked)
+        patches.set(TransferClient, "on", heard)
+        patches.set(TransferClient, "ask", asked)
 
     # ---------------------------------------------------------------- requests
 
-    def _asked(self, client: BulkClient, request: int, ask: FetchRequest) -> None:
+    def _asked(self, client: TransferClient, request: int, ask: FetchRequest) -> None:
         name = client._hello.node
         install = self._installs[name]
         pages = _pages_asked(client, ask)
@@ -210,7 +210,7 @@ class TransferLimits:
         install.asked |= pages
         install.owed[request] = Owed(pages)
 
-    def _heard(self, client: BulkClient, event: Any, *arguments: Any) -> None:
+    def _heard(self, client: TransferClient, event: Any, *arguments: Any) -> None:
         """What ends a debt, or the right to what is owed."""
         install = self._installs[client._hello.node]
         if event is Receiver.answered and arguments[0] in install.owed:
@@ -254,6 +254,6 @@ def _pages_of(store: TransferStore) -> set[Page]:
     return {page for pool in list(store._pools.values()) for page in _pages(pool, pool.durable)}
 
 
-def _pages_asked(client: BulkClient, ask: Any) -> set[Page]:
+def _pages_asked(client: TransferClient, ask: Any) -> set[Page]:
     pool, ordinals = client._store._current_round().pages_of(ask)[:2]
     return _pages(pool, ordinals)

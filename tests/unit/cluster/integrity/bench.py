@@ -8,7 +8,7 @@ from collections.abc import Callable
 import numpy as np
 
 from lastgood_server.cluster.integrity.pages import Repairer
-from lastgood_server.cluster.transfer.bulk_server import PageFinder
+from lastgood_server.cluster.transfer.server import PageFinder
 from lastgood_server.cluster.transfer.wire import PeerAddress
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
 from tests.unit.node.rig import Rig

@@ -12,8 +12,7 @@ import numpy as np
 import pytest
 
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.transfer.bulk_client import BulkClient
-from lastgood_server.cluster.transfer.bulk_server import BulkServer
+from lastgood_server.cluster.transfer.client import TransferClient
 from lastgood_server.cluster.transfer.local_pages import PinnedPages
 from lastgood_server.cluster.transfer.manifest import (
     CHUNK_BYTES,
@@ -23,6 +22,7 @@ from lastgood_server.cluster.transfer.manifest import (
     leaf_row,
 )
 from lastgood_server.cluster.transfer.registry import TransferRegistry
+from lastgood_server.cluster.transfer.server import TransferServer
 from lastgood_server.cluster.transfer.source import Chunks, PinnedCheckpoint, Unavailable
 from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
 from lastgood_server.cluster.transfer.undo_chunks import Place, UndoChunk
@@ -158,7 +158,7 @@ class Node:
 
     def client(self, addresses, want, rate=0, settings=None, transfer="t1", now=time.monotonic):
         peers = [PeerAddress(f"n{at}", host, port) for at, (host, port) in enumerate(addresses, 1)]
-        return BulkClient(
+        return TransferClient(
             want=want,
             transfer=transfer,
             peers=lambda: peers,
@@ -284,7 +284,7 @@ def world(tmp_path):
 
     def serve(source, port=0, node="n1", tls=None):
         registry = TransferRegistry(now=time.monotonic, wall_ms=lambda: 0, emit=lambda kind, facts: None)
-        server = BulkServer(
+        server = TransferServer(
             ("127.0.0.1", port), source, cluster_id="c", node=node, registry=registry, now=time.monotonic, tls=tls
         )
         server.start()

@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.transfer import frames
-from lastgood_server.cluster.transfer.bulk_server import ServingSession
 from lastgood_server.cluster.transfer.frames import (
     Damaged,
     FrameKind,
@@ -34,6 +33,7 @@ from lastgood_server.cluster.transfer.manifest import (
     merge,
 )
 from lastgood_server.cluster.transfer.pins import PinnedTransfer
+from lastgood_server.cluster.transfer.server import ServingSession
 from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, spans_of
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.wal.disk import RealDisk

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from lastgood_server.cluster.transfer.manifest import META
-from lastgood_server.cluster.transfer.wire import BulkSocket, TransferSettings
+from lastgood_server.cluster.transfer.wire import TransferSettings, TransferSocket
 from tests.effort import first
 from tests.unit.cluster.transfer.fetching import fetch
 
@@ -46,7 +46,7 @@ def test_a_cut_costs_at_most_a_mebibyte(world, percent):
 
 
 def test_pages_whose_sending_fails_count_once(world, monkeypatch):
-    source, send, failed = world.source().fill(2), BulkSocket.send, []
+    source, send, failed = world.source().fill(2), TransferSocket.send, []
 
     def failing(wire, *parts):
         if not failed and sum(map(len, parts)) > MIB // 4:
@@ -55,7 +55,7 @@ def test_pages_whose_sending_fails_count_once(world, monkeypatch):
         send(wire, *parts)
 
     held, server, node = source.publish(), world.serve(source), world.node().open()
-    monkeypatch.setattr(BulkSocket, "send", failing)
+    monkeypatch.setattr(TransferSocket, "send", failing)
     assert fetch(node, node.client([server.address], world.base_of(held))) == world.image_of(source)
     assert (len(failed), only_row(server.registry).done_bytes) == (1, 2 * MIB)
 
@@ -95,7 +95,7 @@ def test_every_frame_damaged_in_turn_is_refused(world):
 
 def test_slots_of_an_interrupted_transfer_are_not_given_to_others(world):
     """After a kill the node goes on living: what it writes must not land in slots that hold received pages."""
-    from lastgood_server.cluster.transfer.bulk_client import TransferStopped
+    from lastgood_server.cluster.transfer.client import TransferStopped
 
     source = world.source().fill(8)
     held = source.publish()

@@ -1,4 +1,4 @@
-"""The bulk listener of a process that is short of something for a while: it costs little, and serves again after."""
+"""Transfer listener of a process that is short of something for a while: it costs little, and serves again after."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import threading
 import time
 
 from lastgood_server.cluster.threads import Threads
-from lastgood_server.cluster.transfer.bulk_server import BulkServer
 from lastgood_server.cluster.transfer.frames import FrameKind, TransferHello, encode_control
+from lastgood_server.cluster.transfer.server import TransferServer
 from tests.unit.cluster.transfer.nodes import new_registry
 
 
-def server_of(**options) -> BulkServer:
-    return BulkServer(
+def server_of(**options) -> TransferServer:
+    return TransferServer(
         ("127.0.0.1", 0), None, cluster_id="c", node="n1", registry=new_registry(), now=time.monotonic, **options
     )
 
@@ -79,7 +79,7 @@ class Few(Threads):
         return super().spawn(work, name=name)
 
 
-def answer(server: BulkServer) -> bytes:
+def answer(server: TransferServer) -> bytes:
     with socket.create_connection(server.address, timeout=30) as sock:
         try:
             sock.sendall(encode_control(FrameKind.HELLO, TransferHello("c", "n2", "t", "install")))

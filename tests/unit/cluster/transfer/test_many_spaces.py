@@ -6,8 +6,8 @@ import pytest
 
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
-from lastgood_server.cluster.transfer import bulk_client, frames, state_wire
-from lastgood_server.cluster.transfer.bulk_client import BulkClient, FrameReader
+from lastgood_server.cluster.transfer import frames, state_wire
+from lastgood_server.cluster.transfer.client import FrameReader, TransferClient
 from lastgood_server.cluster.transfer.frames import HEADER, Damaged, decode_header, encode_wait
 from lastgood_server.cluster.transfer.manifest import leaf_row
 from lastgood_server.cluster.transfer.source import StateSource
@@ -141,8 +141,10 @@ async def test_all_spaces_are_copied_if(world, tmp_path, calls, monkeypatch, why
     if "invalid" in why:
         receiver.fetcher._is_invalid = lambda: True
     else:
-        welcomed = BulkClient.welcomed
-        monkeypatch.setattr(BulkClient, "welcomed", lambda client, said: welcomed(client, frames.Welcome(said.node)))
+        welcomed = TransferClient.welcomed
+        monkeypatch.setattr(
+            TransferClient, "welcomed", lambda client, said: welcomed(client, frames.Welcome(said.node))
+        )
     await receiver.install(Sender(first, calls, world), 1)
     assert len(encoded) == SPACES + 1
     same(receiver.node, first)
@@ -181,7 +183,7 @@ class Waiting:
 
 
 def test_a_peer_that_gets_further_is_waited_for(monkeypatch):
-    monkeypatch.setattr(bulk_client, "WAITS_MAX", 3)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.client.WAITS_MAX", 3)
     moving, stuck = Waiting([step // 3 for step in range(40)]), Waiting([7] * 40)
     FrameReader(moving, moving).run()
     assert moving.left == 0

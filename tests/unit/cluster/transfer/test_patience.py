@@ -10,7 +10,7 @@ import pytest
 
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer import wire
-from lastgood_server.cluster.transfer.bulk_client import PING_S, TransferStopped
+from lastgood_server.cluster.transfer.client import PING_S, TransferStopped
 from lastgood_server.cluster.transfer.wire import Silent
 from lastgood_server.tools.probe import wait_until
 
@@ -30,7 +30,7 @@ def dialled(world, monkeypatch, ends):
             client.closed.set()
         raise ends[len(borne) - 1]
 
-    monkeypatch.setattr("lastgood_server.cluster.transfer.bulk_client.dial", dial)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.client.dial", dial)
     client = (
         world.node().open().client([("", 0)], Base(1, 1, 0, 1, b""), settings=world.settings(silence_ms=SILENCE_MS))
     )
@@ -59,7 +59,7 @@ def test_a_link_that_is_too_long_for_an_attempt_to_connect_gets_longer_ones(worl
             client.closed.set()
         raise TimeoutError("timed out")
 
-    monkeypatch.setattr("lastgood_server.cluster.transfer.bulk_client.dial", dial)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.client.dial", dial)
     client = world.node().open().client([("far", 7)], Base(1, 1, 0, 1, b""), settings=world.settings())
     with pytest.raises(TransferStopped):
         client.run()

@@ -81,7 +81,7 @@ def test_a_peer_of_another_cluster_or_without_a_checkpoint_is_left_for_the_next(
 
 
 def test_close_ends_run_and_keeps_the_progress(world):
-    from lastgood_server.cluster.transfer.bulk_client import TransferStopped
+    from lastgood_server.cluster.transfer.client import TransferStopped
 
     source = world.source()
     server = world.serve(source)

@@ -11,8 +11,8 @@ from contextlib import ExitStack
 import pytest
 
 from lastgood_server.cluster.security.tls import contexts
-from lastgood_server.cluster.transfer import bulk_server
-from lastgood_server.cluster.transfer.bulk_client import BulkClient, TransferStopped
+from lastgood_server.cluster.transfer.client import TransferClient, TransferStopped
+from lastgood_server.cluster.transfer.server import GREETING_MAX
 from lastgood_server.cluster.transfer.wire import PeerAddress, TokenBucket, TransferContext
 from lastgood_server.tools import certs
 from tests.unit.cluster.transfer.conftest import PATIENT
@@ -40,7 +40,7 @@ def tls_of(pki, node_id, folder="pki"):
 
 
 def client_of(node, held, world, server, tls, *, name="me", peer="n1"):
-    return BulkClient(
+    return TransferClient(
         want=world.base_of(held),
         transfer="t",
         peers=lambda: [PeerAddress(peer, *server.address)],
@@ -102,11 +102,11 @@ def test_another_name_than_that_of_the_certificate_gets_nothing(world, pki, serv
 
 def test_those_who_say_nothing_keep_no_member_out(world, pki, served, monkeypatch):
     """64 silent connections were enough to keep installs away for as long as somebody held them."""
-    monkeypatch.setattr(bulk_server, "HELLO_S", 0.05)
-    monkeypatch.setattr(bulk_server, "HANDSHAKE_MS", 60_000)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.server.HELLO_S", 0.05)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.server.HANDSHAKE_MS", 60_000)
     source, held, server = served
     with ExitStack() as silent:
-        for _ in range(bulk_server.GREETING_MAX):
+        for _ in range(GREETING_MAX):
             silent.enter_context(socket.create_connection(server.address))
         time.sleep(0.2)
         node = world.node().open()
@@ -126,7 +126,7 @@ def test_one_thread_may_read_while_another_sends(world, pki):
     """OpenSSL bears no two threads in one connection; the wire takes turns. A dropped turn breaks records."""
     import os
 
-    from lastgood_server.cluster.transfer.wire import BulkSocket
+    from lastgood_server.cluster.transfer.wire import TransferSocket
 
     left, right = socket.socketpair(socket.AF_UNIX), None
     listener = socket.create_server(("127.0.0.1", 0))
@@ -135,9 +135,9 @@ def test_one_thread_may_read_while_another_sends(world, pki):
     made = []
     thread = threading.Thread(target=lambda: made.append(tls_of(pki, "n1")[0].wrap_socket(accepted, server_side=True)))
     thread.start()
-    client = BulkSocket(tls_of(pki, "me")[1].wrap_socket(right), silence_ms=5000, send_ms=5000)
+    client = TransferSocket(tls_of(pki, "me")[1].wrap_socket(right), silence_ms=5000, send_ms=5000)
     thread.join()
-    server = BulkSocket(made[0], silence_ms=5000, send_ms=5000)
+    server = TransferSocket(made[0], silence_ms=5000, send_ms=5000)
     payload = os.urandom(6 << 20)
     got = {}
 

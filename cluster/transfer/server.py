@@ -24,9 +24,9 @@ from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource, Unavailable
 from lastgood_server.cluster.transfer.wire import (
     REAL_SOCKETS,
-    BulkSocket,
     OnLoop,
     Sockets,
+    TransferSocket,
     spare_the_link,
 )
 from lastgood_server.node.machine import StateMachine
@@ -128,7 +128,7 @@ WAIT_EVERY_S: Final = 0.1  # interval of WAIT frames while an answer is being ma
 class ServingSession:
     """Connection of one receiver."""
 
-    def __init__(self, server: BulkServer, wire: BulkSocket) -> None:
+    def __init__(self, server: TransferServer, wire: TransferSocket) -> None:
         self._server = server
         self._wire = wire
         self._hello: frames.TransferHello | None = None
@@ -207,7 +207,7 @@ class ServingSession:
 
     def _find_pages(self, header: Header, asked: tuple[int, np.ndarray]) -> None:
         find = partial(self._server.find_pages, *asked)
-        pages: list[bytes | None] = self._while_waiting(header.request, find, name="bulk-find")
+        pages: list[bytes | None] = self._while_waiting(header.request, find, name="transfer-find")
         self._wire.send(frames.encode_frame(FrameKind.FOUND_PAGES, header.request, frames.encode_found(pages)))
 
     def _note_spaces(self, header: Header, digests: bytes) -> None:
@@ -240,14 +240,14 @@ class ServingSession:
         try:
             choose = partial(pins.choose, hello.node, asked.index_min, spaces)
             checkpoint = checkpoint or cast(
-                "PinnedCheckpoint", self._while_waiting(request, choose, name="bulk-choose")
+                "PinnedCheckpoint", self._while_waiting(request, choose, name="transfer-choose")
             )
         except Unavailable as error:
             self._refuse("not_yet", str(error))
             return None
         self.kept = pins.keep(hello, self._wire, checkpoint, asked.have != b"")
         if not checkpoint.pages.prepared:  # during the transfer of leaves
-            self._server.threads.spawn(checkpoint.pages.prepare, name="bulk-index")
+            self._server.threads.spawn(checkpoint.pages.prepare, name="transfer-index")
         return checkpoint
 
     def _refuse(self, code: str, detail: str) -> None:
@@ -302,7 +302,7 @@ class ServingSession:
         kept, (size, digests) = self._serving(), asked
         pages = self._checkpoint_for(header).pages
         if not pages.prepared:
-            self._while_waiting(header.request, pages.prepare, name="bulk-index")
+            self._while_waiting(header.request, pages.prepare, name="transfer-index")
         found = pages.slots(size, digests)
         again = _mark_sent(kept, pages.heaps[size], found) if found.any() else 0
         here = found != NO_SLOT
@@ -409,7 +409,7 @@ HELLO_S: Final = 1.0  # time for a hello while other connections wait
 FindPages = Callable[[int, np.ndarray], list[bytes | None]]  # page size, rows of frames.WANT
 
 
-class BulkServer:
+class TransferServer:
     """Listens on `listen` (host, port; port 0 = any) and sends checkpoints from `source`. `now`: monotonic seconds."""
 
     def __init__(
@@ -443,7 +443,7 @@ class BulkServer:
         self._lock = threads.lock()
         self.pins = Pins(source, registry, now, threads, is_in_the_way)
         self._ended = threads.event()
-        self._wires: dict[BulkSocket, float | None] = {}  # connection -> when it was accepted, None after its hello
+        self._wires: dict[TransferSocket, float | None] = {}  # connection -> when it was accepted, None after its hello
         self._greeting: dict[Any, float] = {}  # connections in the TLS handshake, and since when
         self._closed = False
         self._socket: Any = None
@@ -452,8 +452,8 @@ class BulkServer:
     def start(self) -> None:
         self._socket = self._sockets.listen(self._listen)
         self.address = self._socket.getsockname()[:2]
-        self.threads.spawn(self._accept, name="bulk-accept")
-        self.threads.spawn(self._sweep, name="bulk-sweep")
+        self.threads.spawn(self._accept, name="transfer-accept")
+        self.threads.spawn(self._sweep, name="transfer-sweep")
 
     def stop(self) -> None:
         """Closes listener and connections. Their threads then end."""
@@ -501,7 +501,7 @@ class BulkServer:
                 sock.close()
                 continue
             try:
-                self.threads.spawn(partial(self._serve, sock, address), name="bulk-send")
+                self.threads.spawn(partial(self._serve, sock, address), name="transfer-send")
             except RuntimeError as error:  # no more threads now; without this handler the listener would end for good
                 log.warning("transfer.refused", reason=str(error))
                 with self._lock:
@@ -532,13 +532,13 @@ class BulkServer:
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)
         return bool(slow)
 
-    def greeted(self, wire: BulkSocket) -> None:
+    def greeted(self, wire: TransferSocket) -> None:
         """Records that a connection has sent its hello."""
         with self._lock:
             if wire in self._wires:
                 self._wires[wire] = None
 
-    def _handshake(self, sock: socket.socket) -> BulkSocket | None:
+    def _handshake(self, sock: socket.socket) -> TransferSocket | None:
         """Returns the connection after its TLS handshake, which may take HANDSHAKE_MS in all; None if that fails."""
         try:
             spare_the_link(sock)
@@ -548,7 +548,7 @@ class BulkServer:
                 with self._lock:
                     self._greeting[sock] = self._greeting.pop(plain, self._now())
                 sock.do_handshake()
-            return BulkSocket(sock, silence_ms=IDLE_MS, send_ms=IDLE_MS)
+            return TransferSocket(sock, silence_ms=IDLE_MS, send_ms=IDLE_MS)
         except (OSError, ValueError) as error:
             if isinstance(error, ssl.SSLError):
                 self._on_handshake_failed(error)

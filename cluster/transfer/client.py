@@ -21,7 +21,7 @@ from lastgood_server.cluster.transfer.manifest import MANIFEST_BYTES_MAX, Manife
 from lastgood_server.cluster.transfer.receiver import FetchRequest, PeerState, Receiver, Work
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.store import TransferStore
-from lastgood_server.cluster.transfer.wire import BulkSocket, PeerAddress, Silent, TransferContext, delay_ms, dial
+from lastgood_server.cluster.transfer.wire import PeerAddress, Silent, TransferContext, TransferSocket, delay_ms, dial
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.pages.heap import HeapFull
 
@@ -38,7 +38,7 @@ WAITS_MAX: Final = 600  # in a row, one every 100 ms: a peer without progress is
 class FrameReader:
     """Reads one connection. While it verifies a frame, the next ones wait in the kernel."""
 
-    def __init__(self, wire: BulkSocket, client: BulkClient) -> None:
+    def __init__(self, wire: TransferSocket, client: TransferClient) -> None:
         self._wire = wire
         self._client = client
         self._room = memoryview(
@@ -168,7 +168,7 @@ class Needless(Exception):
     """Raised if the log has brought this node as far as the transfer was to."""
 
 
-class BulkClient:
+class TransferClient:
     """Receives one checkpoint. `run()` blocks until it is complete and durable; `close()` ends it from another
     thread."""
 
@@ -210,7 +210,7 @@ class BulkClient:
         self._changed = threads.condition()
         self.closed = threads.event()
         self._error: Exception | None = None
-        self._wire: BulkSocket | None = None
+        self._wire: TransferSocket | None = None
         self._dropped: Ended | None = None  # why this node has dropped the connection, until its thread notices
         self._running: list[Thread] = []
         self._link, self._peers = link, peers
@@ -234,9 +234,9 @@ class BulkClient:
 
         Raises TransferStopped after `close`, Needless, NoRoom or HeapFull, and OSError if this node's own disk fails.
         """
-        self._spawn(self._step_loop, "bulk-steps")
-        self._spawn(self._sync_loop, "bulk-sync")
-        self._spawn(self._tick_loop, "bulk-tick")
+        self._spawn(self._step_loop, "transfer-steps")
+        self._spawn(self._sync_loop, "transfer-sync")
+        self._spawn(self._tick_loop, "transfer-tick")
         try:
             self._connect_loop()
         finally:
@@ -410,7 +410,7 @@ class BulkClient:
                 self._changed.wait(0.5)
         return False
 
-    def opened(self, wire: BulkSocket) -> bool:
+    def opened(self, wire: TransferSocket) -> bool:
         """Registers the connection. Returns False if the transfer was closed meanwhile."""
         with self._changed:
             if not self.closed.is_set():
@@ -467,7 +467,7 @@ class BulkClient:
         with self._changed:
             return self.core.link.owed.get(request)
 
-    def await_bytes(self, wire: BulkSocket) -> bool:
+    def await_bytes(self, wire: TransferSocket) -> bool:
         """Waits until the peer owes an answer. Returns False if the transfer needs no more. Raises OSError if the
         connection was dropped."""
         with self._changed:
