@@ -4,8 +4,6 @@ checkpoint.
 The leader only names the checkpoint (its base). The follower copies the state by other means. The engine learns of it
 when everything is verified, durable and in the machine; until then the node is just a follower that lags, in terms of
 Raft (S1, S3, S15, S17).
-
-Other parts that it uses: applying, engine, membership, read_index, replication, rewinds, wire.
 """
 
 from __future__ import annotations

@@ -1,6 +1,5 @@
-"""Each part of the consensus core names, in its docstring, the other parts that it may touch."""
+"""Each part of the consensus core is given the other parts that it uses, and keeps to their public names."""
 
-import ast
 import re
 from pathlib import Path
 
@@ -22,13 +21,14 @@ PARTS = {  # attribute of the core -> its file
 }
 
 
-def touched(source):
-    return {PARTS[name] for name in re.findall(r"core\.(\w+)", source) if name in PARTS}
+def source(file):
+    return (FOLDER / f"{file}.py").read_text(encoding="utf-8")
+
+
+def test_only_the_installer_gets_the_whole_core():
+    assert [file for file in PARTS.values() if "consensus.core import" in source(file)] == ["install"]
 
 
 @pytest.mark.parametrize("file", PARTS.values())
-def test_a_part_touches_only_what_it_names(file):
-    source = (FOLDER / f"{file}.py").read_text(encoding="utf-8")
-    named = ast.get_docstring(ast.parse(source)).partition("Other parts that it uses:")[2]
-    assert set(re.findall(r"\w+", named)) == touched(source) - {file}
-    assert re.findall(rf"core\.(?:(?:{'|'.join(PARTS)})\.)?_\w+", source) == []
+def test_a_part_touches_nothing_private_of_another(file):
+    assert re.findall(rf"(?:core|{'|'.join(PARTS)})\._\w+", source(file)) == []

@@ -35,7 +35,7 @@ def changes_of(members, *, configured_at, committed):
         has_committed_in_its_term=lambda: True,
         visible_commit=lambda: committed,
     )
-    return Changes(core)
+    return Changes(core, core.membership, lambda command, done: pytest.fail("nothing is to be proposed"))
 
 
 @pytest.mark.parametrize(("committed", "kind"), [(6, NotSubmitted), (7, EntryCommitted)])
