@@ -1,4 +1,4 @@
-"""Parts of a running node in one object, which `cluster.runtime` fills. `NodeService` gives each handler those that
+"""Parts of a running node in one object, which `cluster.runtime` fills. `Handlers` gives each handler those that
 it uses."""
 
 from __future__ import annotations

@@ -6,8 +6,7 @@ All calls go through `dispatch`. It answers exactly once and never raises. Frequ
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from functools import partial
 from typing import Any, Final
 
@@ -15,37 +14,16 @@ from msgspec import UNSET
 
 from lastgood import requests
 from lastgood.answers import ClusterTime
-from lastgood.api import OPERATIONS
 from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood_server.cluster.answer import Answer, CommitStaged, PassedPart, ProblemError, Reply, problem
 from lastgood_server.cluster.security.tokens import Prefixes
 from lastgood_server.cluster.service import conditions
 from lastgood_server.cluster.service.conditions import refusal
-from lastgood_server.cluster.service.fleet import FleetView
-from lastgood_server.cluster.service.limited import Limited
+from lastgood_server.cluster.service.handlers import Handler, Handlers
 from lastgood_server.cluster.service.parts import NodeParts
-from lastgood_server.cluster.service.peers.leadership import LeaderWaits
-from lastgood_server.cluster.service.peers.members import MemberChanges
 from lastgood_server.cluster.service.peers.skips import halted_text
-from lastgood_server.cluster.service.reading.barrier import Barrier
-from lastgood_server.cluster.service.reading.keys import KeyReads
-from lastgood_server.cluster.service.reading.reads import Reads
-from lastgood_server.cluster.service.reading.watches import Watches
-from lastgood_server.cluster.service.rollback.changes import ChangeReads
-from lastgood_server.cluster.service.rollback.keys import KeyRollbacks
-from lastgood_server.cluster.service.rollback.many import Rollbacks
-from lastgood_server.cluster.service.rollback.one_space import OneSpace
-from lastgood_server.cluster.service.rollback.searches import Searches
-from lastgood_server.cluster.service.saved.states import States
-from lastgood_server.cluster.service.status.events import EventReads
 from lastgood_server.cluster.service.status.measured import MEASURED, measured
-from lastgood_server.cluster.service.status.samples import Samples
-from lastgood_server.cluster.service.status.views import Views
-from lastgood_server.cluster.service.writing.gate import Gate
-from lastgood_server.cluster.service.writing.holders import Holding
-from lastgood_server.cluster.service.writing.staging import StageQueue, StageSender, tx_of_commit
-from lastgood_server.cluster.service.writing.write_leases import Leasing
-from lastgood_server.cluster.service.writing.writes import Writes
+from lastgood_server.cluster.service.writing.staging import tx_of_commit
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.node.log.commands import StagePart, Tx
 from lastgood_server.node.log.levels import AUTHORS, HOLDERS
@@ -54,7 +32,6 @@ from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import Corrupt
 
 log = get_log("cluster.service")
-Handler = Callable[[Any, Reply], Coroutine[Any, Any, None] | asyncio.Future[Any] | None]
 
 NO_LVC: Final = 2**63 - 1  # version that no space ever has
 # Writes that are refused first under overload. Others may free disk space.
@@ -70,152 +47,23 @@ class NodeService:
 
     def __init__(self, parts: NodeParts) -> None:
         self._parts = parts
-        config, machine, replica, pipeline = parts.config, parts.machine, parts.replica, parts.pipeline
-        barrier = self._barrier = Barrier(
-            config=config, lost_state=parts.lost_state, machine=machine, repairs=parts.repairs, replica=replica
-        )
-        self._gate = Gate(barrier, machine=machine, pipeline=pipeline, replica=replica, succession=parts.succession)
-        self.fleet = FleetView(
-            barrier,
-            addresses=parts.addresses,
-            config=config,
-            forwarder=parts.forwarder,
-            machine=machine,
-            phase=parts.phase,
-            replica=replica,
-        )
-        self._reads = Reads(
-            barrier,
-            self.fleet,
-            self._spawn,
-            archivist=parts.archivist,
-            config=config,
-            machine=machine,
-            peer_history=parts.peer_history,
-            repairs=parts.repairs,
-            replica=replica,
-            roster=parts.roster,
-            timeline=parts.timeline,
-        )
-        self._holding = Holding(barrier, holders=parts.holders, machine=machine, replica=replica)
-        self.leader_waits = LeaderWaits(phase=parts.phase, replica=replica, succession=parts.succession)
-        self._keys = KeyReads(barrier, self._reads.sliced, machine=machine)
-        self._watches = Watches(barrier, machine=machine)
-        self.views = Views(
-            addresses=parts.addresses,
-            archivist=parts.archivist,
-            config=config,
-            disks=parts.disks,
-            lost_state=parts.lost_state,
-            machine=machine,
-            metrics=parts.metrics,
-            phase=parts.phase,
-            reachability=parts.reachability,
-            repairs=parts.repairs,
-            replica=replica,
-            roster=parts.roster,
-            skips=parts.skips,
-            succession=parts.succession,
-            transfers=parts.transfers,
-        )
-        self._events = EventReads(barrier, feed=parts.feed, machine=machine, replica=replica)
-        # Called by the API to report its clients.
-        self.add_holder, self.wrote, self.left = (
-            parts.holder_connections.add,
-            parts.writers.wrote,
-            parts.writers.left,
-        )
-        self._writes = Writes(
-            levels=parts.levels,
-            machine=machine,
-            pipeline=pipeline,
-            replica=replica,
-            session_rng=parts.session_rng,
-            write_leases=parts.write_leases,
-            writers=parts.writers,
-        )
-        self._staging = StageQueue(config=config, machine=machine, pipeline=pipeline, replica=replica)
-        self._searches = Searches(parts.search_sandbox)
-        one_space = OneSpace(
-            self._reads,
-            self._writes,
-            levels=parts.levels,
-            machine=machine,
-            pipeline=pipeline,
-            rng=parts.rng,
-            timeline=parts.timeline,
-        )
-        many = Rollbacks(
-            self._reads,
-            self._writes,
-            self._staging,
-            self._searches,
-            self._spawn,
-            archivist=parts.archivist,
-            config=config,
-            levels=parts.levels,
-            machine=machine,
-            pipeline=pipeline,
-            replica=replica,
-            timeline=parts.timeline,
-        )
-        keys = KeyRollbacks(self._reads, self._writes, levels=parts.levels, machine=machine, timeline=parts.timeline)
-        members = MemberChanges(
-            config=config, forwarder=parts.forwarder, machine=machine, replica=replica, roster=parts.roster
-        )
-        leasing = Leasing(barrier, machine=machine, replica=replica, write_leases=parts.write_leases)
-        self._stage_sender = StageSender(config=config, forwarder=parts.forwarder, replica=replica)
-        age_ms = config.queue_age_ms_max
-        self._overloaded = problem(
-            "rate_limited", f"queued writes have waited for more than {age_ms} ms, that is the limit"
-        )
         self._tasks: dict[asyncio.Task[None], None] = {}
+        handlers = self._handlers = Handlers(parts, self.dispatch, self._start, self._spawn)
+        self._gate, self._writes, self._staging = handlers.gate, handlers.writes, handlers.staging
+        self._local, self._dry_runs = handlers.local, handlers.dry_runs
         self._on_leader: dict[str, Handler] = {
             "postTx": self._post_tx,
             "stagePart": self._stage_part,
             "commitStaged": self._commit_staged,
-            "reportHolders": self._holding.report_holders,
-            "reportWriters": self._writes.report_writers,
-            **_handlers(self._writes, one_space, many, keys, self._holding, members, leasing),
+            **handlers.on_leader,
         }
-        self._states = States(
-            barrier,
-            self._gate,
-            self._reads,
-            self.dispatch,
-            self._writes.submit_tx,
-            self._start,
-            config=config,
-            machine=machine,
-            replica=replica,
+        age_ms = parts.config.queue_age_ms_max
+        self._overloaded = problem(
+            "rate_limited", f"queued writes have waited for more than {age_ms} ms, that is the limit"
         )
-        self._samples = Samples(
-            feed=parts.feed,
-            machine=machine,
-            metrics=parts.metrics,
-            phase=parts.phase,
-            replica=replica,
-            transfers=parts.transfers,
-        )
-        changes = ChangeReads(
-            self._reads, self._searches, archivist=parts.archivist, machine=machine, timeline=parts.timeline
-        )
-        self._local = _handlers(
-            self._reads,
-            self._keys,
-            self._watches,
-            self._states,
-            self.views,
-            self._events,
-            self._samples,
-            changes,
-            self.leader_waits,
-        )
-        self._limited = Limited(barrier, self.dispatch, levels=parts.levels, machine=machine)
-        self._dry_runs: dict[str, Handler] = {
-            "postRollback": one_space.dry_run,
-            "postRollbacks": many.post_rollbacks,
-        }
+        # Used by the API.
+        self.views, self.fleet, self.leader_waits = handlers.views, handlers.fleet, handlers.leader_waits
+        self.add_holder, self.wrote, self.left = parts.holder_connections.add, parts.writers.wrote, parts.writers.left
 
     def dispatch(self, op: str, args: Any, reply: Reply, *, forwarded: bool = False) -> asyncio.Future[Any] | None:
         """Executes the operation `op` (an operationId). Types and form of the arguments are already checked.
@@ -230,7 +78,7 @@ class NodeService:
 
     def dispatch_limited(self, prefixes: Prefixes, args: Any, reply: Reply) -> asyncio.Future[Any] | None:
         """Like `dispatch`, for a token that is limited to prefixes. The names in the request are already checked."""
-        waiting = self._limited.dispatch(prefixes, args, reply)
+        waiting = self._handlers.limited.dispatch(prefixes, args, reply)
         return self._start(args.operation.id, waiting, reply) if isinstance(waiting, Coroutine) else waiting
 
     def _dispatch(self, op: str, args: Any, reply: Reply, forwarded: bool) -> asyncio.Future[Any] | None:
@@ -242,7 +90,7 @@ class NodeService:
                 return self._start(op, self._dry_run(op, args, reply), reply)
             local = self._local.get(op)
             if op == "getSpace" and args.holder is not None:  # only the leader knows which holders are alive
-                self._change(op, self._holding.settled_space, args, reply, forwarded)
+                self._change(op, self._handlers.holding.settled_space, args, reply, forwarded)
             elif local is not None:
                 if (waiting := local(args, reply)) is None:
                     return None
@@ -270,11 +118,11 @@ class NodeService:
         resume point is no longer kept. The iterator ends when this node gets no more events; the reader resumes at
         another node after the last `seq` that it saw. Raises FallenBehind if the next events are no longer kept.
         """
-        return await self._events.subscribe(args)
+        return await self._handlers.events.subscribe(args)
 
     async def _dry_run(self, op: str, args: Any, reply: Reply) -> None:
         """Any node answers a dry run, once it has applied all that the leader has."""
-        await self._reads.caught_up()
+        await self._handlers.reads.caught_up()
         if (waiting := self._dry_runs[op](args, reply)) is not None:
             await waiting
 
@@ -311,7 +159,7 @@ class NodeService:
             why = replica.outside or replica.lost_disk or "no leader is known at the moment"
             reply(problem("no_leader", why))
         elif op == "postTx" and self._needs_stage(args, _total_bytes(args)):
-            self._spawn(self._stage_sender.run(replica.leader, args, reply))
+            self._spawn(self._handlers.stage_sender.run(replica.leader, args, reply))
         else:
             self._parts.forwarder.call(replica.leader, op, args, reply)
 
@@ -340,7 +188,7 @@ class NodeService:
     def sweep(self) -> None:
         """Removes abandoned transactions and takes samples. The runtime calls it periodically."""
         self._staging.sweep()
-        self._samples.take_due()
+        self._handlers.samples.take_due()
 
     def _cluster(self, args: Any, reply: Reply, forwarded: bool) -> None:
         """Replies with the leader's view of the cluster, or this node's own if the leader does not answer in time."""
@@ -434,14 +282,14 @@ class NodeService:
 
     def end_waits(self) -> None:
         """Answers clients that wait for changes with the present state. For the node's stop."""
-        self._keys.waits.end()
-        self._watches.waits.end()
+        self._handlers.keys.waits.end()
+        self._handlers.watches.waits.end()
         self.leader_waits.wake()
 
     async def close(self) -> None:
         """Cancels all running requests. Their clients notice when the connection closes."""
-        self._states.close()
-        self._searches.close()
+        self._handlers.states.close()
+        self._handlers.searches.close()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -450,15 +298,9 @@ class NodeService:
         if isinstance(error, ProblemError):
             return error.answer
         if isinstance(error, LocalCorruption | Corrupt):  # the archive reads the undo log too
-            return self._barrier.damaged(error)
+            return self._handlers.barrier.damaged(error)
         log.error("service.failed", op=op, error=error)
         return problem("internal", f"{op} failed; see the node's log")
-
-
-def _handlers(*parts: object) -> dict[str, Handler]:
-    """Finds the method for each operation in these objects: for `getSpace` it is `get_space`."""
-    names = {row.id: re.sub("([A-Z])", r"_\1", row.id).lower() for row in OPERATIONS}
-    return {op: getattr(part, name) for op, name in names.items() for part in parts if hasattr(part, name)}
 
 
 def _total_bytes(args: requests.PostTx) -> int:

@@ -51,7 +51,7 @@ class Proposer(Protocol):
 
 
 class Room(Protocol):
-    """Disk space of the nodes as the pipeline sees it; see `cluster.disk_space`."""
+    """Disk space of the nodes as the pipeline sees it; see cluster/storage/disk_space.py."""
 
     @property
     def others_are_full(self) -> bool: ...

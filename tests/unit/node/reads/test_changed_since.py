@@ -61,13 +61,13 @@ class World:
         name = rng.choice("ab") + rng.choice("123456")
         there = self.all()
         if name not in there:
-            late = [space for space in rig.machine.deleted_spaces(name) if space.gone.at_ms > self.at_ms]
+            late = [space for space in rig.machine.deleted_spaces(name) if space.deleted_ms > self.at_ms]
             rig.one(RestoreSpaceOp(name) if late and rng.random() < 0.3 else CreateSpaceOp(name))
         elif rng.random() < 0.1:
             rig.one(DeleteSpaceOp(name))
         elif rng.random() < 0.1:
             rig.one(TakeSnapshotsOp(prefix=name[0], label="x"))
-        elif rng.random() < 0.05 and all(space.gone.at_ms > self.at_ms for space in rig.machine.deleted_spaces("")):
+        elif rng.random() < 0.05 and all(space.deleted_ms > self.at_ms for space in rig.machine.deleted_spaces("")):
             rig.one(RollbackSpacesOp("@x", name[0]))
         else:
             rig.one(Tx(name, [(rng.randrange(9_000), memoryview(rng.randbytes(9)))]))

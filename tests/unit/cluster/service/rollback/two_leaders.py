@@ -17,9 +17,9 @@ from lastgood.errors import from_problem
 from lastgood.fleet import Fleet, new_map
 from lastgood.routes.rules import hash_of
 from lastgood_server.cluster.answer import Answer, ProblemError, problem
+from lastgood_server.cluster.service.handlers import by_operation
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.keys import KeyReads
-from lastgood_server.cluster.service.service import _handlers
 from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
@@ -54,7 +54,7 @@ class Direct:
             return await leader.answer(args)
         if isinstance(args, requests.GetTime):
             return Answer(200, {"at": shown(leader.wall_ms)})
-        handler = _handlers(
+        handler = by_operation(
             built(Writes, host), leader.reads, built(KeyReads, host, built(Barrier, host), leader.reads.sliced)
         )[args.operation.id]
         return await called_back(lambda reply: handler(args, reply))

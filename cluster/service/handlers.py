@@ -1,0 +1,121 @@
+"""Makes the handlers of all operations, and gives each the parts of the node that it uses."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from lastgood.api import OPERATIONS
+from lastgood_server.cluster.answer import Reply
+from lastgood_server.cluster.service.fleet import FleetView
+from lastgood_server.cluster.service.limited import Limited
+from lastgood_server.cluster.service.parts import NodeParts
+from lastgood_server.cluster.service.peers.leadership import LeaderWaits
+from lastgood_server.cluster.service.peers.members import MemberChanges
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.keys import KeyReads
+from lastgood_server.cluster.service.reading.reads import Reads
+from lastgood_server.cluster.service.reading.watches import Watches
+from lastgood_server.cluster.service.rollback.changes import ChangeReads
+from lastgood_server.cluster.service.rollback.keys import KeyRollbacks
+from lastgood_server.cluster.service.rollback.many import Rollbacks
+from lastgood_server.cluster.service.rollback.one_space import OneSpace
+from lastgood_server.cluster.service.rollback.searches import Searches
+from lastgood_server.cluster.service.saved.states import States
+from lastgood_server.cluster.service.status.events import EventReads
+from lastgood_server.cluster.service.status.samples import Samples
+from lastgood_server.cluster.service.status.views import Views
+from lastgood_server.cluster.service.writing.gate import Gate
+from lastgood_server.cluster.service.writing.holders import Holding
+from lastgood_server.cluster.service.writing.staging import StageQueue, StageSender
+from lastgood_server.cluster.service.writing.write_leases import Leasing
+from lastgood_server.cluster.service.writing.writes import Writes
+
+Handler = Callable[[Any, Reply], Coroutine[Any, Any, None] | asyncio.Future[Any] | None]
+Work = Coroutine[Any, Any, Any]
+
+
+class Handlers:
+    """`local`, `on_leader` and `dry_runs` have the handlers by operation. The other arguments are the service's."""
+
+    def __init__(
+        self,
+        parts: NodeParts,
+        dispatch: Callable[[str, Any, Reply], asyncio.Future[Any] | None],
+        start: Callable[[str, Work, Reply], object],
+        spawn: Callable[[Work], asyncio.Task[Any]],
+    ) -> None:
+        config, machine, replica, pipeline = parts.config, parts.machine, parts.replica, parts.pipeline
+        barrier = self.barrier = Barrier(
+            config=config, lost_state=parts.lost_state, machine=machine, repairs=parts.repairs, replica=replica
+        )
+        self.gate = Gate(barrier, machine=machine, pipeline=pipeline, replica=replica, succession=parts.succession)
+        self.fleet = FleetView(
+            barrier, addresses=parts.addresses, config=config, forwarder=parts.forwarder, machine=machine,
+            phase=parts.phase, replica=replica,
+        )  # fmt: skip
+        reads = self.reads = Reads(
+            barrier, self.fleet, spawn, archivist=parts.archivist, config=config, machine=machine, replica=replica,
+            peer_history=parts.peer_history, repairs=parts.repairs, roster=parts.roster, timeline=parts.timeline,
+        )  # fmt: skip
+        self.writes = Writes(
+            levels=parts.levels, machine=machine, pipeline=pipeline, replica=replica, session_rng=parts.session_rng,
+            write_leases=parts.write_leases, writers=parts.writers,
+        )  # fmt: skip
+        self.states = States(
+            barrier, self.gate, reads, dispatch, self.writes.submit_tx, start, config=config, machine=machine,
+            replica=replica,
+        )  # fmt: skip
+        self.keys, self.watches = KeyReads(barrier, reads.sliced, machine=machine), Watches(barrier, machine=machine)
+        self.holding = Holding(barrier, holders=parts.holders, machine=machine, replica=replica)
+        self.staging = StageQueue(config=config, machine=machine, pipeline=pipeline, replica=replica)
+        self.stage_sender = StageSender(config=config, forwarder=parts.forwarder, replica=replica)
+        self.limited = Limited(barrier, dispatch, levels=parts.levels, machine=machine)
+        leasing = Leasing(barrier, machine=machine, replica=replica, write_leases=parts.write_leases)
+        members = MemberChanges(
+            config=config, forwarder=parts.forwarder, machine=machine, replica=replica, roster=parts.roster
+        )
+        self.local = by_operation(reads, self.keys, self.watches, self.states)
+        self.on_leader = by_operation(self.writes, self.holding, members, leasing)
+        self.on_leader |= {"reportHolders": self.holding.report_holders, "reportWriters": self.writes.report_writers}
+        self._add_rollbacks(parts, spawn)
+        self._add_status(parts)
+
+    def _add_rollbacks(self, parts: NodeParts, spawn: Callable[[Work], asyncio.Task[Any]]) -> None:
+        reads, writes, machine, levels, timeline = self.reads, self.writes, parts.machine, parts.levels, parts.timeline
+        self.searches = Searches(parts.search_sandbox)
+        one_space = OneSpace(
+            reads, writes, levels=levels, machine=machine, pipeline=parts.pipeline, rng=parts.rng, timeline=timeline
+        )
+        many = Rollbacks(
+            reads, writes, self.staging, self.searches, spawn, archivist=parts.archivist, config=parts.config,
+            levels=levels, machine=machine, pipeline=parts.pipeline, replica=parts.replica, timeline=timeline,
+        )  # fmt: skip
+        keys = KeyRollbacks(reads, writes, levels=levels, machine=machine, timeline=timeline)
+        changes = ChangeReads(reads, self.searches, archivist=parts.archivist, machine=machine, timeline=timeline)
+        self.local |= by_operation(changes)
+        self.on_leader |= by_operation(one_space, many, keys)
+        self.dry_runs: dict[str, Handler] = {"postRollback": one_space.dry_run, "postRollbacks": many.post_rollbacks}
+
+    def _add_status(self, parts: NodeParts) -> None:
+        machine, replica, metrics, phase = parts.machine, parts.replica, parts.metrics, parts.phase
+        self.views = Views(
+            addresses=parts.addresses, archivist=parts.archivist, config=parts.config, disks=parts.disks,
+            lost_state=parts.lost_state, machine=machine, metrics=metrics, phase=phase, replica=replica,
+            reachability=parts.reachability, repairs=parts.repairs, roster=parts.roster, skips=parts.skips,
+            succession=parts.succession, transfers=parts.transfers,
+        )  # fmt: skip
+        self.events = EventReads(self.barrier, feed=parts.feed, machine=machine, replica=replica)
+        self.samples = Samples(
+            feed=parts.feed, machine=machine, metrics=metrics, phase=phase, replica=replica, transfers=parts.transfers
+        )
+        self.leader_waits = LeaderWaits(phase=phase, replica=replica, succession=parts.succession)
+        self.local |= by_operation(self.views, self.events, self.samples, self.leader_waits)
+
+
+def by_operation(*parts: object) -> dict[str, Handler]:
+    """Finds the method for each operation in these objects: for `getSpace` it is `get_space`."""
+    names = {row.id: re.sub("([A-Z])", r"_\1", row.id).lower() for row in OPERATIONS}
+    return {op: getattr(part, name) for op, name in names.items() for part in parts if hasattr(part, name)}

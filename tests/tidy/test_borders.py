@@ -1,0 +1,88 @@
+"""The borders of docs/architecture.md. Imports for annotations count too."""
+
+import ast
+import re
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGES = {"sdk/lastgood": "lastgood"} | {
+    name: f"lastgood_server.{name}" for name in ("wal", "node", "cluster", "tools")
+}
+FILES = {
+    ".".join((package, *path.relative_to(ROOT / folder).with_suffix("").parts)).removesuffix(".__init__"): path
+    for folder, package in PACKAGES.items()
+    for path in (ROOT / folder).rglob("*.py")
+}
+CIRCLE_FILES_MAX = 8
+NODE_MODULES_MAX = 15
+
+
+def inside(*parts):
+    found = {name for name in FILES for part in parts if f"{name}.".startswith(f"lastgood_server.{part}.")}
+    assert found
+    return found
+
+
+@cache
+def read(name):
+    """Returns the modules that a module imports, and the names and attributes that it uses."""
+    modules, words = set(), set()
+    for node in ast.walk(ast.parse(FILES[name].read_text())):
+        if isinstance(node, ast.ImportFrom):
+            modules |= {full if (full := f"{node.module}.{one.name}") in FILES else node.module for one in node.names}
+        elif isinstance(node, ast.Import):
+            modules |= {one.name for one in node.names}
+        elif isinstance(node, ast.Name | ast.Attribute):
+            words.add(node.id if isinstance(node, ast.Name) else node.attr)
+    return modules & FILES.keys() - {name, "lastgood"}, words  # the package only gathers the public names
+
+
+def imported_by(names):
+    return {other for name in names for other in read(name)[0]}
+
+
+def using(words, names):
+    return {name for name in names if read(name)[1] & words}
+
+
+@cache
+def reached(name):
+    seen, new = set(), {name}
+    while new := imported_by(new) - seen:
+        seen |= new
+    return seen
+
+
+def test_the_service_never_sees_the_registry():
+    assert using({"registry", "Registry", "applier"}, inside("cluster.service", "cluster.api")) == set()
+
+
+def test_the_service_imports_few_modules_of_the_node():
+    found = imported_by(inside("cluster.service", "cluster.api")) & inside("node")
+    assert 0 < len(found) <= NODE_MODULES_MAX, sorted(found)
+
+
+def test_no_handler_gets_all_parts():
+    assert using({"NodeParts"}, FILES) == inside(
+        "cluster.runtime", "cluster.service.service", "cluster.service.handlers"
+    )
+
+
+def test_readers_do_not_know_which_spaces_are_packed():
+    readers = inside("node.reads", "node.rollback", "cluster.storage", "cluster.integrity", "cluster.runtime")
+    assert using({"Packed", "Brief", "last_packed", "whole_one", "objects"}, readers) == set()
+
+
+@pytest.mark.parametrize("package", ["lastgood.", "lastgood_server."])
+def test_circles_of_imports_are_small(package):
+    circles = ([one for one in reached(name) if name in reached(one)] for name in FILES if name.startswith(package))
+    largest = max(circles, key=len)
+    assert len(largest) <= CIRCLE_FILES_MAX, sorted(largest)
+
+
+def test_the_node_imports_no_addition():
+    addition = re.compile(r"lastgood\.(routes|fleet|hotswap|arena|sqlite|repair)")
+    assert list(filter(addition.match, imported_by(inside("node")))) == []
