@@ -102,8 +102,8 @@ def run_scenario(
     """Runs a scenario on a temporary cluster. Keeps its folder, with history and logs, if a check fails.
 
     `result`: a folder for history, timeline, report and logs, regardless of the verdict. `plant`: a bug that every node
-    gets, see planted.py. Scenarios that need machines of their own must run inside `chaos.namespaces`, and are skipped
-    if a capability is missing.
+    gets, see planted.py. Scenarios that need machines of their own must run inside `chaos.machines.namespaces`, and are
+    skipped if a capability is missing.
     """
     report = Report(scenario.name, seed, result=result)
     if scenario.needs is not None:

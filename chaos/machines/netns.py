@@ -4,8 +4,8 @@
     n1: eth0 ──┬───────────┬───────────┐          cuts: nft drops directed pairs on the bridge, atomically
     n1: eth1 ──┴ user-space switch ────┘          delay, jitter, loss, duplication, reordering, rate
 
-Bytes go over the bridge; only a directed pair that has a shape is routed through the switch (`chaos.tapswitch`), so a
-link without one costs nothing. To be used inside `chaos.namespaces`: names are not made unique here, because they are
+Bytes go over the bridge; only a directed pair that has a shape is routed through the switch (`tapswitch.py`), so a
+link without one costs nothing. To be used inside `namespaces.py`: names are not made unique here, because they are
 not shared with anybody, and nothing has to be removed, because the kernel does it with the last process.
 """
 

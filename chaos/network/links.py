@@ -1,7 +1,8 @@
 """The network between the nodes, as tests and scenarios handle it, whatever it is made of.
 
-Two kinds: TCP proxies in one process (`chaos.fabric`, no root, any laptop) and network namespaces on a bridge
-(`chaos.netns`, packets that are really lost, doubled and reordered). Clients stand outside and are never cut off.
+Two kinds: TCP proxies in one process (`proxied.py`, no root, any laptop) and network namespaces on a bridge
+(`chaos.machines.netns`, packets that are really lost, doubled and reordered). Clients stand outside and are never
+cut off.
 """
 
 from __future__ import annotations

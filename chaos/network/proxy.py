@@ -1,4 +1,4 @@
-"""The proxy process: TCP links between nodes that can be cut, slowed and reset. Run by `chaos.fabric.Fabric`.
+"""The proxy process: TCP links between nodes that can be cut, slowed and reset. Run by `proxied.Fabric`.
 
     python -m lastgood_server.chaos.network.proxy
 

@@ -76,7 +76,7 @@ def tell(op: Op) -> str:
 # time.
 #
 # At such a point every operation whose outcome is known lies wholly before it, so the pieces can be judged one after
-# the other, each from where the last one led (`chaos.model.Past`). Only operations of unknown outcome reach over:
+# the other, each from where the last one led (`PastOperations`). Only operations of unknown outcome reach over:
 # they go on into the next pieces until an answer or the log of before-images shows that they have happened. So memory
 # and time are bounded by the length of a piece, not of the run.
 

@@ -64,7 +64,7 @@ class PastOperations(NamedTuple):
 
 
 class SpaceModel:
-    """Model of one space for `chaos.checker.check`. One object a search: it interns."""
+    """Model of one space for `checker.check`. One object a search: it interns."""
 
     def __init__(self) -> None:
         self._moments: list[tuple[int, int, tuple[int, ...]]] = []  # (moment before, lvc, values)

@@ -1,8 +1,11 @@
 """Gives names to the private attributes of PySyncObj's core. No other file touches them.
 
-The engine decides elections, terms, votes, commits and the follower's log. Overridden are: who may stand for election
-(PreVote), the apply loop (bounded, one call per command, jobs), the command queue (no command is forwarded), and which
-members get an append now (flow control, members that need a snapshot).
+The engine decides elections, terms and votes, and takes the appends that don't simply continue a follower's log. The
+usual append and commit bypass it: `ConsensusCore._append_more`, `Engine.advance_commit`. `Progress`, the state of one
+member and its connection, is here too.
+
+Overridden are: who may stand for election (PreVote), the apply loop (bounded, one call per command, jobs), the command
+queue (no command is forwarded), and which members get an append now (flow control, members that need a snapshot).
 
 Other parts that it uses: applying, elections, proposals, replication, wire.
 """

@@ -188,7 +188,7 @@ class CoreIO(Protocol):
         ...
 
     def init_command(self, incarnations: Mapping[str, str]) -> bytes:
-        """Makes the cluster's first command (`node.commands.InitCluster`) for these members."""
+        """Makes the cluster's first command (`node.log.commands.InitCluster`) for these members."""
         ...
 
     def open_command(self) -> bytes:

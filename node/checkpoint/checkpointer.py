@@ -40,7 +40,7 @@ LET_GO_SPACES_MAX: Final = 1_000  # a thread frees frozen states of more spaces
 
 @dataclass
 class Storage:
-    """The durable parts below one state machine, as `node.recovery.open_storage` makes them.
+    """The durable parts below one state machine, as `node.checkpoint.recovery.open_storage` makes them.
 
     `recovered` is the state of the newest durable checkpoint, until a machine has taken it over.
     """

@@ -36,7 +36,7 @@ class TxDone(Struct, tag="tx", gc=False):
 
 
 class BasicPolicy(Struct, frozen=True):
-    """Policy of a space: when snapshots are due and how long things are kept. Bounds: see `node.policy.check_policy`.
+    """Policy of a space: when snapshots are due and how long things are kept. Bounds: `node.snapshots.policy`.
 
     Without `labelled`, as below level HOLDERS, labelled snapshots count in the ring of requested ones.
     """

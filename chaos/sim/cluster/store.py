@@ -1,4 +1,4 @@
-"""Fake of `node.checkpoint_store.CheckpointStore` on a simulated disk.
+"""Fake of `node.checkpoint.store.CheckpointStore` on a simulated disk.
 
 Like LMDB, a transaction writes its data beside the previous data and syncs it. Then one small page within one sector
 says which of the two is current, so a crash leaves the old checkpoint or the new one. Both stores pass
