@@ -82,7 +82,7 @@ async def run_case(case: Case, lag: Lag, count: int, *, rate: int) -> CaseOutcom
         await lag.make(count, rate=rate)
         await case.run(lag)
         row = await lag.done()
-        lag.arena.say(f"the copy is {row['state']}: {arrived(row)}, {row['resent_bytes']:,} of them twice")
+        lag.arena.say(f"the transfer is {row['state']}: {arrived(row)}, {row['resent_bytes']:,} of them twice")
         carried = await lag.carried()
         return CaseOutcome(case, row, carried, lag.first_byte_s(), lag.rate(), lag.rate_before(), lag.rate_after())
     finally:

@@ -82,7 +82,7 @@ class Install:
             row = await self.until(share)
             if row["state"] in ENDED:
                 break
-            arena.say(f"cut off at {share:.0%}: {arrived(row)}")
+            arena.say(f"cut off {self.victim} during its transfer")
             await arena.isolate(self.victim)
             arena.faults += 1
             cuts += 1
@@ -96,14 +96,15 @@ class Install:
         await self.arena.heal()
         healed = time.monotonic()
         await self._wait_for(lambda done, total: done > before, "more")
-        self.arena.say(f"connected again; after {time.monotonic() - healed:.2f} s the copy resumes at byte {before:,}")
+        waited_s = time.monotonic() - healed
+        self.arena.say(f"connected again; after {waited_s:.2f} s the transfer resumes at byte {before:,}")
 
     async def _wait_for(self, enough: Callable[..., bool], what: str) -> dict[str, Any]:
         async def there() -> dict[str, Any] | None:
             row = await self.row()
             return row if row and (row["state"] in ENDED or enough(row["done_bytes"], row["total_bytes"])) else None
 
-        return dict(await _true(there, f"no {what} of an install of {self.victim}"))
+        return dict(await _true(there, f"no {what} of a transfer to {self.victim}"))
 
 
 class Lag(Install):
@@ -130,7 +131,7 @@ class Lag(Install):
         self._before = await self._sent()
         self._counting = asyncio.create_task(self._count())
         await self.arena.heal()
-        self.arena.say(f"{self.victim} is back and has missed {count:,} bytes, so it copies the state")
+        self.arena.say(f"{self.victim} is back and has missed {count:,} bytes, so it needs a transfer")
 
     async def _write(self, count: int) -> None:
         async for old in self.store.spaces("lag-"):

@@ -1,4 +1,4 @@
-"""A follower that lags until it must install, and whose install is cut again and again."""
+"""A follower that lags until it needs a transfer, which is cut again and again."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ RATE = 16 * MIB  # bytes/s towards the follower, so that there is time to cut in
 CUT_AT = (0.1, 0.5, 0.9)
 POWER_FILL_BYTES = 48 * MIB
 POWER_RATE = 12 * MIB  # bytes/s, so that there is time for a power cut in the middle
-SILENT_RATE = 6 * MIB  # bytes/s: an install takes half of the run, and its link is silent for the other half
+SILENT_RATE = 6 * MIB  # bytes/s: a transfer takes half of the run, and its link is silent for the other half
 SILENT_S = (3.0, 30.0)
-UNSYNCED_BYTES_MAX = 8 * MIB  # synced every 30 ms; this is for a disk that is busy, and a third of the install
+UNSYNCED_BYTES_MAX = 8 * MIB  # synced every 30 ms; this is for a disk that is busy, and a third of the transfer
 
 
 async def transfer_cut(arena: ArenaDrill) -> None:
-    """A follower is away until the log that it needs is gone; its install is cut at 10, 50 and 90 %."""
+    """A follower is away until the log that it needs is gone; its transfer is cut at 10, 50 and 90 %."""
     total_twice = total_cuts = total_bytes = 0
     while arena.time_left() > 0 or total_cuts == 0:
         victim = arena.rng.choice(await arena.followers())
@@ -35,10 +35,10 @@ async def transfer_cut(arena: ArenaDrill) -> None:
         row, cuts = await Install(arena, victim, known).cut_at(CUT_AT)
         await asyncio.to_thread(arena.fabric.clear)
         if row["state"] != "done":
-            arena.fail(f"no finished install of {victim}: {row}")
+            arena.fail(f"no finished transfer to {victim}: {row}")
             return
         arena.say(
-            f"installed {row['total_bytes']:,} bytes, {row['resent_bytes']:,} of them twice, {row['resumes']} resumes"
+            f"transferred {row['total_bytes']:,} bytes, {row['resent_bytes']:,} of them twice, {row['resumes']} resumes"
         )
         total_twice, total_cuts = total_twice + row["resent_bytes"], total_cuts + cuts
         total_bytes += row["total_bytes"]
@@ -47,13 +47,13 @@ async def transfer_cut(arena: ArenaDrill) -> None:
         if row["resumes"] < cuts:
             arena.fail(f"{cuts} cuts, but only {row['resumes']} resumes: some cut was not felt")
         if cuts < len(CUT_AT):
-            arena.fail(f"only {cuts} of {len(CUT_AT)} cuts fell into the install")
+            arena.fail(f"only {cuts} of {len(CUT_AT)} cuts fell into the transfer")
         await arena.pause_between(0.5, 1.0)
     arena.notes["installs"] = f"{total_bytes:,} bytes, {total_cuts} cuts, {total_twice:,} bytes sent twice"
 
 
 async def transfer_partition(arena: ArenaDrill) -> None:
-    """The bulk links towards a follower fall silent in the middle of its install; Raft and HTTP stay up."""
+    """The bulk links towards a follower fall silent in the middle of its transfer; Raft and HTTP stay up."""
     half_s = arena.seconds / 2
     silent_s = min(max(half_s, SILENT_S[0]), SILENT_S[1])
     case = Case("silence", f"silent for {silent_s:g} s", cut(0.5, "in", silent_s))
@@ -65,7 +65,7 @@ async def transfer_partition(arena: ArenaDrill) -> None:
 
 
 async def transfer_power_cut(arena: ArenaDrill) -> None:
-    """The power of a follower goes in the middle of its install: only what was not synced is asked for again."""
+    """The power of a follower goes in the middle of its transfer: only what was not synced is asked for again."""
     lost: list[int] = []
     while arena.time_left() > 0 or not lost:
         victim = arena.rng.choice(await arena.followers())
@@ -78,7 +78,7 @@ async def transfer_power_cut(arena: ArenaDrill) -> None:
         await power_back()
         after = await install.until(0.0)
         if (await install.done())["state"] != "done":
-            arena.fail(f"the install of {victim} did not go on after the power came back")
+            arena.fail(f"the transfer to {victim} did not go on after the power came back")
             return
         arena.may_end.clear()
         lost.append(max(0, before["done_bytes"] - after["done_bytes"]))
@@ -94,10 +94,10 @@ async def transfer_power_cut(arena: ArenaDrill) -> None:
 
 
 SCENARIOS = (
-    Scenario("transfer-cut", "cuts an install at 10, 50 and 90 %", transfer_cut, {**SMALL, "heap_step_bytes": 8 << 20}),
+    Scenario("transfer-cut", "cuts a transfer at 10, 50 and 90 %", transfer_cut, {**SMALL, "heap_step_bytes": 8 << 20}),
     Scenario(
         "transfer-partition",
-        "30 s one-way silence of the bulk links in the middle of an install",
+        "30 s one-way silence of the bulk links in the middle of a transfer",
         transfer_partition,
         SETTINGS,
         Shape(clients=6, think_s=0.05),
@@ -105,7 +105,7 @@ SCENARIOS = (
     ),
     Scenario(
         "transfer-power-cut",
-        "cuts the power of a follower in the middle of its install",
+        "cuts the power of a follower in the middle of its transfer",
         transfer_power_cut,
         {**ON_DISKS, "heap_step_bytes": 16 << 20, "transfer_bytes_per_s_max": POWER_RATE},
         Shape(clients=6, think_s=0.05),
