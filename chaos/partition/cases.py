@@ -61,7 +61,9 @@ class CaseOutcome:
         """Judges an install that was cut once."""
         first, before, after = (value or 0.0 for value in (self.first_byte_s, self.rate_before, self.rate_after))
         return [
-            Finding("the install ends well", self.row["state"] == "done", f"{self.row['state']}, {self.total:,} bytes"),
+            Finding(
+                "the transfer ends well", self.row["state"] == "done", f"{self.row['state']}, {self.total:,} bytes"
+            ),
             Finding("the cut was felt", self.row["resumes"] > 0, f"{self.row['resumes']} resumes"),
             Finding("little is sent twice", self.twice <= self.twice_max, f"{self.twice:,} bytes"),
             Finding("it goes on soon", 0 < first <= BACK_S_MAX, f"first byte after {first:.2f} s"),

@@ -234,7 +234,7 @@ async def _cut(door: JudgeClient, workload: Workload, links: Links, victim: str,
             "little is sent twice", row["resent_bytes"] <= resent_bytes_max(row, 1), f"{row['resent_bytes']:,} bytes"
         ),
         Finding(
-            "it is the same install", row["id"] == before["id"] and row["resumes"] > 0, f"{row['resumes']} resumes"
+            "it is the same transfer", row["id"] == before["id"] and row["resumes"] > 0, f"{row['resumes']} resumes"
         ),
     ]
 

@@ -49,7 +49,7 @@ async def transfer_cut(arena: ArenaDrill) -> None:
         if cuts < len(CUT_AT):
             arena.fail(f"only {cuts} of {len(CUT_AT)} cuts fell into the transfer")
         await arena.pause_between(0.5, 1.0)
-    arena.notes["installs"] = f"{total_bytes:,} bytes, {total_cuts} cuts, {total_twice:,} bytes sent twice"
+    arena.notes["cut transfers"] = f"{total_bytes:,} bytes, {total_cuts} cuts, {total_twice:,} bytes sent twice"
 
 
 async def transfer_partition(arena: ArenaDrill) -> None:

@@ -16,7 +16,7 @@ def findings(*, state="done", resumes=1, twice=MIB, first=0.2, after=95.0):
     ("change", "found"),
     [
         ({}, set()),
-        ({"state": "failed"}, {"the install ends well"}),
+        ({"state": "failed"}, {"the transfer ends well"}),
         ({"resumes": 0}, {"the cut was felt"}),
         ({"twice": MIB + 1}, {"little is sent twice"}),
         ({"twice": 2 * MIB, "resumes": 2}, set()),
