@@ -876,7 +876,7 @@ def _replay_segment(state: _Replay, file: File, head: SegmentHead, following: Se
     unproved = max(0, synced + 1 - head.first_seq)  # position of the first frame not known to be synced
     try:
         # A killed process can leave bytes that are only in the page cache, and after a failed fdatasync the cache marks
-        # them clean. So they are rewritten and synced before they count: tests/sim/test_cluster_slice.py, disk-error
+        # them clean. So they are rewritten and synced before they count: tests/unit/wal/test_journal_faults.py
         if unproved < len(offsets) and offsets[unproved] < segment.end:
             file.pwrite(scan.bytes[offsets[unproved] : segment.end], offsets[unproved])
         if torn is not None:
