@@ -9,7 +9,7 @@ from lastgood.codes import CODES
 from lastgood_server.cluster.api.openapi import ALWAYS
 
 ADVICE: Final[dict[str, str]] = {
-    "bad_request": "Correct the request; `detail` names the member and what was expected.",
+    "bad_request": "Correct the request; `detail` names the field and what was expected.",
     "unauthorized": "Send a valid token as `Authorization: Bearer`.",
     "forbidden": "Use an allowed `Host` and `Origin` (see `allowed_hosts`), or a token with that role and prefix.",
     "not_found": "Check the name; a snapshot may have expired or left its ring. A rollback of many deletes newer "
@@ -25,7 +25,7 @@ ADVICE: Final[dict[str, str]] = {
     "gone": "Start again from the present: what was asked for is no longer kept, or the session has ended.",
     "outside_window": "Choose an LVC from `oldest_lvc` to `newest_lvc`, or a snapshot; of keys an index from "
     "`oldest_index` on.",
-    "precondition_failed": "Load the state again, and never send the old one with a newer `ETag`. With the member "
+    "precondition_failed": "Load the state again, and never send the old one with a newer `ETag`. With the field "
     "`epoch` the space was rolled back: drop your state. Without it another client has saved: make your change again.",
     "too_large": "Send or ask for less at once; `detail` names the limit.",
     "unsupported_media_type": "Send `application/json`, uncompressed; a transaction may be `application/msgpack`.",
@@ -36,16 +36,17 @@ ADVICE: Final[dict[str, str]] = {
     "rate_limited": "Wait as `Retry-After` says, then send again with fewer requests open.",
     "internal": "Look into the node's log; read the state before you repeat a change.",
     "no_leader": "Wait as `Retry-After` says, or ask another node.",
-    "installing": "Wait as `Retry-After` says, or ask another node.",
+    "installing": "The node is getting a transfer (`lastgood transfers`). Wait as `Retry-After` says, or ask "
+    "another node.",
     "unknown_outcome": "Repeat with the same `Idempotency-Key`: it is applied at most once.",
-    "storage_full": "Make room: delete spaces or snapshots, unpin, or enlarge the disk.",
+    "storage_full": "Free disk space: delete spaces or snapshots, unpin, or enlarge the disk.",
 }
 
 HEAD: Final = """# Errors
 
 Made from `sdk/lastgood/codes.py` by `python -m lastgood_server.cluster.api.errorsdoc`; do not edit.
 
-Every status from 400 on is `application/problem+json` (RFC 9457) with the members `type` (`urn:lastgood:<code>`),
+Every status from 400 on is `application/problem+json` (RFC 9457) with the fields `type` (`urn:lastgood:<code>`),
 `title`, `status`, `detail`, `code` and `retryable`. The stream sends the same object. *Retry* means that the same
 request may succeed later. *Outcome* is known when nothing happened; when it is open, the request may have been applied.
 `/v1/kv/…` and `/v1/txn` say the `detail` alone, as plain text, and 403 in place of 401.
