@@ -1,4 +1,4 @@
-"""Reads the folder of a run: `run.json`, `timeline.jsonl` and `history.jsonl` (docs/chaos.md has the tables)."""
+"""Reads the folder of a run: `run.json`, `timeline.jsonl` and `history.jsonl` (docs/format.md has the tables)."""
 
 from __future__ import annotations
 
