@@ -73,7 +73,7 @@ PROMISES: Final = {
         "test_arena.py",
         "test_arena_readers.py",
         "test_backup_packs.py::test_rooms_share_objects_and_come_back",
-        "test_docs_examples.py::test_python_runs_as_written[README.md]",
+        "test_docs_examples.py::test_examples_run_in_reading_order[README.md]",
         "test_keys.py",
         "test_replica.py",
         "test_sdk.py::test_the_main_job",

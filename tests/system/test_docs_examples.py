@@ -1,5 +1,7 @@
 """What the manual shows is so: its Python and shell examples run on a real cluster as they are written.
 
+The pages run in reading order on one cluster, so each meets the spaces that those before it have left.
+
 A `python` or `yaml` block that begins with a file's name is that file, one that begins with a path quotes a file of
 ours; what `print` shows is what the comment behind it begins with. A `console` block is a session: lines that begin
 with `$ ` are run, the others are what they print, where `…` stands for anything. Commands that are only named (`sh`
@@ -9,6 +11,7 @@ blocks, inline code) are parsed: command and options must exist.
 from __future__ import annotations
 
 import ast
+import asyncio
 import inspect
 import io
 import os
@@ -73,19 +76,8 @@ def as_said(source: str, shown: str) -> bool:
     return len(said) == len(lines) and all(one.startswith(line) for one, line in zip(said, lines, strict=True))
 
 
-@pytest.fixture
-def cleared(lastgood_store: lastgood.sync.Store) -> None:
-    clear(lastgood_store)
-
-
-@pytest.mark.parametrize("page", having("python"))
-async def test_python_runs_as_written(
-    page: Path,
-    lastgood_cluster: TestCluster,
-    cleared: None,
-    lastgood_space: Any,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+async def run_python(
+    page: Path, lastgood_cluster: TestCluster, lastgood_space: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
@@ -126,23 +118,8 @@ def matches(said: str, shown: str) -> bool:
     return re.fullmatch(pattern, shown.strip(), re.S) is not None
 
 
-def clear(store: lastgood.sync.Store) -> None:
-    """Spaces and keys of others go, routes too: a page begins as if it were the only one."""
-    store.kv.delete("", recurse=True)
-    for found in store.spaces():
-        space = store.space(found.name)
-        for snapshot in space.snapshots():
-            for holder in snapshot.pins:
-                space.unpin(snapshot, holder)
-        space.delete()
-
-
-@pytest.mark.parametrize("page", having("console"))
-def test_sessions_print_what_they_show(
-    page: Path, lastgood_cluster: TestCluster, lastgood_store: lastgood.sync.Store, tmp_path: Path
-) -> None:
+def run_sessions(page: Path, lastgood_cluster: TestCluster, tmp_path: Path) -> None:
     """All sessions of a page in one shell, so that later ones go on from what earlier ones did."""
-    clear(lastgood_store)
     session = "".join(blocks(page, "console"))
     for block in blocks(page, "yaml") + blocks(page, "python"):
         if name := FILE.match(block):
@@ -173,6 +150,61 @@ def test_a_session_that_prints_something_else_is_seen() -> None:
     assert list(steps("$ a \\\n  b\n1\n2\n$ c\n")) == [Step("a   b", "1\n2"), Step("c", "")]
     assert matches('{"lvc":1,"tx_id":"…"}', '{"lvc":1,"tx_id":"20-0"}\n')
     assert not matches('{"lvc":1,"tx_id":"…"}', '{"lvc":2,"tx_id":"20-0"}\n')
+
+
+# ------------------------------------------------------------ one page after the other
+def languages(page: Path) -> list[str]:
+    """Kinds of the page's examples that can be run, in the order in which they first appear."""
+    kinds = (kind for kind, _ in BLOCK.findall(page.read_text(encoding="utf-8")))
+    return [kind for kind in dict.fromkeys(kinds) if kind in ("python", "console")]
+
+
+def reading_order() -> list[Path]:
+    """Pages with examples: the README, those of the manual as its index lists them, then all others."""
+    index = (ROOT / "docs/README.md").read_text(encoding="utf-8")
+    listed = [(ROOT / "docs" / name).resolve() for name in re.findall(r"\]\(([^)]+)\)", index)]
+    return [page for page in dict.fromkeys([ROOT / "README.md", *listed, *PAGES]) if languages(page)]
+
+
+@pytest.fixture(scope="module")
+def unread(lastgood_store: lastgood.sync.Store) -> list[Path]:
+    """Pages that have not run yet. Spaces and keys of other tests are deleted once, before the first page."""
+    lastgood_store.kv.delete("", recurse=True)
+    for found in lastgood_store.spaces():
+        space = lastgood_store.space(found.name)
+        for snapshot in space.snapshots():
+            for holder in snapshot.pins:
+                space.unpin(snapshot, holder)
+        space.delete()
+    return reading_order()
+
+
+@pytest.mark.parametrize("page", reading_order(), ids=lambda page: str(page.relative_to(ROOT)))
+async def test_examples_run_in_reading_order(
+    page: Path,
+    unread: list[Path],
+    lastgood_cluster: TestCluster,
+    lastgood_space: Any,
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    """A page that is selected alone runs those before it first."""
+    while page in unread:
+        current = unread.pop(0)
+        for language in languages(current):
+            directory = tmp_path_factory.mktemp(current.stem)
+            if language == "console":
+                await asyncio.to_thread(run_sessions, current, lastgood_cluster, directory)
+                continue
+            with pytest.MonkeyPatch.context() as monkeypatch:
+                await run_python(current, lastgood_cluster, lastgood_space, directory, monkeypatch)
+
+
+@pytest.mark.parametrize("kind", [lastgood.Store, lastgood.Space])
+def test_the_reference_lists_all_methods(kind: type) -> None:
+    text = (ROOT / "docs/python-reference.md").read_text(encoding="utf-8")
+    table = text.partition(f"## Methods of {kind.__name__}\n\n")[2].partition("\n\n")[0]
+    public = {name for name, _ in inspect.getmembers(kind, inspect.isfunction) if not name.startswith("_")}
+    assert set(re.findall(r"`(\w+)`", table)) == public
 
 
 # ------------------------------------------------------------ what is only named
