@@ -34,7 +34,7 @@ PROMISES: Final = {
     "nothing acknowledged is lost": ("test_partitions.py", "test_chaos.py::test_holds"),
     "nodes have equal states, or say so": ("test_diverged.py",),
     "damaged data is never returned": ("test_damage.py", "test_repair.py"),
-    "an interrupted copy continues": ("test_install.py::test_one_install_cut_at_10_50_and_90_percent[64]",),
+    "an interrupted transfer continues": ("test_install.py::test_one_install_cut_at_10_50_and_90_percent[64]",),
     "overload and full disks are survived": (
         "test_overload.py",
         "test_full_disk.py::test_writes_are_refused_and_a_delete_makes_room",
