@@ -22,6 +22,13 @@ from lastgood_server.tools.cli.sqlscript import name_of
 Row = list[str | None]
 
 DIGITS_MAX: Final = 15  # of a fraction that a float gives back
+SAMPLE_LINES: Final = 20  # that tell how columns are separated
+_SEPARATORS: Final = {  # each with its name, and how to choose it
+    ",": ("commas", "`.import --csv`"),
+    ";": ("semicolons", "`.mode csv` and `.separator ;`, without --csv"),
+    "\t": ("tabs", "`.mode tabs`, without --csv"),
+}
+_QUOTED: Final = re.compile('"[^"]*"')
 _NUMBER: Final = re.compile(r"\s*[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?\s*", re.ASCII)
 _INTEGER: Final = re.compile(r"0|-?[1-9]\d{0,18}", re.ASCII)
 _FRACTION: Final = re.compile(r"-?(?!0\.0000)(?:0|[1-9]\d*)\.\d*[1-9]", re.ASCII)  # smaller ones get an exponent
@@ -31,6 +38,31 @@ _COLUMNS: Final = """select name, upper(type) = 'ANY' and not exists (select 1 f
 
 class BadCsv(Exception):
     """The file can't be imported without a loss. Nothing was added."""
+
+
+class Sample:
+    """The first lines that are imported, without quoted values and empty lines."""
+
+    def __init__(self, lines: Iterable[str]) -> None:
+        filled = "".join(line for line in lines if line.strip("\r\n"))
+        self._lines = _QUOTED.sub("", filled).splitlines() or [""]
+
+    def separator(self, chosen: str | None) -> str:
+        """Returns `chosen` if the first line has it, else the usual separator that it has most of."""
+        first = self._lines[0]
+        return chosen if chosen and chosen in first else max(_SEPARATORS, key=first.count)
+
+    def warning(self, separator: str) -> str | None:
+        """Says what to do if `separator` makes one column, while most lines have a usual separator."""
+        first = self._lines[0]
+        lines_with = {one: sum(one in line for line in self._lines) for one in _SEPARATORS}
+        likely = max(lines_with, key=lines_with.__getitem__)
+        if separator in first or 2 * lines_with[likely] <= len(self._lines):
+            return None
+        name, option = _SEPARATORS[likely]
+        if likely in first:
+            return f"is read as one column, but has {name}: to split at them, use {option}"
+        return f"is read as one column, but later lines have {name}: --skip N leaves out a title"
 
 
 def import_csv(db: apsw.Connection, table: str, lines: Iterable[str], separator: str, skip: int) -> dict[str, str]:

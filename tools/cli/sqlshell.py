@@ -8,10 +8,9 @@ from __future__ import annotations
 import argparse
 import io
 import os
-import re
 from collections.abc import Iterator, Sequence
-from itertools import chain
-from typing import Any, Final
+from itertools import chain, islice
+from typing import Any
 
 import apsw
 import apsw.ext
@@ -19,7 +18,7 @@ import apsw.shell
 
 from lastgood.sqlite.texts import answer
 from lastgood_server.tools.cli.output import cut, readable
-from lastgood_server.tools.cli.sqlimport import BadCsv, import_csv
+from lastgood_server.tools.cli.sqlimport import SAMPLE_LINES, BadCsv, Sample, import_csv
 from lastgood_server.tools.cli.sqlscript import (
     MODES,
     Runner,
@@ -32,8 +31,6 @@ from lastgood_server.tools.cli.sqlscript import (
     text_lines,
     utf8,
 )
-
-_QUOTED: Final = re.compile('"[^"]*"')
 
 
 class Shell(apsw.shell.Shell):
@@ -174,11 +171,12 @@ class Shell(apsw.shell.Shell):
         separator = "," if given.csv else style.between
         with open(given.file, "rb") as file:
             lines = text_lines(file, *self.encoding, newline="")  # a line end in a quoted value stays as it is
+            head = list(islice(lines, given.skip + SAMPLE_LINES))
+            sample, lines = Sample(head[given.skip :]), chain(head, lines)
             if separator != "," and given.file.lower().endswith(".csv"):
-                first = next(lines, "")
-                bare, lines = _QUOTED.sub("", first), chain([first], lines)
-                if separator != style.separator or separator not in bare:
-                    separator = max(",;\t", key=bare.count)
+                separator = sample.separator(separator if separator == style.separator else None)
+            if warning := sample.warning(separator):
+                self.stderr.write(readable(f"{given.file} {warning}") + "\n")
             try:
                 texts = import_csv(self.runner.db, given.table, map(utf8, lines), separator, given.skip)
             except BadCsv as error:

@@ -359,3 +359,25 @@ def test_the_last_file_for_answers_gets_them_all(run: Run, tmp_path: Path) -> No
 def test_a_separator_that_was_chosen(run: Run, tmp_path: Path, settings: str, saved: str, shown: str) -> None:
     (tmp_path / "a.csv").write_text(saved)
     assert run(f"create table a(x, y);\n{settings}\n.import {tmp_path}/a.csv a\nselect * from a") == f"{shown}\n"
+
+
+@pytest.mark.parametrize(
+    ("command", "saved", "advice"),
+    [
+        (".import --csv a.csv", "x;y\n1;2\n", "`.separator ;`"),
+        (".mode csv\n.import a.csv", "x\ty\n1\t2\n", "`.mode tabs`"),
+        (".import a.txt", "x,y\n1,2\n", "`.import --csv`"),
+        (".import a.csv", "Prices\n\nx;y\n1;2\n", "--skip"),
+        (".import --skip 1 a.csv", "Prices\nx;y\n1;2\n", None),
+        (".import --csv a.csv", 'x\n"1;2"\n"3;4"\n', None),
+        (".import --csv a.csv", "x,y;z\n1,2;3\n", None),
+    ],
+)
+def test_a_table_that_is_read_as_one_column(
+    run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str, saved: str, advice: str | None
+) -> None:
+    words, _, name = command.rpartition(" ")
+    (tmp_path / name).write_text(saved)
+    run(f"{words} {tmp_path / name} a")
+    said = capsys.readouterr().err
+    assert "is read as one column" in said and advice in said if advice else not said
