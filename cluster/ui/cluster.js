@@ -1,6 +1,6 @@
 // The cluster and its health: the golden triangle, the nodes, and what this one says of itself.
 import { html, useEffect } from "./html.js";
-import { checks, follow, get, lookForFleet } from "./session.js";
+import { checks, follow, getPromptly, lookForFleet } from "./session.js";
 import { useLoad } from "./store.js";
 import { count, duration, many, size } from "./format.js";
 import { useSamples } from "./metrics.js";
@@ -8,7 +8,7 @@ import { Waiting } from "./parts.js";
 import { Plot } from "./plot.js";
 
 export function useCluster() {
-  const { value, problem, again } = useLoad((signal) => get("v1/cluster", signal), [], 3000);
+  const { value, problem, again } = useLoad((signal) => getPromptly("v1/cluster", signal), [], 3000);
   useLoad(lookForFleet, [], 3000);
   useEffect(() => follow((event) => (!event || /^(leader|member|node)\./.test(event.type)) && again()), []);
   return { cluster: value, problem };
@@ -92,12 +92,13 @@ function Triangle({ cluster }) {
       <a href=${consoleOf(leader)}>${leader.id}</a>.</p>`}`;
 }
 
-function Node({ node }) {
-  const kind = !answers(node) ? "bad" : node.state === "ready" ? "good" : "warn";
+function Node({ node, silent }) {
+  const kind = silent ? "" : !answers(node) ? "bad" : node.state === "ready" ? "good" : "warn";
+  const state = silent ? null : node.reachable === false ? "not reachable" : node.state;
   return html`<tr>
     <th scope="row">${node.id}</th>
     <td>${node.role ?? "–"}</td>
-    <td><span class=${`badge ${kind}`}>${node.reachable === false ? "not reachable" : node.state ?? "unknown"}</span></td>
+    <td><span class=${`badge ${kind}`}>${state ?? "unknown"}</span></td>
     <td class="number">${node.lag_entries === null ? "–" : count(node.lag_entries)} <span class="dim">entries</span></td>
     <td>${node.version ?? "–"}</td>
     <td><a href=${consoleOf(node)}>${node.http}</a></td>
@@ -115,7 +116,7 @@ function Kept({ cluster }) {
   return rows.length > 0 && html`<p>All spaces have ${rows.map(text).join(", ")}.</p>`;
 }
 
-export function Cluster({ cluster }) {
+export function Cluster({ cluster, silent }) {
   const { value } = useLoad(checks, [], 5000);
   const wrong = Array.isArray(value) ? value.filter((one) => !one.ok) : [];
   return html`<h1>Cluster</h1>
@@ -127,7 +128,7 @@ export function Cluster({ cluster }) {
       <div class="wide"><table>
         <thead><tr><th>Node</th><th>Role</th><th>State</th><th class="number">Behind</th><th>Release</th>
           <th>Console</th></tr></thead>
-        <tbody>${cluster.nodes.map((one) => html`<${Node} key=${one.id} node=${one} />`)}</tbody>
+        <tbody>${cluster.nodes.map((one) => html`<${Node} key=${one.id} node=${one} silent=${silent} />`)}</tbody>
       </table></div>
       <${Kept} cluster=${cluster} />
       <p class="dim">${cluster.cluster_id} · term ${count(cluster.term)} ·${" "}

@@ -28,7 +28,7 @@ const countAt = async (space, at, table, signal) =>
   (await sql(space, at, `select count(*) from ${quoted(table)}`, signal)).rows[0][0];
 
 /**
- * The table then and now as one: `{columns, rows: [{then, now, sure}], counts}`, joined by the primary key. Of a long one
+ * The table then and now as one: `{columns, rows: [{then, now, sure}], counts, more}`, joined by the primary key. Of a long one
  * these are the first rows, and `counts` says how many there were then and are now. `sure`: a row that is on one side only
  * is not on the other, since later ones are on both.
  */
@@ -54,7 +54,7 @@ async function compared(space, at, table, signal) {
   }
   const here = (side, name) => side.columns.length ? countAt(space, name, table, signal) : 0;
   const counts = more && at !== "live" ? await Promise.all([here(then, at), here(now, "live")]) : null;
-  return { columns, rows, counts };
+  return { columns, rows, counts, more };
 }
 
 const differs = ({ then, now, sure }) => then && now ? !same(then, now) : sure;
@@ -99,6 +99,7 @@ function Table({ space, at, table, lvc }) {
   const said = differ.length ? `${many(differ.length, "row")} changed since then` : "The same as now";
   const rows = all ? value.rows : differ;
   return html`
+    ${at === "live" && value.more && html`<p class="dim">The first ${ROWS} rows</p>`}
     ${at !== "live" && html`<p>
       ${value.counts
         ? `${many(value.counts[0], "row")} then, ${count(value.counts[1])} now. Of the first ${ROWS}: ${said.toLowerCase()}.`
@@ -121,8 +122,9 @@ function Answer({ space, at, query }) {
 export function Database({ space, at, lvc }) {
   const [picked, setPicked] = useState(null);
   const [query, setQuery] = useState("");
+  const [runs, setRuns] = useState(0);  // the same query may have another answer now
   const load = (signal) => Promise.all([...new Set([at, "live"])].map((one) => sql(space, one, TABLES, signal)));
-  const { value, problem } = useLoad(load, [space, at]);
+  const { value, problem } = useLoad(load, [space, at, lvc]);
   const names = [...new Set(value?.flatMap(({ rows }) => rows.map(([name]) => name)))];
   const table = names.includes(picked) ? picked : names[0];
   const pick = (name) => {
@@ -132,6 +134,7 @@ export function Database({ space, at, lvc }) {
   const run = (event) => {
     event.preventDefault();
     setQuery(new FormData(event.currentTarget).get("query").trim());
+    setRuns(runs + 1);
   };
   return html`<section aria-label="Database">
     <header>
@@ -146,7 +149,7 @@ export function Database({ space, at, lvc }) {
     <${Waiting} value=${value} problem=${problem} />
     ${value && !names.length && !query && html`<p class="dim">The database has no tables.</p>`}
     ${query
-      ? html`<${Answer} key=${query} space=${space} at=${at} query=${query} />`
+      ? html`<${Answer} key=${runs} space=${space} at=${at} query=${query} />`
       : table && html`<${Table} key=${table} space=${space} at=${at} table=${table} lvc=${lvc} />`}
   </section>`;
 }

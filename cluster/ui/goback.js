@@ -4,7 +4,7 @@ import { ask, get, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
 import { many, size } from "./format.js";
 import { changedRows } from "./database.js";
-import { Cancel, Dialog, Moment, Trouble, useChange } from "./parts.js";
+import { Cancel, Dialog, Moment, Outdated, Trouble, useChange } from "./parts.js";
 
 const FIELDS = 200, NAMED = 3;
 
@@ -63,17 +63,16 @@ export function GoBack({ info, moment, onClose, onDone }) {
     <form onSubmit=${go}>
       ${moment.at && html`<p><b>${info.name}</b> becomes what it was at <${Moment} at=${moment.at} />.</p>`}
       <${Trouble} problem=${dry.problem} />
-      ${dry.value
+      ${!dry.stale
         ? html`<${Changes} dry=${dry.value} info=${begun} moment=${moment} />`
         : !dry.problem && html`<p class="dim">Looking at what would change …</p>`}
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open}
         placeholder="for the log and your colleagues" /></label>
-      ${written && html`<p class="trouble" role="alert">Nothing has happened yet: somebody has written meanwhile. What is written until
-        you press again is undone too.</p>`}
+      ${written && html`<${Outdated} />`}
       <${Trouble} problem=${problem}>${problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
       <footer>
         <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
-        <button class="danger" id="go" disabled=${!dry.value || busy}>
+        <button class="danger" id="go" disabled=${dry.stale || busy}>
           ${busy ? "Rolling back …" : problem?.open ? "Ask again" : "Roll back"}</button>
       </footer>
     </form>

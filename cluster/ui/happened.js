@@ -5,9 +5,9 @@ import { clock, useLoad, useNow } from "./store.js";
 import { ago, author, count, day, duration, many, time as timeAndDay } from "./format.js";
 import { Changed } from "./changed.js";
 import { health, warnings } from "./cluster.js";
-import { Action, Cancel, Dialog, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
+import { Action, Cancel, Dialog, Outdated, SpaceLinks, Trouble, useChange, Waiting } from "./parts.js";
 import { Undone } from "./selective.js";
-import { takeBack, wouldTakeBack } from "./takeback.js";
+import { useRollback, wouldTakeBack } from "./takeback.js";
 
 const SHOWN = 50, MOST = 1000;
 const KINDS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Trouble"]];
@@ -70,25 +70,26 @@ function Row({ one, now, onBack }) {
 
 /** Asks before all spaces of an update or a rollback, and its route, become what they were before it. */
 function TakeBack({ one, onClose }) {
-  const [busy, problem, run] = useChange();
   const verb = one.undo ? "Undo" : "Roll back";
   const dry = useLoad((signal) => wouldTakeBack(one, signal), [one.update, one.undo]);
+  const { found, outdated, confirm, busy, problem } = useRollback(dry.value);
   const go = async (event) => {
     event.preventDefault();
     const reason = new FormData(event.currentTarget).get("reason").trim() || "rolled back";
-    if (await run((headers) => takeBack(dry.value.asked, reason, headers))) onClose();
+    if (await confirm(reason)) onClose();
   };
   return html`<${Dialog} title=${`${verb} “${one.what}”?`} onClose=${onClose}>
     <form onSubmit=${go}>
       <ul class="facts">
         <li>It is over <b>${many(one.spaces, "space")}</b>. Each that changed becomes what it was before, at ${timeAndDay(one.began, clock.now())}.</li>
         ${one.only ? html`<li>Only <b>${one.only}</b> is rolled back, and nothing else that was changed since.</li>`
-          : dry.value ? html`<${Undone} ...${dry.value.found} />`
+          : found ? html`<${Undone} ...${found} />`
           : html`<li>All that was written there since is undone.</li>`}
         ${one.service && html`<li>Everybody meets the version of <b>${one.service}</b> that was there before.</li>`}
         <li>What is there now stays as a snapshot of each space, so that you can undo this.</li>
       </ul>
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>
+      ${outdated && html`<${Outdated} />`}
       <${Trouble} problem=${problem ?? dry.problem}>${problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
       <footer>
         <${Cancel} sent=${busy || problem?.open} onClose=${onClose} />
@@ -99,10 +100,9 @@ function TakeBack({ one, onClose }) {
   <//>`;
 }
 
-/** How it is now, in one line. */
-function Now({ cluster, rows }) {
+/** How it is now, in one line. `open`: the number of open updates. */
+function Now({ cluster, open }) {
   const { kind, text } = health(cluster);
-  const open = rows.filter((one) => one.state === "open").length;
   const away = cluster.nodes.filter((one) => one.reachable === false || one.state === "down").map((one) => one.id);
   const said = kind === "good" ? `The cluster is well: ${text} answer${cluster.nodes.length === 1 ? "s" : ""}`
     : `Now: ${text}${away.length ? `, ${away.join(" and ")} can't be reached` : ""}`;
@@ -111,13 +111,14 @@ function Now({ cluster, rows }) {
 }
 
 /** Asks this node alone, which tells what it knows also while there is no majority: that is when people come here. */
-export function Happened({ cluster, show = "all", since, until, prefix, go }) {
+export function Happened({ cluster, silent, underWay, show = "all", since, until, prefix, go }) {
   const [most, setMost] = useState(SHOWN);
   const now = useNow(5000);
-  const { value, problem, again } = useLoad((signal) => get(`v1/history?limit=${most}&consistency=stale`, signal), [most], 5000);
+  const { value, problem, stale, again } = useLoad((signal) => get(`v1/history?limit=${most}&consistency=stale`, signal), [most], 5000);
   const [asking, setAsking] = useState(null);
   useEffect(() => follow((event) => (!event || TELLING.test(event.type)) && again()), []);
   const rows = value?.filter((one) => show === "all" || one.state === show) ?? [];
+  const more = value && (stale || value.length === most);
   // A route goes back from where it is: only its newest release can.
   const newest = new Map((value ?? []).toReversed().map((one) => [one.service, one]));
   const can = (one) => one.spaces > 0 && (one.service
@@ -141,18 +142,19 @@ export function Happened({ cluster, show = "all", since, until, prefix, go }) {
         <button key=${name} type="button" aria-pressed=${name === show}
           onClick=${() => move({ show: name }, true)}>${text}</button>`)}</div>
     </header>
-    ${cluster && value && html`<${Now} cluster=${cluster} rows=${value} />`}
+    ${cluster && value && !silent && html`<${Now} cluster=${cluster} open=${underWay} />`}
     <${Changed} since=${since} until=${until} prefix=${prefix} rows=${rows} show=${move} />
     <${Waiting} value=${value} problem=${problem} />
     ${value && !rows.some(({ kind }) => show !== "all" || kind !== "node") && html`<p class="dim">${show === "all"
       ? html`Nobody has done anything yet. Releases, updates, rollbacks and lost nodes appear here. Begin with a${" "}
-        <a href="#/spaces">space</a>.` : "Nothing of that kind."}</p>`}
+        <a href="#/spaces">space</a>.` : `Nothing of that kind${more ? ` in the newest ${count(value.length)} entries` : ""}.`}</p>`}
     <ol class="stream">${dated.flatMap(({ one, heading }) => html`
       ${heading && html`<li class="day" key=${heading}><h2>${heading}</h2></li>`}
       <${Row} key=${`${one.began}${one.what}`} one=${one} now=${now}
         onBack=${can(one) ? setAsking : null} />`)}</ol>
-    ${value?.length === most && most < MOST && html`
-      <button type="button" onClick=${() => setMost(Math.min(MOST, 2 * most))}>Earlier</button>`}
+    ${more && (value.length < MOST
+      ? html`<button type="button" onClick=${() => setMost(Math.min(MOST, 2 * most))}>Earlier</button>`
+      : html`<p class="dim">Only the newest ${count(MOST)} entries are read.</p>`)}
     ${asking && html`<${TakeBack} one=${asking} onClose=${() => {
       setAsking(null);
       again();

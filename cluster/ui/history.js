@@ -3,8 +3,9 @@ import { useEffect, useRef } from "./html.js";
 import { follow, get, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
 
+export const LISTED = 1000;  // the most that one answer has
 const EVERY_MS = 2000;
-const SAMPLES = 400, FRESH = 40, KNOWN_MAX = 4000, LISTED = 1000, NEAR = 50, FEW = 6;
+const SAMPLES = 400, FRESH = 40, KNOWN_MAX = 4000, NEAR = 50, FEW = 6;
 
 // ---------------------------------------------------------------- loading
 

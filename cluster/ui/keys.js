@@ -3,18 +3,53 @@ import { html, useEffect, useState } from "./html.js";
 import { ask, follow, get } from "./session.js";
 import { useLoad } from "./store.js";
 import { many, size } from "./format.js";
-import { Action, Moment, Sure, Trouble, useChange, Waiting } from "./parts.js";
+import { Action, Moment, Search, Sure, Trouble, useChange, Waiting } from "./parts.js";
 
 const SHOWN = 200, CHARS = 60, CHANGES = 50;
+const SEARCHED = [10, 100, 1000];  // changes; a node lists no more
+const COUNTED_PAGES = 3;  // of about 10,000 names each
 const bytesOf = (value) => Uint8Array.from(atob(value), (one) => one.charCodeAt(0));
 const textOf = (value) => new TextDecoder().decode(bytesOf(value));
 const short = (text) => text.length > CHARS ? `${text.slice(0, CHARS)}…` : text;
 
+/** One page of keys, of about 1 MiB at most. Only an empty one says that there are no more. */
+const keys = async (query, signal) => (await get(`v1/keys?${new URLSearchParams(query)}`, signal)).entries;
+
+/** The first `entries` below a prefix, and the `total` of keys there; `more`: so many at least. */
+async function keysBelow(prefix, signal) {
+  const first = await keys({ prefix, after: "" }, signal);
+  let last = first, total = first.length;
+  for (let pages = 0; last.length && pages < COUNTED_PAGES; pages++) {
+    last = await keys({ prefix, only: "keys", after: last.at(-1).key }, signal);
+    total += last.length;
+  }
+  return { entries: first.slice(0, SHOWN), total, more: last.length > 0 };
+}
+
+/**
+ * The `past` of a key before the change `index`, newest first; `more`: earlier changes may be kept. A node lists changes only
+ * by prefix, so they are searched for among those of longer keys.
+ */
+async function pastOf(key, index, signal) {
+  let past = [], more = true;
+  for (const limit of SEARCHED) {
+    try {
+      const changes = await get(`v1/keys/history?${new URLSearchParams({ prefix: key, limit })}`, signal);
+      past = changes.filter((one) => one.key === key && one.index < index);
+      more = changes.length === limit;
+    } catch (problem) {
+      if (problem.code === "too_large") break;
+      throw problem;
+    }
+    if (!more || past.length > CHANGES) break;
+  }
+  return { past: past.slice(0, CHANGES), more: more || past.length > CHANGES };
+}
+
 /** One key with its changes, newest first. */
 function Key({ entry, again }) {
   const { key, value, flags, modify_index: index } = entry;
-  const query = new URLSearchParams({ prefix: key, limit: CHANGES });
-  const changes = useLoad((signal) => get(`v1/keys/history?${query}`, signal), [key, index]);
+  const changes = useLoad((signal) => pastOf(key, index, signal), [key, index]);
   const [sure, setSure] = useState(null);
   const [busy, problem, run] = useChange();
   const go = () => run(async () => {
@@ -23,7 +58,7 @@ function Key({ entry, again }) {
     setSure(null);
     await again();
   });
-  const past = changes.value?.filter((one) => one.key === key && one.index !== index) ?? [];
+  const { past = [], more } = changes.value ?? {};
   return html`<section class="route" aria-label=${key}>
     <header><h2>${key}</h2> <span class="dim">${size(bytesOf(value).length)}${flags > 0 && ` · flags ${flags}`}</span></header>
     <pre class="wide">${textOf(value)}</pre>
@@ -37,35 +72,32 @@ function Key({ entry, again }) {
             onNo=${() => setSure(null)} onGo=${go} /></div>`
         : html`<${Action} disabled=${busy} onClick=${() => setSure(one)}>Roll back to this …<//>`)}</td>
     </tr>`)}</tbody></table></div>`}
+    ${more && html`<p class="dim">Earlier changes may be missing: only the newest of all keys that begin with this name were read.</p>`}
   </section>`;
 }
 
 export function Keys({ prefix = "", at: picked, go }) {
-  const load = (signal) => get(`v1/keys?${new URLSearchParams({ prefix, after: "" })}`, signal);  // 1 MiB at most
-  const { value, problem, again } = useLoad(load, [prefix], 5000);
-  const [typed, setTyped] = useState(prefix);
-  useEffect(() => follow((event) => (!event || /^(route|kv)\./.test(event.type)) && again()), []);
-  const search = ({ currentTarget: { value: wanted } }) => {
-    setTyped(wanted);
-    go("keys", wanted ? { prefix: wanted } : {}, true);
+  const load = async (signal) => {
+    const [below, [entry]] = await Promise.all([keysBelow(prefix, signal), picked ? keys({ key: picked }, signal) : []]);
+    return { ...below, entry };
   };
-  const entries = value?.entries ?? [];
-  const one = entries.find(({ key }) => key === picked);
+  const { value, problem, stale, again } = useLoad(load, [prefix, picked], 5000);
+  useEffect(() => follow((event) => (!event || /^(route|kv)\./.test(event.type)) && again()), []);
+  const { entries = [], total, more, entry } = value ?? {};
   const link = (key) => `#/keys?${new URLSearchParams({ ...(prefix && { prefix }), at: key })}`;
   return html`
     <header class="title">
       <h1>Keys</h1>
-      <form role="search" onSubmit=${(event) => event.preventDefault()}>
-        <input type="search" value=${typed} onInput=${search} placeholder="Begins with …" aria-label="Begins with"
-          autocomplete="off" spellcheck=${false} /></form>
-      ${value && html`<span class="dim">${many(entries.length, "key")}${entries.length > SHOWN && `, the first ${SHOWN} are shown`}</span>`}
+      <${Search} text=${prefix} label="Begins with" onSearch=${(wanted) => go("keys", wanted ? { prefix: wanted } : {}, true)} />
+      ${!stale && html`<span class="dim">${more && "at least "}${many(total, "key")}${
+        total > entries.length && `, the first ${entries.length} are shown`}</span>`}
     </header>
     <${Waiting} value=${value} problem=${problem} />
-    ${value && !entries.length && html`<p class="dim">There are none. <code>lastgood kv put config/colour blue</code> writes one.</p>`}
-    ${one && html`<${Key} key=${one.key} entry=${one} again=${again} />`}
-    ${entries.length > 0 && html`<div class="wide"><table class="spaces">
+    ${!stale && !entries.length && html`<p class="dim">There are none. <code>lastgood kv put config/colour blue</code> writes one.</p>`}
+    ${!stale && entry && html`<${Key} key=${entry.key} entry=${entry} again=${again} />`}
+    ${entries.length > 0 && html`<div class="wide"><table class="spaces" aria-busy=${stale}>
       <thead><tr><th>Key</th><th>Value</th></tr></thead>
-      <tbody>${entries.slice(0, SHOWN).map(({ key, value: held }) => html`<tr key=${key}>
+      <tbody>${entries.map(({ key, value: held }) => html`<tr key=${key}>
         <th scope="row"><a href=${link(key)} aria-current=${key === picked ? "true" : undefined}>${key}</a></th>
         <td><code>${short(textOf(held))}</code></td></tr>`)}</tbody></table></div>`}`;
 }

@@ -2,6 +2,7 @@
 import { html, render, useEffect } from "./html.js";
 import { leave, listen, open, session } from "./session.js";
 import { store, useStore } from "./store.js";
+import { many } from "./format.js";
 import { Backups } from "./backups.js";
 import { Cluster, consoleOf, health, others, useCluster } from "./cluster.js";
 import { Happened } from "./happened.js";
@@ -12,7 +13,8 @@ import { Spaces } from "./spaces.js";
 import { Transfers } from "./transfers.js";
 import { openUpdates, UpdateRow, Updates, useUpdates } from "./updates.js";
 
-// One more view is one more row. A view gets `cluster`, `go`, the `name` after its path, and the members of the query.
+// One more view is one more row. A view gets `cluster`, `go`, the `name` after its path, and the members of the query;
+// also `silent`, true while the node does not say how the cluster is, and `underWay`, the number of open updates.
 const VIEWS = [
   { path: "happened", title: "What happened", view: Happened },
   { path: "spaces", title: "Spaces", view: Spaces, one: Space },
@@ -66,8 +68,8 @@ function SignIn({ why }) {
   </form></main>`;
 }
 
-function Bar({ view, state, updates }) {
-  const { name, role, live } = useStore(session);
+function Bar({ view, state, updates, live }) {
+  const { name, role } = useStore(session);
   const skip = (event) => {
     event.preventDefault();
     document.querySelector("main").focus();
@@ -89,7 +91,7 @@ function Console() {
   const { view, name, query } = useStore(address);
   const { cluster, problem } = useCluster();
   const { updates } = useUpdates();
-  const { fleet } = useStore(session);
+  const { fleet, live } = useStore(session);
   useEffect(() => {
     document.title = `${name ?? view.title} · lastgood`;
     document.querySelector("nav [aria-current]").scrollIntoView({ block: "nearest", inline: "center" });
@@ -100,7 +102,7 @@ function Console() {
     view.view === Updates || (view.view === Routes && keys?.startsWith("route/")) || spaces.some(({ space }) => space === name);
   const urgent = waiting.filter((one) => !here(one));
   const state = problem ? { kind: "bad", text: "no answer" } : cluster && health(cluster);
-  return html`<${Bar} view=${view} state=${state} updates=${waiting.length} />
+  return html`<${Bar} view=${view} state=${state} updates=${waiting.length} live=${live && !problem} />
     <main tabindex="-1">
       ${problem && html`<p class="trouble" role="alert">${problem.message}. What you see may be old. Other nodes:${" "}
         ${others(cluster).map((one) => html`<a href=${consoleOf(one)}>${one.id}</a> `)}</p>`}
@@ -108,7 +110,9 @@ function Console() {
         No majority of the nodes answers. You see what this one knows, which may be old, and nothing can be changed.</p>`}
       ${fleet && html`<p class="now warn">This is one cluster of a fleet. You see only its own spaces; the command line reaches all.</p>`}
       ${urgent.slice(0, URGENT).map((one) => html`<${UpdateRow} key=${one.id} update=${one} />`)}
-      <${name ? view.one : view.view} key=${`${view.path}/${name}`} ...${query} cluster=${cluster} go=${go} name=${name} />
+      ${urgent.length > URGENT && html`<p><a href="#/updates">and ${many(urgent.length - URGENT, "more open update")}</a></p>`}
+      <${name ? view.one : view.view} key=${`${view.path}/${name}`} ...${query} cluster=${cluster} go=${go} name=${name}
+        silent=${!!problem} underWay=${waiting.length} />
     </main>`;
 }
 

@@ -23,6 +23,19 @@ export function Moment({ at }) {
 export const SpaceLinks = ({ spaces }) => spaces.map(({ space, back }, at) => html`
   <span class="one"><a href=${`#/spaces/${encodeURIComponent(space)}${back ? `?at=${back}` : ""}`}>${space}</a>${at < spaces.length - 1 && ","}</span>${" "}`);
 
+/** The field for the `text` that a list is searched for. It follows the address, which links and Back change too. */
+export const Search = ({ text, label, onSearch, onEnter, ...rest }) => html`
+  <form role="search" onSubmit=${(event) => {
+    event.preventDefault();
+    onEnter?.();
+  }}>
+    <input type="search" value=${text} onInput=${({ currentTarget }) => onSearch(currentTarget.value)} placeholder=${`${label} …`}
+      aria-label=${label} autocomplete="off" spellcheck=${false} ...${rest} /></form>`;
+
+/** Says that a rollback was not made, because its preview was no longer true. */
+export const Outdated = () => html`<p class="trouble" role="alert">
+  Nothing has happened yet: somebody has written meanwhile. What is written until you press again is undone too.</p>`;
+
 /** Why changes are not for this token; undefined if they are. */
 export function useRefusal() {
   const { name, role } = useStore(session);

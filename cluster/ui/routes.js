@@ -99,7 +99,7 @@ function Route({ route, updates, again }) {
 
 export function Routes() {
   const load = async (signal) => {
-    const [keys, updates] = await Promise.all([get("v1/keys?prefix=route/", signal), loadUpdates(signal)]);
+    const [keys, { updates }] = await Promise.all([get("v1/keys?prefix=route/", signal), loadUpdates(signal)]);
     return { routes: readRoutes(keys.entries), updates: updates.filter((one) => one.keys) };
   };
   const { value, problem, again } = useLoad(load, [], 5000);

@@ -1,15 +1,13 @@
 // Taking back only what is bad, as `lastgood rollback` does it with --where, --only and --by: first what would change.
 import { html, useId, useState } from "./html.js";
-import { ask } from "./session.js";
 import { clock } from "./store.js";
 import { clockText, count, many, time, timeText } from "./format.js";
-import { Cancel, Dialog, SpaceLinks, Trouble, useChange } from "./parts.js";
+import { Cancel, Dialog, Outdated, SpaceLinks, Trouble } from "./parts.js";
 import { Fields } from "./state.js";
+import { preview, useRollback } from "./takeback.js";
 
 const SHOWN = 20, NAMED = 3;
 const byName = new Intl.Collator("en", { numeric: true }).compare;
-
-const rollBack = (body, headers) => ask("POST", "v1/rollbacks", { body, headers });
 
 /** The program of a writer: the SDK tells "lastgood (game-server 2.3.1, pid 812 on box)". */
 const program = ({ client, address }) => `${client.replace(/^lastgood \((.*)\)$/, "$1")} (${address})`;
@@ -34,6 +32,10 @@ export const Undone = ({ changed, writes, made, restored, deleted = [] }) => htm
 /** The time that a dry run went back to, if it was a time. */
 const timeOf = ({ to }) => /^\d{4}-/.test(to) ? to : null;
 
+const Staying = ({ without }) => html`
+  ${without.slice(0, NAMED).map((name) => html`<li class="warning">Not rolled back: ${name.includes(":") ? name : `${name}: it has no good state`}</li>`)}
+  ${without.length > NAMED && html`<li class="warning">and ${count(without.length - NAMED)} more that stay</li>`}`;
+
 function DryRun({ found, asked }) {
   const { spaces, without = [], writers = [] } = found;
   return html`<div id="dry-run">
@@ -49,8 +51,7 @@ function DryRun({ found, asked }) {
       ${timeOf(found) && html`<li>The moment is <time datetime=${found.to} title=${found.to}>${time(found.to, clock.now())}</time>.</li>`}
       ${writers.length > 0 && html`<li class="warning">Still written to by ${writers.slice(0, NAMED).map(program).join("; ")}${
         writers.length > NAMED && "; …"}. Stop the bad version first, or it spoils them again.</li>`}
-      ${without.slice(0, NAMED).map((name) => html`<li class="warning">Not rolled back: ${name.includes(":") ? name : `${name}: it has no good state`}</li>`)}
-      ${without.length > NAMED && html`<li class="warning">and ${count(without.length - NAMED)} more that stay</li>`}
+      <${Staying} without=${without} />
     </ul>
     ${spaces?.length > 0 && html`<ul class="mended">
       ${spaces.toSorted((a, b) => byName(a.space, b.space)).slice(0, SHOWN).map((one) => html`<li key=${one.space}>
@@ -64,7 +65,7 @@ function DryRun({ found, asked }) {
 const told = ({ changed, made, restored, spaces, without = [] }, { only, where }) =>
   made || restored ? `${many(changed, "space")} rolled back. Deleted, as made since: ${count(made)}. Restored: ${count(restored)}.`
   : !changed ? `Nothing was rolled back: ${without.length ? "what matches is named below"
-    : where ? "no space matches" : "it is as it was then"}.`
+    : where ? "none of these spaces matches any more" : "it is as it was then"}.`
   : !spaces ? `${many(changed, "space")} rolled back.`
   : only ? `${only} rolled back in ${many(changed, "space")}, no other field was touched.`
   : `${many(changed, "space")} rolled back, no other was touched.`;
@@ -78,30 +79,27 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
   const [picked, setPicked] = useState(null);
   const [dry, setDry] = useState(null);  // {asked, found}
   const [done, setDone] = useState(null);
-  const [busy, problem, run] = useChange();
+  const { found, outdated, confirm, busy, problem, run } = useRollback(dry);
   const list = useId();
   const toGood = where.trim() && picked !== "time";
   const go = async (event) => {
     event.preventDefault();
     const form = new FormData(event.currentTarget);
     const text = (name) => form.get(name)?.trim() ?? "";
-    if (dry) {
-      const found = await run((headers) => rollBack({ ...dry.asked, reason: text("reason") || null }, headers));
-      if (found) setDone(found);
-      return;
-    }
+    if (dry) return setDone(await confirm(text("reason") || null));
     const members = {
       where: text("where"), only: text("only"), changed_by: text("by"), to: toGood ? "" : timeText(text("to"), clock.now(), since),
     };
     const given = Object.fromEntries(Object.entries(members).filter(([, value]) => value));
     const asked = { ...(names ? { names } : { prefix: text("prefix") }), ...given };
-    const found = await run(() => rollBack({ ...asked, dry_run: true }));
+    const first = await run(() => preview(asked));
     // `10m ago` would be a later moment at the press of the button.
-    if (found) setDry({ asked: { ...asked, ...(timeOf(found) && { to: found.to }) }, found });
+    if (first) setDry({ asked: { ...asked, ...(timeOf(first) && { to: first.to }) }, found: first });
   };
   if (done) {
     return html`<${Dialog} title="Roll back" onClose=${onClose}>
       <p class="good" role="status" id="taken-back">${told(done, dry.asked)}</p>
+      <ul class="facts"><${Staying} without=${[...new Set([done, found].flatMap(({ without = [] }) => without))]} /></ul>
       ${done.undo && html`<p><a href="#/happened" onClick=${onClose}>What happened</a> has the undo.</p>`}
       <footer><button type="button" onClick=${onClose}>Close</button></footer>
     <//>`;
@@ -124,14 +122,15 @@ export function TakeBackBad({ prefix = "", names, since = "", by = "", authors =
               disabled=${!!toGood} required=${!toGood} /></label>
         </div>
       </fieldset>
-      ${dry && html`<${DryRun} ...${dry} />
+      ${dry && html`<${DryRun} asked=${dry.asked} found=${found} />
         <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open} placeholder="for the log and your colleagues" /></label>`}
+      ${outdated && html`<${Outdated} />`}
       <${Trouble} problem=${problem}>${dry && problem?.open && " It may have happened. Ask again: it happens once at most."}<//>
       <footer>
         <${Cancel} sent=${dry && (busy || problem?.open)} onClose=${onClose} />
-        ${dry ? html`<button class="danger" id="go" key="go" disabled=${busy || !(dry.found.changed || dry.found.made || dry.found.restored)}>
+        ${dry ? html`<button class="danger" id="go" key="go" disabled=${busy || !(found.changed || found.made || found.restored)}>
             ${busy ? "Rolling back …" : problem?.open ? "Ask again"
-              : dry.found.made || dry.found.restored ? "Roll back" : `Roll back in ${many(dry.found.changed, "space")}`}</button>`
+              : outdated || found.made || found.restored ? "Roll back" : `Roll back in ${many(found.changed, "space")}`}</button>`
           : html`<button class="main" key="look" disabled=${busy}>${busy ? "Looking …" : "Show what would change"}</button>`}
       </footer>
     </form>

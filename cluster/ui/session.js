@@ -4,6 +4,7 @@ import { clock, store } from "./store.js";
 const KEY = "lastgood.token";
 const BASE = new URL("..", document.baseURI);  // the node may stand below a path of a proxy
 const SILENT_MS = 40_000, HIDDEN_MS = 20_000, AGAIN_MS = 1_000, TRIES = 5;  // the stream says something every 15 s
+const PROMPT_MS = 5_000;
 const RANK = { read: 1, write: 2, admin: 3 };
 
 /** `state`: starting, asking (for a token) or open. `live`: whether events arrive. `fleet`: other clusters have spaces too. */
@@ -22,6 +23,8 @@ export class Problem extends Error {
     this.soon = retryable && !this.open && (status === 429 || method !== "GET");  // what is looked at is asked for anew anyway
   }
 }
+
+const unreachable = (method) => new Problem(method, { code: "unreachable", detail: `${location.host} does not answer` });
 
 /** An idempotency key: a change that is sent again under it happens once. */
 export const drawKey = () =>
@@ -65,7 +68,7 @@ async function once(method, path, { body, headers, signal }, read) {
     refused = await answer.json().catch(() => ({}));
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Problem(method, { code: "unreachable", detail: `${location.host} does not answer` });
+    throw unreachable(method);
   }
   const problem = new Problem(method, { ...refused, status: answer.status });
   if (answer.status === 401) session.set({ state: "asking", why: token ? problem.message : "", live: false });
@@ -100,6 +103,21 @@ async function look(path, signal, read) {
 
 export const get = (path, signal) => look(path, signal, async (answer) => parse(await answer.text()));
 export const bytes = (path, signal) => look(path, signal, (answer) => answer.arrayBuffer());
+
+/** As `get`, for what a node answers at once. One that hangs keeps its connections open, so only a deadline shows it. */
+export async function getPromptly(path, signal) {
+  const end = new AbortController();
+  const timer = setTimeout(() => end.abort(), PROMPT_MS);
+  signal.addEventListener("abort", () => end.abort(), { signal: end.signal });
+  try {
+    return await get(path, end.signal);
+  } catch (problem) {
+    throw end.signal.aborted ? unreachable("GET") : problem;
+  } finally {
+    clearTimeout(timer);
+    end.abort();
+  }
+}
 
 /** The checks of `/readyz`: the same list whether they hold (200) or not (503), and no token. */
 export const checks = async (signal) => (await fetch(new URL("readyz", BASE), { signal, cache: "no-store" })).json();

@@ -5,7 +5,7 @@ import { clock, useLoad } from "./store.js";
 import { count, duration, many, momentText, size } from "./format.js";
 import { Content } from "./content.js";
 import { GoBack } from "./goback.js";
-import { lineage, momentOf, rows, useHistory, versionAt, writesSince } from "./history.js";
+import { lineage, LISTED, momentOf, rows, useHistory, versionAt, writesSince } from "./history.js";
 import { List } from "./list.js";
 import { Action, Moment, Trouble, Waiting } from "./parts.js";
 import { TakeSnapshot } from "./snapshot.js";
@@ -49,7 +49,8 @@ export function Space({ name, at, go }) {
     <header class="title">
       <h1>${name}</h1>
       ${info.state !== "active" && html`<span class="badge warn">${info.state.replace("_", " ")}</span>`}
-      <span class="dim">version ${info.lvc} · ${size(info.size)} · ${many(value.snapshots.length, "snapshot")}</span>
+      <span class="dim">version ${info.lvc} · ${size(info.size)} · ${
+        value.snapshots.length === LISTED && "the newest "}${many(value.snapshots.length, "snapshot")}</span>
       <span class="space"></span>
       <${TakeSnapshot} space=${name} />
     </header>

@@ -3,7 +3,7 @@ import { html, useEffect, useState } from "./html.js";
 import { follow, get } from "./session.js";
 import { useLoad } from "./store.js";
 import { count, many, size } from "./format.js";
-import { Action, Moment, Trouble, useChange, Waiting } from "./parts.js";
+import { Action, Moment, Search, Trouble, useChange, Waiting } from "./parts.js";
 import { TakeBackBad } from "./selective.js";
 
 const LISTED = 50, NAMES = 1000, RANKED = 1000;  // by size or change the node knows no more
@@ -41,20 +41,22 @@ async function chosen(text) {
 export function Spaces({ prefix = "", text = prefix, sort = "name", from = 0, go }) {
   const first = Math.max(0, Number(from) || 0);
   const query = new URLSearchParams({ contains: text, sort, from: first, limit: LISTED });
-  const { value, problem, again } = useLoad((signal) => get(`v1/catalogue?${query}`, signal), [`${query}`], 5000);
-  const [typed, setTyped] = useState(text);
+  const { value, problem, stale, again } = useLoad((signal) => get(`v1/catalogue?${query}`, signal), [`${query}`], 5000);
+  const [entered, setEntered] = useState(false);  // Enter waits for the answer to what was typed
+  useEffect(() => {
+    if (!entered || stale) return;
+    const one = value.spaces.find(({ name }) => name === text) ?? value.spaces[0];
+    setEntered(false);
+    if (one) go(`spaces/${encodeURIComponent(one.name)}`);
+  }, [entered, stale]);
   useEffect(() => follow((event) => (!event || /^(space|spaces|rollback|update)\./.test(event.type)) && again()), []);
   const show = (part, replace) => {
     const { text: wanted, sort: by, from: place } = { text, sort, from: 0, ...part };
     go("spaces", { ...(wanted && { text: wanted }), ...(by !== "name" && { sort: by }), ...(place > 0 && { from: place }) }, replace);
   };
-  const search = ({ currentTarget: { value: wanted } }) => {
-    setTyped(wanted);
+  const search = (wanted) => {
+    setEntered(false);
     show({ text: wanted.trim() }, true);
-  };
-  const enter = (event) => {
-    event.preventDefault();
-    if (value?.spaces.length) go(`spaces/${encodeURIComponent(value.spaces[0].name)}`);
   };
   const [asking, setAsking] = useState(null);
   const [busy, refused, run] = useChange();
@@ -63,19 +65,16 @@ export function Spaces({ prefix = "", text = prefix, sort = "name", from = 0, go
   return html`
     <header class="title">
       <h1>Spaces</h1>
-      <form role="search" onSubmit=${enter}>
-        <input type="search" value=${typed} onInput=${search} placeholder="Part of a name …" aria-label="Part of a name"
-          autofocus autocomplete="off" spellcheck=${false} />
-      </form>
-      ${value?.count > 0 && html`<span class="dim">${many(value.count, "space")}${
+      <${Search} text=${text} label="Part of a name" onSearch=${search} onEnter=${() => setEntered(true)} autofocus />
+      ${!stale && value.count > 0 && html`<span class="dim">${many(value.count, "space")}${
         value.count > value.spaces.length && last > first && `, these are ${count(first + 1)} to ${count(last)}`}</span>
         <${Action} disabled=${busy} onClick=${async () => setAsking(await run(() => chosen(text)))}>Roll back …<//>`}
     </header>
     <${Waiting} value=${value} problem=${problem} />
     <${Trouble} problem=${refused} />
     ${asking && html`<${TakeBackBad} ...${asking} onClose=${() => setAsking(null)} />`}
-    ${value?.count === 0 && html`<${None} text=${text} />`}
-    ${value?.spaces.length > 0 && html`<div class="wide"><table class="spaces">
+    ${!stale && value.count === 0 && html`<${None} text=${text} />`}
+    ${value?.spaces.length > 0 && html`<div class="wide"><table class="spaces" aria-busy=${stale}>
       <thead><tr>
         <${Sorted} by="name" ...${sorted}>Name<//><${Sorted} by="changed" ...${sorted}>Last change<//>
         <${Sorted} by="size" kind="number" ...${sorted}>Size<//>

@@ -46,18 +46,21 @@ export const Fields = ({ changes, more }) => html`<span class="fields">${changes
 /** Follows each write, unless the state is so long that this would keep the node busy. */
 export function StateChanges({ space, at, lvc, length }) {
   const query = new URLSearchParams({ from: at, limit: CHANGES });
+  const [askedLvc, setAskedLvc] = useState(lvc);
+  const isBehind = length > WHOLE_BYTES && askedLvc !== lvc, other = isBehind ? `version ${askedLvc}` : "now";
   const load = (signal) => get(spacePath(space, `/state/diff?${query}`), signal);
-  const { value, problem } = useLoad(load, [space, at, length <= WHOLE_BYTES ? lvc : 0]);
+  const { value, problem } = useLoad(load, [space, at, isBehind ? askedLvc : lvc]);
   const found = value?.changes ?? [];
   return html`<section aria-label="Difference to now">
     <header>
-      <h3>Difference to now</h3>
+      <h3>Difference to ${other}</h3>
+      ${isBehind && html`<button type="button" onClick=${() => setAskedLvc(lvc)}>Compare with now</button>`}
       <span class="dim">${value?.more ? `the first ${CHANGES} fields` : found.length > 0 && many(found.length, "field")}</span>
     </header>
     <${Waiting} value=${value} problem=${problem} />
-    ${value && !found.length && html`<p class="dim">The same as now.</p>`}
+    ${value && !found.length && html`<p class="dim">The same as ${other}.</p>`}
     ${found.length > 0 && html`<div class="wide"><table class="changes">
-      <thead><tr><th>Field</th><th>Then</th><th>Now</th></tr></thead>
+      <thead><tr><th>Field</th><th>Then</th><th>${isBehind ? "Later" : "Now"}</th></tr></thead>
       <tbody>${found.map((one) => html`<tr key=${one.path}>
         <th scope="row">${one.item_path ?? (one.path || "/")}</th><td class="then">${side(one, "before")}</td><td>${side(one, "after")}</td>
       </tr>`)}</tbody>

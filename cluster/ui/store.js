@@ -31,10 +31,10 @@ const AGAIN_MS = 2000;  // after an outage, of which no part of the page is to g
 /**
  * What `load(signal)` gives, asked for anew when `deps` change, every `everyMs` while the page is seen, and by `again()`,
  * which is done when that is there. So is what no node could answer.
- * The last value stays until the next one is there, and beside a `problem`: what shows another thing needs another `key`.
+ * The last value stays until the next one is there, and beside a `problem`. `stale`: there is none for these `deps` yet.
  */
 export function useLoad(load, deps, everyMs = 0) {
-  const [found, set] = useState({ value: null, problem: null });
+  const [{ loadedFor, ...found }, set] = useState({ value: null, problem: null, loadedFor: null });
   const again = useRef(() => {});
   useEffect(() => {
     const gone = new AbortController();
@@ -43,7 +43,7 @@ export function useLoad(load, deps, everyMs = 0) {
       let pauseMs = everyMs;
       try {
         const value = await load(gone.signal);
-        if (!gone.signal.aborted) set({ value, problem: null });
+        if (!gone.signal.aborted) set({ value, problem: null, loadedFor: deps });
       } catch (problem) {
         if (!gone.signal.aborted) set((last) => ({ ...last, problem }));
         if (!(problem.status >= 400 && problem.status < 500)) pauseMs = AGAIN_MS;
@@ -66,7 +66,8 @@ export function useLoad(load, deps, everyMs = 0) {
       gone.abort();
     };
   }, deps);
-  return { ...found, again: () => again.current() };
+  const stale = !loadedFor?.every((one, place) => Object.is(one, deps[place]));
+  return { ...found, stale, again: () => again.current() };
 }
 
 /** The time in ms as the node's clock has it, anew every `everyMs`. */

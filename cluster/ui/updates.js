@@ -7,17 +7,25 @@ import { Action, SpaceLinks, Sure, Trouble, useChange, Waiting } from "./parts.j
 
 export const openUpdates = (updates) => updates.filter((one) => one.state === "open");
 
-/** The newest updates of all spaces, and older ones that are still open. */
+/** The newest `updates` of all spaces, and all older ones that are still open. `more`: older ones may have ended. */
 export async function loadUpdates(signal) {
-  const { rows, next } = await page("v1/updates", signal);
-  return next ? [...rows, ...(await page(`v1/updates?${next}&state=open`, signal)).rows] : rows;
+  let { rows: updates, next } = await page("v1/updates", signal);
+  const more = !!next;
+  while (next) {
+    const query = new URLSearchParams(next);
+    query.set("state", "open");
+    const older = await page(`v1/updates?${query}`, signal);
+    updates.push(...older.rows);
+    next = older.next;
+  }
+  return { updates, more };
 }
 
 /** The same, followed. */
 export function useUpdates() {
   const { value, problem, again } = useLoad(loadUpdates, [], 5000);
   useEffect(() => follow((event) => (!event || /^(route|update)\./.test(event.type)) && again()), []);
-  return { updates: value, problem };
+  return { ...value, problem };
 }
 
 /** Links to the first `most` spaces of an update, and its keys. */
@@ -64,7 +72,7 @@ const Ended = ({ update }) => html`<tr>
 </tr>`;
 
 export function Updates() {
-  const { updates, problem } = useUpdates();
+  const { updates, more, problem } = useUpdates();
   const open = openUpdates(updates ?? []);
   const ended = updates?.filter((one) => one.state !== "open") ?? [];
   return html`<h1>Updates</h1>
@@ -76,5 +84,6 @@ export function Updates() {
     ${ended.length > 0 && html`<div class="wide"><table>
       <thead><tr><th>Update</th><th>How it ended</th><th>Spaces</th><th>Opened</th><th class="number">Took</th></tr></thead>
       <tbody>${ended.map((one) => html`<${Ended} key=${one.id} update=${one} />`)}</tbody>
-    </table></div>`}`;
+    </table></div>`}
+    ${more && html`<p class="dim">Older updates that have ended are not shown.</p>`}`;
 }

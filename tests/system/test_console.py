@@ -599,6 +599,196 @@ async def test_a_token_that_only_reads_sees_rows_and_is_offered_no_way_back(page
     assert await page.until("document.querySelector('[aria-label^=Share] button:disabled')?.title") == refused
 
 
+async def intercept(page, part, answer):
+    """Requests with `part` in their URL get `answer`: JavaScript that may use `ask`, `url` and `how`."""
+    await page.value(
+        f"{{ const ask = fetch; fetch = async (url, how) => `${{url}}`.includes({part!r}) ? {answer} : ask(url, how) }}"
+    )
+
+
+async def hold(page, part):
+    """Requests with `part` in their URL wait until the page calls `release()`."""
+    await page.value("void (window.held = new Promise((done) => window.release = done))")
+    await intercept(page, part, "held.then(() => ask(url, how))")
+
+
+async def test_a_node_that_hangs_is_not_called_well(page, tmp_path):
+    with LocalCluster.create(tmp_path / "cluster", nodes=1).up() as cluster:
+        await page.open(f"{cluster.endpoints[0]}/ui/")
+        await page.until(shown("The cluster is well"))
+        cluster.pause("n1")
+        try:
+            await page.until(shown("does not answer. What you see may be old."))
+            assert not await page.value(shown("The cluster is well"))
+            assert await page.value("document.querySelector('.live').innerText") == "connecting"
+            await page.click("a[href='#/cluster']")
+            await page.until("document.querySelector('tbody .badge').innerText === 'unknown'")
+        finally:
+            cluster.resume("n1")
+        await page.until("document.querySelector('tbody .badge').innerText === 'ready'")
+
+
+async def test_spaces_that_go_bad_after_the_preview_stay(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        mines = [await store.space(f"mine-{number}", create=True) for number in range(4)]
+        for mine, gold in zip(mines, (17, 17, 17, -1), strict=True):
+            await mine.save({"gold": gold})
+        await mines[0].save({"gold": -1})
+        await sign_in(page, endpoint, "write", "/#/spaces?text=mine-")
+        await press_button(page, "Roll back …")
+        await page.type("dialog[open] input[name=where]", "gold < 0")
+        await press_button(page, "Show what would change")
+        await page.until(shown("Roll back in 1 space"))
+        await mines[1].save({"gold": -1})
+        await page.click("#go")
+        assert (await page.until("document.querySelector('#taken-back').innerText")).startswith("1 space rolled back")
+        assert [(await (await store.space(mine.name)).load())["gold"] for mine in mines] == [17, -1, 17, -1]
+        assert await page.value(shown("Not rolled back: mine-3"))
+
+
+@pytest.mark.parametrize("view", ["spaces", "happened"])
+async def test_a_rollback_of_everything_that_has_outgrown_its_preview_asks_again(page, endpoint, view):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        rooms = [await store.space(f"{view}-{number}", create=True) for number in range(2)]
+        for room in rooms:
+            await room.save("old")
+        await store.updates.confirm(await store.updates.open(prefix=f"{view}-", label=view, deadline_s=600))
+        await rooms[0].save("new")
+        await sign_in(page, endpoint, "write", f"/#/{view}?text={view}-")
+        await press_button(page, "Roll back …")
+        if view == "spaces":
+            await page.type("dialog[open] input[name=to]", f"update:{view}")
+            await press_button(page, "Show what would change")
+        await page.until(shown("would be undone, in 1 space."))
+        await rooms[1].save("new")
+        await page.click("dialog button.danger")
+        await page.until(f"{shown('would be undone, in 2 spaces.')} && {shown('Nothing has happened yet')}")
+        assert [await room.load() for room in rooms] == ["new", "new"]
+        await rooms[1].save("newer")  # a busy writer can't keep the rollback off
+        await page.click("dialog button.danger")
+        await page.until("!document.querySelector('dialog form')")
+        assert [await (await store.space(room.name)).load() for room in rooms] == ["old", "old"]
+
+
+async def test_an_outdated_preview_of_one_space_cannot_be_confirmed(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        room = await store.space("attic", create=True)
+        for gold in (1, 2):
+            await room.save({"gold": gold})
+        await sign_in(page, endpoint, "write", "/#/spaces/attic?at=lvc:1")
+        await page.click("#go-back")
+        await page.until(shown("1 field would change"))
+        await hold(page, "state/diff")
+        await room.save({"gold": 2, "bats": 3})
+        await page.click("#go")
+        await page.until(shown("Nothing has happened yet"))
+        assert await page.value(f"document.querySelector('#go').disabled && !{shown('1 field would change')}")
+        await page.value("release()")
+        await page.until(shown("2 fields would change"))
+
+
+async def test_a_quick_enter_opens_the_space_that_was_typed(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        for name in ("abbey", "old-zoo", "zoo"):
+            await store.space(name, create=True)
+    await sign_in(page, endpoint, "read", "/#/spaces")
+    await page.until(shown("abbey"))
+    await hold(page, "v1/catalogue")
+    await page.type("input[type=search]", "zoo")
+    await page.value("document.querySelector('[role=search]').requestSubmit(), release()")
+    assert await page.until("location.hash.split('#/spaces/')[1]") == "zoo"
+
+
+@pytest.mark.parametrize("view", ["spaces", "keys"])
+async def test_the_search_field_and_the_count_are_those_of_the_list(page, endpoint, view):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        await store.space("yurt", create=True)
+        await store.kv.put("yurt", "round")
+    await sign_in(page, endpoint, "read", f"/#/{view}?prefix=yurt")
+    await page.until(shown(f"1 {view[:-1]}"))
+    await hold(page, "v1/catalogue" if view == "spaces" else "v1/keys")
+    await page.click(f"nav a[href='#/{view}']")
+    await page.until("document.querySelector('input[type=search]').value === ''")
+    assert not await page.value(shown(f"1 {view[:-1]}"))
+
+
+async def test_keys_beyond_one_answer_are_counted_and_opened(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        for number in range(30):
+            await store.kv.put(f"heavy/{number:02}", "x" * 60_000)
+    await sign_in(page, endpoint, "read", "/#/keys?prefix=heavy/&at=heavy/29")
+    await page.until(shown("30 keys, the first 18 are shown"))
+    await page.until("document.querySelector('section h2').innerText === 'heavy/29'")
+
+
+async def test_a_busy_key_does_not_silently_hide_its_parents_history(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+
+        async def beat():
+            await asyncio.gather(*(store.kv.put("motor/beat", str(number)) for number in range(100)))
+
+        for value in ("diesel", "petrol"):
+            await store.kv.put("motor", value)
+        await beat()
+        await sign_in(page, endpoint, "read", "/#/keys?prefix=motor&at=motor")
+        await page.until(shown("diesel"))
+        assert not await page.value(shown("Earlier changes"))
+        for _ in range(10):
+            await beat()
+        await store.kv.put("motor", "steam")
+        await page.until(shown("Earlier changes may be missing"))
+
+
+async def test_a_live_database_is_followed_and_a_long_table_is_called_cut(page, endpoint):
+    with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
+        db = lastgood.sqlite.connect(store, store.space("hive.db", create=True))
+        db.execute(
+            "create table bees as with recursive n(id) as (select 1 union all select id + 1 from n where id < 501)"
+            "select id from n"
+        )
+        await sign_in(page, endpoint, "read", "/#/spaces/hive.db")
+        await page.until(shown("The first 500 rows"))
+        await page.type("input[name=query]", "select count(*) || ' bees' from bees")
+        await press_button(page, "Run")
+        await page.until(shown("501 bees"))
+        db.execute("delete from bees where id > 7; create table wasps(id)")
+        db.close()
+        await page.until(shown("wasps"))
+        await press_button(page, "Run")
+        await page.until(shown("7 bees"))
+
+
+async def test_a_difference_that_is_not_followed_says_so(page, endpoint):
+    async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
+        room = await store.space("atlas", create=True)
+        state = {"map": hashlib.shake_128().hexdigest(1_200_000)}
+        await room.save(state)
+        await sign_in(page, endpoint, "read", "/#/spaces/atlas?at=lvc:1")
+        await page.until(shown("The same as now."))
+        await room.save(state | {"dragons": 1})
+        await page.until(shown("The same as version 1."))
+        await press_button(page, "Compare with now")
+        await page.until(shown("/dragons"))
+
+
+async def test_lists_longer_than_a_page_are_whole_or_called_cut(page, tmp_path):
+    with LocalCluster.create(tmp_path / "cluster", nodes=1).up() as cluster:
+        async with lastgood.connect(cluster.endpoints) as store:
+            for number in range(201):
+                room = await store.space(f"room-{number}", create=True)
+                await store.updates.open([room.name], label=f"v{number}", deadline_s=600)
+        await page.open(f"{cluster.endpoints[0]}/ui/#/happened?show=back")
+        await page.until(shown("and 198 more open updates"))
+        await page.until(shown("Nothing of that kind in the newest 50 entries."))
+        await page.until(shown("201 updates under way"))
+        many = "([one]) => Response.json(Array.from({ length: 1000 }, (_, id) => ({ ...one, id: id + 1 })))"
+        await intercept(page, "/snapshots?", f"(await ask(url, how)).json().then({many})")
+        await page.value("location.hash = '#/spaces/room-0'")
+        await page.until(shown("the newest 1,000 snapshots"))
+        await page.value("location.hash = '#/updates'")
+        await page.until(shown("Older updates that have ended are not shown."))
+
+
 async def test_without_a_majority_it_shows_what_this_node_knows(page, running):
     async with lastgood.connect(running.endpoints) as store:
         await (await store.space("cave", create=True)).save({"bats": 17})
