@@ -61,7 +61,9 @@ class CaseOutcome:
         """Judges an install that was cut once."""
         first, before, after = (value or 0.0 for value in (self.first_byte_s, self.rate_before, self.rate_after))
         return [
-            Finding("the install ends well", self.row["state"] == "done", f"{self.row['state']}, {self.total:,} bytes"),
+            Finding(
+                "the transfer ends well", self.row["state"] == "done", f"{self.row['state']}, {self.total:,} bytes"
+            ),
             Finding("the cut was felt", self.row["resumes"] > 0, f"{self.row['resumes']} resumes"),
             Finding("little is sent twice", self.twice <= self.twice_max, f"{self.twice:,} bytes"),
             Finding("it goes on soon", 0 < first <= BACK_S_MAX, f"first byte after {first:.2f} s"),
@@ -82,7 +84,7 @@ async def run_case(case: Case, lag: Lag, count: int, *, rate: int) -> CaseOutcom
         await lag.make(count, rate=rate)
         await case.run(lag)
         row = await lag.done()
-        lag.arena.say(f"the copy is {row['state']}: {arrived(row)}, {row['resent_bytes']:,} of them twice")
+        lag.arena.say(f"the transfer is {row['state']}: {arrived(row)}, {row['resent_bytes']:,} of them twice")
         carried = await lag.carried()
         return CaseOutcome(case, row, carried, lag.first_byte_s(), lag.rate(), lag.rate_before(), lag.rate_after())
     finally:
