@@ -6,7 +6,6 @@ import { many, size } from "./format.js";
 import { Action, Moment, Search, Sure, Trouble, useChange, Waiting } from "./parts.js";
 
 const SHOWN = 200, CHARS = 60, CHANGES = 50;
-const SEARCHED = [10, 100, 1000];  // changes; a node lists no more
 const COUNTED_PAGES = 3;  // of about 10,000 names each
 const bytesOf = (value) => Uint8Array.from(atob(value), (one) => one.charCodeAt(0));
 const textOf = (value) => new TextDecoder().decode(bytesOf(value));
@@ -26,24 +25,15 @@ async function keysBelow(prefix, signal) {
   return { entries: first.slice(0, SHOWN), total, more: last.length > 0 };
 }
 
-/**
- * The `past` of a key before the change `index`, newest first; `more`: earlier changes may be kept. A node lists changes only
- * by prefix, so they are searched for among those of longer keys.
- */
-async function pastOf(key, index, signal) {
-  let past = [], more = true;
-  for (const limit of SEARCHED) {
-    try {
-      const changes = await get(`v1/keys/history?${new URLSearchParams({ prefix: key, limit })}`, signal);
-      past = changes.filter((one) => one.key === key && one.index < index);
-      more = changes.length === limit;
-    } catch (problem) {
-      if (problem.code === "too_large") break;
-      throw problem;
-    }
-    if (!more || past.length > CHANGES) break;
+/** The `past` of a key before the change `index`, newest first; `more`: earlier changes may be kept. */
+async function pastOf(key, index, signal, limit = CHANGES + 1) {
+  try {
+    const changes = await get(`v1/keys/history?${new URLSearchParams({ prefix: key, exact: true, limit })}`, signal);
+    return { past: changes.filter((one) => one.index < index), more: changes.length === limit };
+  } catch (problem) {
+    if (problem.code !== "too_large" || limit === 1) throw problem;
+    return pastOf(key, index, signal, limit >> 1);
   }
-  return { past: past.slice(0, CHANGES), more: more || past.length > CHANGES };
 }
 
 /** One key with its changes, newest first. */
@@ -72,7 +62,7 @@ function Key({ entry, again }) {
             onNo=${() => setSure(null)} onGo=${go} /></div>`
         : html`<${Action} disabled=${busy} onClick=${() => setSure(one)}>Roll back to this …<//>`)}</td>
     </tr>`)}</tbody></table></div>`}
-    ${more && html`<p class="dim">Earlier changes may be missing: only the newest of all keys that begin with this name were read.</p>`}
+    ${more && html`<p class="dim">Earlier changes may be missing: only the newest are shown.</p>`}
   </section>`;
 }
 

@@ -53,9 +53,9 @@ class KeyReader(Reader):
                     return info
         return None
 
-    def change_slices(self, prefix: str, limit: int) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
-        """Finds the newest changes below a prefix, each with the row that it made."""
-        return changes(self.registry.kv, prefix, limit)
+    def change_slices(self, prefix: str, limit: int, *, exact: bool) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
+        """Finds the newest changes below a prefix, or of only that key, each with the row that it made."""
+        return changes(self.registry.kv, prefix, limit, exact=exact)
 
     def index_at_slices(self, prefix: str, at_ms: int) -> Iterator[int | Refusal | None]:
         """Finds the last change before a time."""

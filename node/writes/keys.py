@@ -214,13 +214,16 @@ def keep(book: KvBook, prefix: str, opened: Iterable[UpdateInfo]) -> KeptKeys | 
 LOOKED_AT_A_SLICE: Final = 10_000
 
 
-def changes(book: KvBook, prefix: str, limit: int) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
+def changes(
+    book: KvBook, prefix: str, limit: int, *, exact: bool = False
+) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
     """Finds the newest changes below a prefix, newest first, each with the row that it made. Yields None between two
-    slices, in which keys may change, and at last the changes."""
+    slices, in which keys may change, and at last the changes. `exact`: not those of longer keys."""
+    matches = str.__eq__ if exact else str.startswith
     log, seq = list(book.log), book.meta.log_seq
     found: list[KvChange] = []
     while log and len(found) < limit:
-        found += [change for change in reversed(log[-LOOKED_AT_A_SLICE:]) if change.key.startswith(prefix)]
+        found += [change for change in reversed(log[-LOOKED_AT_A_SLICE:]) if matches(change.key, prefix)]
         del log[-LOOKED_AT_A_SLICE:]
         yield None
     # By key, the row before the change that was seen last.

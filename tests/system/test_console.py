@@ -721,7 +721,7 @@ async def test_keys_beyond_one_answer_are_counted_and_opened(page, endpoint):
     await page.until("document.querySelector('section h2').innerText === 'heavy/29'")
 
 
-async def test_a_busy_key_does_not_silently_hide_its_parents_history(page, endpoint):
+async def test_a_busy_key_does_not_hide_its_parents_history(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
 
         async def beat():
@@ -736,6 +736,8 @@ async def test_a_busy_key_does_not_silently_hide_its_parents_history(page, endpo
         for _ in range(10):
             await beat()
         await store.kv.put("motor", "steam")
+        await page.until(f"{shown('steam')} && {shown('petrol')} && {shown('diesel')}")
+        await asyncio.gather(*(store.kv.put("motor", f"mix {number}") for number in range(200)))
         await page.until(shown("Earlier changes may be missing"))
 
 
