@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import socket
 import ssl
@@ -214,7 +215,17 @@ def test_without_an_engine_its_nodes_are_healthy_and_want_a_token(tmp_path: Path
             process.wait(timeout=60)
 
 
-def test_up_kill_partition_heal_down_up(engine: None) -> None:
+def as_the_manual_says(page: str, after: str, folder: Path) -> str:
+    """Runs the next commands of a page, beside the certificate and the token. `status` fails while a node is away."""
+    for name in ("ca.pem", "write.token"):
+        (folder / name).write_text(run("docker", "exec", container("n1"), "cat", f"{SECRETS}/{name}"))
+    script = (ROOT / "docs" / page).read_text().split(after)[1].split("```")[1].removeprefix("sh")
+    script = script.replace("exec n1", "exec -T n1").replace("lastgood status", "lastgood status || true")
+    script = script.replace("docker compose", shlex.join([*compose(), "-f", str(ROOT / "docker-compose.yml")]))
+    return run("bash", "-ec", f"cd {shlex.quote(str(folder))}{script}")
+
+
+def test_up_kill_partition_heal_down_up(engine: None, tmp_path: Path) -> None:
     run(*compose(), "up", "-d", "--no-build")
     for node in ("n1", "n2", "n3"):
         until(lambda node=node: healthy(node), f"{node} healthy", timeout_s=90)
@@ -229,6 +240,11 @@ def test_up_kill_partition_heal_down_up(engine: None) -> None:
     write_all(20, 40, others)
     run("docker", "start", container(killed))
     until(lambda: healthy(killed), f"{killed} healthy again", timeout_s=90)
+
+    shown = as_the_manual_says("install.md", "Take a snapshot, and query it", tmp_path)
+    assert json.loads(shown.splitlines()[-1])["space"] == "cave"
+    as_the_manual_says("chaos.md", "## Partition the containers", tmp_path)
+    until(lambda: all(ask("GET", f"{url}/readyz")[0] == 200 for url in URLS), "all three ready", timeout_s=60)
 
     network = f"{PROJECT}_lastgood"
     cut = leader()
