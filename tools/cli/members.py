@@ -63,7 +63,7 @@ def show_member(client: Client, member_id: str) -> None:
 @click.option("--wait", "wait_s", type=Duration(), default=0.0, help="How long to wait until it is a voter.")
 @client_options
 def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s: float) -> None:
-    """Add a member. Once its node runs it copies the data, and then votes.
+    """Add a member. Once its node runs it gets the data by a transfer, and then votes.
 
     To replace a node that lost its disk, remove the member first, then add it again with an empty data directory.
     """

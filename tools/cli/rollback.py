@@ -236,7 +236,7 @@ def _many(client: Client, prefix: str | None, reason: str | None, *, dry_run: bo
         how["to"], _ = await fixed(store, how["to"])
         return await past_guards(store, lambda: store.rollback(prefix, reason=reason, **how))
 
-    doing = "looking up what they were then: a second or two for each thousand that has changed"
+    doing = "looking up what they were then"
     done = _run(client, work, doing, dry_run=dry_run)
 
     def human() -> None:

@@ -387,7 +387,7 @@ class GetLivez(Nothing):
 
 @operation("GET", "/readyz", Role.NOBODY, list[Check], status=(200, 503), reach="anyone")
 class GetReadyz(Nothing):
-    """Tells whether this node can serve: it knows a leader, has caught up and does not install."""
+    """Tells whether this node can serve: it knows a leader, has caught up and gets no transfer."""
 
 
 @operation("GET", "/metrics", Role.READ, content="text", reach="anyone")
