@@ -66,7 +66,10 @@ PROMISES: Final = {
         "test_cluster_plants.py::test_a_planted_bug_is_found[no-barrier]",
         "test_cluster_plants.py::test_a_planted_bug_is_found[stands-by-name]",
     ),
-    "what was released goes on working": ("test_released.py::test_stored_data_opens_whole",),
+    "what was released goes on working": (
+        "test_released.py::test_stored_data_opens_whole[d816ac3]",
+        "test_released.py::test_stored_data_opens_whole[bd6bc719]",
+    ),
     "the features work together": (
         "test_contract.py",
         "test_contract_stories.py",

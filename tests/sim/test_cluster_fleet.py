@@ -10,10 +10,9 @@ import lastgood
 from lastgood import requests
 from lastgood_server.chaos.sim.cluster import fleet
 from lastgood_server.chaos.sim.cluster.fleet import run_fleet
-from tests.effort import first
 
 
-@pytest.mark.parametrize("seed", first(6, range(40)))
+@pytest.mark.parametrize("seed", range(6))  # `make trust` has the others
 def test_a_step_reaches_both_clusters_or_none(seed: int) -> None:
     assert not run_fleet(seed).violations
 

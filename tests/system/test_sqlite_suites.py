@@ -134,7 +134,10 @@ def source(name: str, folder: Path, release: str | None = None) -> Path:
 
 @pytest.mark.parametrize(
     ("release", "parts", "least"),
-    [(None, ("backends", "transactions", "schema", "migrations"), 1000), ("4.2.30", ("transactions",), 50)],
+    [
+        pytest.param(None, ("backends", "transactions", "schema", "migrations"), 1000, marks=pytest.mark.long),
+        ("4.2.30", ("transactions",), 50),
+    ],
 )
 def test_those_of_django(
     running: LocalCluster, tmp_path: Path, release: str | None, parts: tuple[str, ...], least: int
@@ -170,12 +173,14 @@ def on_spaces(folder: Path, running: LocalCluster, *, beside: str = "") -> str:
     return run("-m", "pytest", "tests", *options, folder=folder, PYTHONPATH=paths, SPACES=running.endpoints[0], CI="1")
 
 
+@pytest.mark.long
 def test_those_of_alembic(running: LocalCluster, tmp_path: Path) -> None:
     found = on_spaces(source("alembic", tmp_path), running)
     assert int(re.findall(r"(\d+) passed", found)[0]) > 1900, found
     assert unexplained(found, r"^(?:FAILED|ERROR) (\S+)", ALEMBIC) == []
 
 
+@pytest.mark.long
 def test_those_of_sqlite_utils(running: LocalCluster, tmp_path: Path) -> None:
     folder, needs = source("sqlite-utils", tmp_path, "4.4"), tmp_path / "needs"
     said = run("-m", "pip", "install", "--no-deps", "--target", needs, "sqlite-utils==4.4", *NEEDS, folder=tmp_path)
