@@ -28,7 +28,7 @@ async function keysBelow(prefix, signal) {
 /** The `past` of a key before the change `index`, newest first; `more`: earlier changes may be kept. */
 async function pastOf(key, index, signal, limit = CHANGES + 1) {
   try {
-    const changes = await get(`v1/keys/history?${new URLSearchParams({ prefix: key, exact: true, limit })}`, signal);
+    const changes = await get(`v1/keys/history?${new URLSearchParams({ prefix: key, only: "key", limit })}`, signal);
     return { past: changes.filter((one) => one.index < index), more: changes.length === limit };
   } catch (problem) {
     if (problem.code !== "too_large" || limit === 1) throw problem;

@@ -83,7 +83,7 @@ class KeyReads:
         if (refused := await self._barrier.passed(args.consistency)) is not None:
             raise ProblemError.of(refused)
         keys = self._machine.of_keys
-        made = await self._sliced(partial(keys.change_slices, args.prefix, args.limit, exact=args.exact is True))
+        made = await self._sliced(partial(keys.change_slices, args.prefix, args.limit, exact=args.only == "key"))
         found = [
             KeyChange(
                 change.key, change.index, rfc3339(change.at_ms) or "", row.value, row.flags,

@@ -207,12 +207,12 @@ class ListKeyChanges(Question, kw_only=True):
     """Lists the newest changes of the keys below a prefix that are still kept, newest first.
 
     prefix: All keys that begin with this; without it, all keys.
-    exact: Only the key that is `prefix` itself.
+    only: `key`: only the key that is `prefix` itself.
     """
 
     prefix: KeyPrefix = ""
     limit: Limit = 100
-    exact: bool | UnsetType = UNSET
+    only: Literal["key"] | UnsetType = UNSET
 
 
 @operation(
