@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET
 
 from lastgood import answers, requests
-from lastgood.routes.rules import PARTS
+from lastgood.api.shares import PARTS
 from lastgood_server.cluster.answer import About, Answer, Reply, ReportWriters, problem
 from lastgood_server.cluster.security.rights import has_update
 from lastgood_server.cluster.security.tokens import Prefixes

@@ -21,7 +21,7 @@ from typing import Final, cast
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from lastgood.routes.rules import PARTS, limits_of
+from lastgood.api.shares import PARTS, limits_of
 from lastgood_server.node.log.commands import (
     EVERY,
     AbortUpdateOp,

@@ -14,7 +14,7 @@ from zlib import compress, decompress
 import msgspec
 
 from lastgood.api.operation import Author
-from lastgood.routes.rules import hash_of
+from lastgood.api.shares import hash_of
 from lastgood_server.node.log.levels import Build
 from lastgood_server.node.log.members import Configuration
 

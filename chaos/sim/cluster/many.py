@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import UNSET
 
-from lastgood.routes.rules import hash_of
+from lastgood.api.shares import hash_of
 from lastgood_server.node.log.commands import RestoreSpaceOp, RollbackSpacesOp, TakeSnapshotsOp
 from lastgood_server.node.log.levels import INVERSE, RESOLVED, WIDE
 from lastgood_server.node.log.results import Refusal, SnapshotsDone, SpaceDone

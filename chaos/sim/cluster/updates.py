@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import UNSET
 
-from lastgood.routes.rules import hash_of, limits_of
+from lastgood.api.shares import hash_of, limits_of
 from lastgood_server.node.log.commands import (
     RESUMED,
     AbortUpdateOp,

@@ -10,9 +10,9 @@ import msgspec
 from msgspec import Struct
 
 from lastgood.api.fleet import SHARES, is_map
+from lastgood.api.shares import hash_of
 from lastgood.connection.endpoints import parse_endpoints
 from lastgood.errors import BadRequest
-from lastgood.routes.rules import hash_of
 
 _SHIFT: Final = 32 - SHARES.bit_length() + 1
 

@@ -34,6 +34,7 @@ from msgspec.structs import replace
 from lastgood import requests
 from lastgood.answers import Cut, KeyEntry, KeysRolledBack, Overwritten, SpacesRolledBack, Update, UpdateHolder
 from lastgood.api.operation import FLEET_KEYS, FLEET_STEP
+from lastgood.api.shares import hash_of
 from lastgood.connection.calls import PAGE, if_there, listed
 from lastgood.errors import (
     BadRequest,
@@ -54,7 +55,6 @@ from lastgood.errors import (
 from lastgood.fleet.aside import decoded, records_in, set_aside
 from lastgood.fleet.ids import UPDATE_MOMENT, UPDATES, whole_of
 from lastgood.requests import KeyStep
-from lastgood.routes.rules import hash_of
 from lastgood.routes.state import ROUTES, moved_spaces
 
 if TYPE_CHECKING:

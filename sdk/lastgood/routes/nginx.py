@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from lastgood.routes.rules import PARTS, USER, Rules, space_of
+from lastgood.api.shares import PARTS
+from lastgood.routes.rules import USER, Rules, space_of
 
 VARIABLE: Final = re.compile(r"\$[A-Za-z0-9_]+\Z")
 

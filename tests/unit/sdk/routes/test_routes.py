@@ -7,8 +7,8 @@ from uuid import UUID
 
 import pytest
 
+from lastgood.api.shares import hash_of, limits_of
 from lastgood.routes import BadRules, Cohort, Match, Router, Rules, Weight, parse_rules
-from lastgood.routes.rules import hash_of, limits_of
 
 USERS = [f"user-{number}" for number in range(100_000)]
 # As NGINX has them. They must never change: users would go back to versions that they have left.

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 import lastgood
 from lastgood import requests
+from lastgood.api.shares import hash_of
 from lastgood.errors import from_problem
 from lastgood.fleet import Fleet, new_map
-from lastgood.routes.rules import hash_of
 from lastgood_server.cluster.answer import Answer, ProblemError, problem
 from lastgood_server.cluster.service.barrier import Barrier
 from lastgood_server.cluster.service.keys import KeyReads
