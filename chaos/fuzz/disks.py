@@ -8,7 +8,7 @@ from zlib import crc32
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.identity import WrongFolder, load_or_create
 from lastgood_server.cluster.transfer.frames import Damaged
-from lastgood_server.cluster.transfer.store import (
+from lastgood_server.cluster.transfer.progress_file import (
     FILE_HEAD,
     MAGIC,
     VERSION,

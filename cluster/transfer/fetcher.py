@@ -24,9 +24,10 @@ from lastgood_server.cluster.transfer.bulk_client import BulkClient, Needless, T
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.local_pages import FrozenLocal
 from lastgood_server.cluster.transfer.manifest import META, UNDO, LeafEntries, Manifest
+from lastgood_server.cluster.transfer.progress_file import ProgressFile
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.state_wire import build_frozen, decode_state, unpacked
-from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
+from lastgood_server.cluster.transfer.store import TransferStore
 from lastgood_server.cluster.transfer.wire import LoopCalls, PeerAddress, TransferContext
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer, ContentDigest, InstallRun
 from lastgood_server.node.checkpoint.store import NoRoom

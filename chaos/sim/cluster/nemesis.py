@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.cluster.transfer.store import SlotPool
+from lastgood_server.cluster.transfer.slot_pool import SlotPool
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.checker import Checker

@@ -16,7 +16,8 @@ from lastgood_server.chaos.sim.cluster.planting import (
     SHORT,
     planted,
 )
-from lastgood_server.cluster.transfer.store import FreshPages, SlotPool
+from lastgood_server.cluster.transfer.fresh_pages import FreshPages
+from lastgood_server.cluster.transfer.slot_pool import SlotPool
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer
 from lastgood_server.node.pages.heap import VERIFIED, Heap
 from lastgood_server.node.pages.page_table import Leaf, Table

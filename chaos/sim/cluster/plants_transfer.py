@@ -15,7 +15,8 @@ from lastgood_server.chaos.sim.cluster.planting import (
 )
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver
-from lastgood_server.cluster.transfer.store import SlotPool, TransferStore
+from lastgood_server.cluster.transfer.slot_pool import SlotPool
+from lastgood_server.cluster.transfer.store import TransferStore
 
 
 @planted("transfer", INSTALLS, sizes=SHORT)

@@ -20,7 +20,8 @@ from lastgood_server.cluster.transfer.bulk_client import BulkClient
 from lastgood_server.cluster.transfer.frames import FrameKind
 from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver
 from lastgood_server.cluster.transfer.registry import Tracked
-from lastgood_server.cluster.transfer.store import SlotPool, TransferStore
+from lastgood_server.cluster.transfer.slot_pool import SlotPool
+from lastgood_server.cluster.transfer.store import TransferStore
 
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.checker import Checker

@@ -22,9 +22,10 @@ from lastgood_server.cluster.transfer.manifest import (
     entries_of,
     leaf_row,
 )
+from lastgood_server.cluster.transfer.progress_file import ProgressFile
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.source import Chunks, PinnedCheckpoint, Unavailable
-from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
+from lastgood_server.cluster.transfer.store import TransferStore
 from lastgood_server.cluster.transfer.undo_chunks import Place, UndoChunk
 from lastgood_server.cluster.transfer.wire import (
     LoopCalls,

@@ -11,7 +11,8 @@ from lastgood_server.cluster.transfer.frames import (
     encode_marks,
 )
 from lastgood_server.cluster.transfer.manifest import encode_leaf
-from lastgood_server.cluster.transfer.store import ProgressFile, TransferStore
+from lastgood_server.cluster.transfer.progress_file import ProgressFile
+from lastgood_server.cluster.transfer.store import TransferStore
 from lastgood_server.node.pages.heap import HeapSet
 from tests.unit.cluster.transfer.columns import Columns
 

@@ -34,7 +34,7 @@ from lastgood_server.cluster.transfer.manifest import (
     merge,
 )
 from lastgood_server.cluster.transfer.pins import PinnedTransfer
-from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, spans_of
+from lastgood_server.cluster.transfer.progress_file import ProgressFile, ProgressRecord, spans_of
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.cluster.transfer.columns import Columns

@@ -28,7 +28,7 @@ from lastgood_server.cluster.transfer.manifest import (
     encode_leaf,
     encode_manifest,
 )
-from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, SlotPlan, encode_plan, spans_of
+from lastgood_server.cluster.transfer.progress_file import ProgressFile, ProgressRecord, SlotPlan, encode_plan, spans_of
 from lastgood_server.cluster.transfer.undo_chunks import encode_refs
 from tests.unit.cluster.transfer.columns import Columns
 

@@ -15,15 +15,15 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.frames import Damaged
 from lastgood_server.cluster.transfer.local_pages import NO_SLOT
 from lastgood_server.cluster.transfer.manifest import META
-from lastgood_server.cluster.transfer.store import (
+from lastgood_server.cluster.transfer.progress_file import (
     FILE_NAME,
     ProgressFile,
     ProgressRecord,
     SlotPlan,
-    SlotPool,
-    TransferStore,
     encode_plan,
 )
+from lastgood_server.cluster.transfer.slot_pool import SlotPool
+from lastgood_server.cluster.transfer.store import TransferStore
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HASHED, VERIFIED, HeapSet
 from lastgood_server.wal.disk import RealDisk

@@ -12,8 +12,9 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.plants_storage import unverified_page
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.fetcher import Fetcher
+from lastgood_server.cluster.transfer.progress_file import ProgressFile, ProgressRecord
 from lastgood_server.cluster.transfer.registry import TransferRegistry
-from lastgood_server.cluster.transfer.store import ProgressFile, ProgressRecord, take_slots
+from lastgood_server.cluster.transfer.slot_pool import take_slots
 from lastgood_server.cluster.transfer.wire import TokenBucket, TransferContext
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.pages.digest import page_digest
