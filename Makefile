@@ -76,7 +76,7 @@ fuzz: setup
 
 # The partition experiment on docker-compose.yml; needs root, an engine and the image.
 compose-partition: setup
-	@$(BIN)/python -m lastgood_server.chaos.partition.compose $(if $(filter command line,$(origin SECONDS)),--seconds $(SECONDS))
+	@$(BIN)/python -m lastgood_server.chaos.transfer_cuts.compose $(if $(filter command line,$(origin SECONDS)),--seconds $(SECONDS))
 
 faults: setup
 	@$(BIN)/lastgood chaos run nemesis --seconds $(if $(filter command line environment,$(origin SECONDS)),$(SECONDS),$(FAULT_SECONDS)) --seed $(SEED) $(NODES:%=--nodes %)

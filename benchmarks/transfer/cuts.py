@@ -1,4 +1,4 @@
-"""T8 on lastgood: every case of chaos/partition/cases.py, over proxies that count, at a known rate of the links."""
+"""T8 on lastgood: every case of chaos/transfer_cuts/cases.py, over proxies that count, at a known rate of the links."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.clients.workload import Workload
 from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.network.proxied import Fabric
-from lastgood_server.chaos.partition.cases import CASES, CaseOutcome, run_case
-from lastgood_server.chaos.partition.lag import SETTINGS, Lag, TooLate
+from lastgood_server.chaos.transfer_cuts.cases import CASES, CaseOutcome, run_case
+from lastgood_server.chaos.transfer_cuts.lag import SETTINGS, Lag, TooLate
 from lastgood_server.tools.local import LocalCluster
 
 LINK_RATE = 32 * MIB  # bytes/s towards the receiver, all links together

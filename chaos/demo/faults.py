@@ -10,7 +10,7 @@ from typing import Final
 
 from lastgood.files import in_parallel
 from lastgood_server.chaos.demo.stage import DemoStage, Shown
-from lastgood_server.chaos.partition.lag import Install, resent_bytes_max
+from lastgood_server.chaos.transfer_cuts.lag import Install, resent_bytes_max
 
 MIB: Final = 1 << 20
 BULK_RATE: Final = 6 * MIB

@@ -8,9 +8,9 @@ import lastgood
 from lastgood_server.chaos.clients.workload import Shape
 from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.faults.disks import cut_power
-from lastgood_server.chaos.partition.cases import Case, cut, run_case
-from lastgood_server.chaos.partition.lag import SETTINGS, Install, Lag, resent_bytes_max
 from lastgood_server.chaos.scenarios.base import ON_DISKS, SMALL, Scenario
+from lastgood_server.chaos.transfer_cuts.cases import Case, cut, run_case
+from lastgood_server.chaos.transfer_cuts.lag import SETTINGS, Install, Lag, resent_bytes_max
 
 MIB = 1 << 20
 FILL_BYTES = 16 * MIB  # several journals of SMALL

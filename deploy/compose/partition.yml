@@ -1,4 +1,4 @@
-# With docker-compose.yml, for the partition experiment (python -m lastgood_server.chaos.partition.compose): a journal that is soon gone,
+# With docker-compose.yml, for the partition experiment (python -m lastgood_server.chaos.transfer_cuts.compose): a journal that is soon gone,
 # and installs that take long enough to be cut.
 x-node: &node
   environment:

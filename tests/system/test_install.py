@@ -12,8 +12,8 @@ from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.clients.workload import Workload
 from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.network.proxied import Fabric
-from lastgood_server.chaos.partition.cases import CASES, run_case
-from lastgood_server.chaos.partition.lag import MIB, SETTINGS, Lag, resent_bytes_max
+from lastgood_server.chaos.transfer_cuts.cases import CASES, run_case
+from lastgood_server.chaos.transfer_cuts.lag import MIB, SETTINGS, Lag, resent_bytes_max
 
 pytestmark = pytest.mark.cluster
 CASE_BYTES = 96 * MIB

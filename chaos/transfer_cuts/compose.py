@@ -1,6 +1,6 @@
 """`transfer-partition` between containers of docker-compose.yml: a node's bulk links fall silent while it installs.
 
-    python -m lastgood_server.chaos.partition.compose [--seconds 60]
+    python -m lastgood_server.chaos.transfer_cuts.compose [--seconds 60]
 
 Needs root, a Docker engine, compose, and the image (docker build -t lastgood:0.6.0 .); without, exits 5 and says so.
 The bulk links are cut by a rule of the DOCKER-USER chain, one way; rules beside it count what they carry.
@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from lastgood_server.chaos.clients.http_client import JudgeClient
 from lastgood_server.chaos.clients.workload import Shape, Workload
-from lastgood_server.chaos.partition.lag import MIB, resent_bytes_max
+from lastgood_server.chaos.transfer_cuts.lag import MIB, resent_bytes_max
 from lastgood_server.chaos.verdict.judge import Finding
 from lastgood_server.tools.localfiles import Secrets
 
@@ -241,7 +241,7 @@ async def _cut(door: JudgeClient, workload: Workload, links: Links, victim: str,
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
-        prog="python -m lastgood_server.chaos.partition.compose",
+        prog="python -m lastgood_server.chaos.transfer_cuts.compose",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

@@ -2,8 +2,8 @@
 
 import pytest
 
-from lastgood_server.chaos.partition.cases import BACK_S_MAX, CASES, CaseOutcome
-from lastgood_server.chaos.partition.lag import MIB
+from lastgood_server.chaos.transfer_cuts.cases import BACK_S_MAX, CASES, CaseOutcome
+from lastgood_server.chaos.transfer_cuts.lag import MIB
 
 
 def findings(*, state="done", resumes=1, twice=MIB, first=0.2, after=95.0):

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from lastgood_server.chaos.partition.lag import Lag, arrived, resent_bytes_max
+from lastgood_server.chaos.transfer_cuts.lag import Lag, arrived, resent_bytes_max
 from lastgood_server.chaos.verdict.judge import Finding
 
 CUT_S: Final = 2.0  # longer than the silence after which a receiver dials again
