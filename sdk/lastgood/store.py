@@ -440,8 +440,8 @@ class Store:
         """Rolls all spaces whose name starts with `prefix` back to one moment: all or none.
 
         `to`: label of snapshots that were taken of all of them together (`snapshot_many`) or of each, or a time as in
-        `Space.moment`. A time is possible if at most 131,072 spaces have changed since; it takes a second or two for
-        each thousand of these, and the call waits for that, whatever `timeout_s` is.
+        `Space.moment`. A time is possible if at most 131,072 spaces have changed since; it takes longer the more there are,
+        and the call waits for that, whatever `timeout_s` is.
 
         `update`: label or id of an update, to go back to before it; without a `prefix`, all spaces of the update.
         Spaces that were made since are deleted (`restore_space` brings them back); with `keep_new` they stay. Older

@@ -96,7 +96,7 @@ async def taken(space: Space, moment: MomentLike | None) -> tuple[Snapshot, Held
 
 
 async def _looked_at(space: Space, moment: MomentLike | None) -> Held:
-    from lastgood.files.long_reads import Past
+    from lastgood.files.long_reads import SpaceAtVersion
 
     seen = await space.info()
     if moment is not None:
@@ -104,7 +104,7 @@ async def _looked_at(space: Space, moment: MomentLike | None) -> Held:
         if lvc is None:
             return Held(space, await space.get_snapshot(ref))
         seen = replace(seen, lvc=lvc, size=(await space.moment(ref)).size)
-    past = Past(space.store, seen)
+    past = SpaceAtVersion(space.store, seen)
     return Held(past, past.as_snapshot())
 
 

@@ -10,7 +10,7 @@ from lastgood.space import MomentLike, SnapshotLike, Space
 from lastgood.store import Store
 
 
-class Past(Space):
+class SpaceAtVersion(Space):
     """Space as it was in `seen`. It can be read for as long as the undo window reaches back to that version."""
 
     def __init__(self, store: Store, seen: SpaceInfo) -> None:

@@ -57,14 +57,14 @@ class Spool:
 
 
 @dataclass(frozen=True)
-class Moment:
+class FixedMoment:
     """A moment as nodes are told it. `time`: None for a snapshot, an update or a version."""
 
     text: str
     time: datetime | None
 
     @classmethod
-    async def of(cls, store: Store, given: str | int | datetime | timedelta) -> Moment:
+    async def of(cls, store: Store, given: str | int | datetime | timedelta) -> FixedMoment:
         """Fixes a time such as "10m ago", so that it is the same for all spaces."""
         text = await store.moment_text(given)
         try:
@@ -114,7 +114,7 @@ class Version(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
+class PastStates:
     """All that the user's code gets of one space, except `now`. `before`, `after`: contents. `steps`: JSON of some
     steps each, oldest first; None if they were not asked for."""
 
@@ -142,10 +142,10 @@ class Past:
         yield b"}"
 
 
-async def read_past(space: Space, spool: Spool, first: Version | None, last: Version, *, steps: bool) -> Past:
+async def read_past(space: Space, spool: Spool, first: Version | None, last: Version, *, steps: bool) -> PastStates:
     """Reads the states from version `first` to `last`. Raises Leave, Refused."""
     before, after = [spool.put(b"" if one is None else await one.content(space)) for one in (first, last)]
-    past = Past(space.name, spool, before, after, [] if steps else None)
+    past = PastStates(space.name, spool, before, after, [] if steps else None)
     past.states()  # refuses a database before its steps are read
     if past.steps is not None:
         async for some in _steps(space, 0 if first is None else first.lvc, last.lvc, last.size):

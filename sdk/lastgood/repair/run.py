@@ -41,7 +41,7 @@ from lastgood.repair import record as lines
 from lastgood.repair.answers import state_of
 from lastgood.repair.menders import Mender
 from lastgood.repair.outcome import Leave, Progress, Repaired, RepairedSpace, RepairFailed
-from lastgood.repair.past import Codec, Moment, Past, Place, Spool, Version, read_past
+from lastgood.repair.past import Codec, FixedMoment, PastStates, Place, Spool, Version, read_past
 from lastgood.repair.record import Record, Saving
 from lastgood.repair.saved import Saved, check_size
 from lastgood.repair.undo import undone
@@ -69,7 +69,7 @@ OF_A_SPACE: Final = (
 )
 
 MomentLike: TypeAlias = str | int | datetime | timedelta
-Check: TypeAlias = Callable[[Space, SpaceInfo], Awaitable["_Plan | None"]]
+Check: TypeAlias = Callable[[Space, SpaceInfo], Awaitable["_SpaceChange | None"]]
 
 
 class _Updating(Leave):
@@ -88,7 +88,7 @@ class _Now(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Plan:
+class _SpaceChange:
     """How to change one space. `make`: returns the new value for a present state. `check_epoch`: raises Leave if a
     rollback forbids the change. `made`: the new state for the version that was checked."""
 
@@ -125,12 +125,12 @@ async def repair(
     prefix, names, since, until, steps, or_before, rolled_back_too = asked
     if (prefix is None) == (names is None):
         raise ValueError("name either spaces or a prefix")
-    first, last = await Moment.of(store, since), None if until is None else await Moment.of(store, until)
+    first, last = await FixedMoment.of(store, since), None if until is None else await FixedMoment.of(store, until)
     if last is not None and first.time and last.time and last.time < first.time:
         raise BadRequest(f"until ({until}) is before since ({since})")
     began = [] if first.time is None else [first.time]  # for other moments, times that are not later
 
-    async def check(space: Space, info: SpaceInfo) -> _Plan | None:
+    async def check(space: Space, info: SpaceInfo) -> _SpaceChange | None:
         start = await first.version(space, or_before=or_before)
         if first.time is None and start is not None and start.made:
             began[:] = [max([*began, datetime.fromisoformat(start.made)])]
@@ -151,7 +151,7 @@ async def repair(
 
         await check_epoch(space)
         past = await read_past(space, run.spool, start, end, steps=steps)
-        return _Plan(partial(_mended, mender, past), check_epoch, info.uid, info.epoch)
+        return _SpaceChange(partial(_mended, mender, past), check_epoch, info.uid, info.epoch)
 
     with closing(_Run(store, name, progress, Spool(codec), is_undo=False)) as run:
         await run.record.load()
@@ -172,7 +172,7 @@ async def undo(store: Store, name: str, *, add: Iterable[str], dry_run: bool, pr
     """See `Store.undo_repair`."""
     sums = [names_of(pointer(path)) for path in several(add)]
 
-    async def check(space: Space, info: SpaceInfo) -> _Plan | None:
+    async def check(space: Space, info: SpaceInfo) -> _SpaceChange | None:
         line = await run.repair_of(space.name)
         if line.uid != info.uid:
             raise Leave("it was deleted and made anew since the repair")
@@ -189,7 +189,7 @@ async def undo(store: Store, name: str, *, add: Iterable[str], dry_run: bool, pr
             return undone(old.value, new.value, now.value, sums)
 
         await check_epoch(space)
-        return _Plan(make, check_epoch, info.uid, info.epoch)
+        return _SpaceChange(make, check_epoch, info.uid, info.epoch)
 
     with closing(_Run(store, name, progress, Spool(), is_undo=True)) as run:
         await run.record.load()
@@ -216,7 +216,7 @@ async def _below(store: Store, prefix: str) -> list[str]:
     return found
 
 
-async def _mended(mender: Mender, past: Past, now: Saved) -> Any:
+async def _mended(mender: Mender, past: PastStates, now: Saved) -> Any:
     answer = await mender(past.space, past.line(now))
     try:
         return state_of(answer, [now, *filter(None, past.states())], partial(past.line, now))
@@ -236,7 +236,7 @@ class _Run:
         self.left: dict[str, str] = {}
         self._seen: set[str] = set()
         self._earlier: set[str] = set()
-        self._plans: dict[str, _Plan] = {}  # of spaces that are to change, or have
+        self._plans: dict[str, _SpaceChange] = {}  # of spaces that are to change, or have
         self._examples: dict[str, RepairedSpace] = {}
         self._inherited: dict[str, Saving] = {}  # saves that another run has announced, as far as they were looked for
         self._found: dict[str, lines.Line] = {}  # lines that another run has not written after its save
@@ -344,7 +344,7 @@ class _Run:
             self._plans[name] = plan
             self._show(now, new)
 
-    async def _now(self, space: Space, plan: _Plan) -> _Now:
+    async def _now(self, space: Space, plan: _SpaceChange) -> _Now:
         """Reads the present state. Raises Leave if that must not be changed."""
         while True:
             found = await space.read_version()
@@ -362,7 +362,7 @@ class _Run:
         check_size(len(found.data))
         return _Now(space, found.lvc or 0, Saved(found.data))
 
-    async def _make(self, plan: _Plan, now: _Now) -> Memento | None:
+    async def _make(self, plan: _SpaceChange, now: _Now) -> Memento | None:
         """Returns the new state; None if the space needs no change."""
         if plan.made is not None and plan.made[0] == now.lvc:
             return Memento.from_bytes(self.spool.get(plan.made[1]))
