@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from lastgood import requests
 from lastgood.answers import Bisected, StateDiff
 from lastgood.errors import OutsideWindow, UnsupportedMediaType
-
-if TYPE_CHECKING:
-    from lastgood.space import MomentLike, Space
+from lastgood.protocols import Handle, MomentLike
 
 Judge = Callable[[int], Awaitable[bool | None]]
 """Tells whether the state of an LVC is good, None if it can't. Raises OutsideWindow if that state is not kept."""
@@ -26,7 +24,7 @@ _DIFF: Final = msgspec.json.Decoder(StateDiff).decode
 class Search:
     """Binary search that calls `judge` once for each version."""
 
-    def __init__(self, space: Space, judge: Judge, decode: Callable[[bytes], StateDiff] = _DIFF) -> None:
+    def __init__(self, space: Handle, judge: Judge, decode: Callable[[bytes], StateDiff] = _DIFF) -> None:
         self._space, self._judge, self._decode = space, judge, decode
         self._known: dict[int, bool | None] = {}
 

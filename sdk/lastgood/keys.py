@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Iterable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from lastgood.answers import Found, KeyChange, KeyEntry, KeysRolledBack
 from lastgood.errors import BadRequest, Conflict, TooLarge
 from lastgood.names import several, time_text
 from lastgood.process.blocking import Blocking, Worker, blocking
+from lastgood.protocols import Client
 from lastgood.requests import KeyStep, ListKeyChanges, ListKeys, PostKeys, PostKeysRollback, Verb
-
-if TYPE_CHECKING:
-    from lastgood.store import Store
 
 WAIT_S: Final = 300.0
 PAGED_TRIES: Final = 10
@@ -50,7 +48,7 @@ class Keys:
     ['shop/open']
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Client) -> None:
         self._store = store
 
     async def get(self, key: str) -> KeyEntry | None:

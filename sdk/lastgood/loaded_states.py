@@ -13,15 +13,15 @@ from __future__ import annotations
 
 import secrets
 from collections import OrderedDict
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Sequence
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from lastgood.errors import BadRequest, Refused, Unavailable
-from lastgood.requests import ListDeletedSpaces, ListVersions
+from lastgood.protocols import Writer
+from lastgood.requests import ListDeletedSpaces, ListVersions, Request
 
 if TYPE_CHECKING:
     from lastgood.answers import Written
-    from lastgood.space import Space
 
 KNOWN_MAX: Final = 262_144
 _known: Final[OrderedDict[tuple[str, str], tuple[int, int, int]]] = OrderedDict()
@@ -29,7 +29,21 @@ _known: Final[OrderedDict[tuple[str, str], tuple[int, int, int]]] = OrderedDict(
 child inherits them with the states."""
 
 
-def known_of(space: Space) -> tuple[int, int, int] | None:
+class _StateHandle(Writer, Protocol):
+    """The `Space` by which a state is loaded and saved."""
+
+    name: str
+    uid: int
+    _key: tuple[str, str]
+    _afresh: bool
+    _opened: int
+    _resynced: int
+
+    def _ask(self, args: Request) -> Awaitable[Any]: ...
+    async def _follows(self, epoch: int) -> bool: ...
+
+
+def known_of(space: _StateHandle) -> tuple[int, int, int] | None:
     """Returns what the program knows of the space.
 
     The name may now refer to another space. If that one was created empty, the program starts afresh with it, unless a
@@ -40,7 +54,7 @@ def known_of(space: Space) -> tuple[int, int, int] | None:
     return known if known is not None and (known[0] >= space.uid or not space._afresh) else None
 
 
-async def follows_undone(space: Space, *, guarded: bool) -> bool:
+async def follows_undone(space: _StateHandle, *, guarded: bool) -> bool:
     """Tells whether a space is the empty successor of one that the program knows, and that a rollback or a failed
     update has deleted. `guarded`: a guard of the program covers the space, so it tries a failed update again."""
     known = _known.get(space._key)
@@ -56,7 +70,9 @@ async def follows_undone(space: Space, *, guarded: bool) -> bool:
 class Memory:
     """Epoch and version (`lvc`) of the state that one part of the program has of a space."""
 
-    def __init__(self, space: Space, lvc: int | None = None, name: str | None = None, *, pooled: bool = False) -> None:
+    def __init__(
+        self, space: _StateHandle, lvc: int | None = None, name: str | None = None, *, pooled: bool = False
+    ) -> None:
         """`name`: how the names of all its transactions begin, if those of an earlier process count too. `pooled`: such
         parts come and go on one handle, so a new one knows what the program knows, however old the handle is."""
         self._space = space

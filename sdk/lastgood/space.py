@@ -7,7 +7,6 @@ import asyncio
 from asyncio import ensure_future, sleep, to_thread
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, timedelta
 from functools import wraps
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final
@@ -49,6 +48,7 @@ from lastgood.memento.placing import Placed, looks_placed, place, read_placed
 from lastgood.memento.structs import Codec, Later
 from lastgood.names import is_snapshot_text, pointer, snapshot_text
 from lastgood.process.blocking import Blocking, Worker, attribute, blocking, iterating
+from lastgood.protocols import MomentLike, SnapshotLike
 from lastgood.requests import GetData, GetSnapshotData, If, PostTx, PutData, Write
 from lastgood.updates import SyncGuard, block_that_went_back, guard
 from lastgood.watch.events import follow_rollbacks
@@ -59,9 +59,6 @@ if TYPE_CHECKING:
 
 
 Bytes = bytes | bytearray | memoryview | Memento
-SnapshotLike = Snapshot | int | str
-MomentLike = SnapshotLike | datetime | timedelta
-"""A snapshot, its id or label, "lvc:N", "update:LABEL", or a time: "14:05", "yesterday 18:00", "5m ago"."""
 
 STREAM_BYTES_MAX: Final = 4 * 1024 * 1024 - 64 * 1024
 READ_BYTES_MAX: Final = 1024 * 1024

@@ -62,7 +62,7 @@ from lastgood.watch.events import follow
 from lastgood.watch.versions import watch, watched
 
 if TYPE_CHECKING:
-    from lastgood.fleet import Fleet
+    from lastgood.fleet.clusters import Fleet
 
 _BACKGROUND_S: Final = 2.0
 _TOGETHER_S: Final = 1_800.0  # nodes may take this long to prepare a rollback of many spaces to a time
@@ -301,7 +301,7 @@ class Store:
         if self.stream.fleet is None:
             await self.stream.ask_first(requests.GetCluster(), size=1024, timeout_s=None)
         if self._fleet is None and self.stream.fleet != "":
-            from lastgood.fleet import join  # few programs need it
+            from lastgood.fleet.clusters import join  # few programs need it
 
             async with self._joining:
                 if self._fleet is None and (found := await join(self)) is None:
@@ -386,6 +386,10 @@ class Store:
         undone = await follows_undone(handle, guarded=guard_over(handle) is not None)
         return Space(store, found, _undone=True) if undone else handle
 
+    async def _plain_handle(self, found: SpaceInfo) -> Space:
+        """Returns a handle in the epoch of `found`, whatever guards this program has."""
+        return Space(await self.home(found.name), found)
+
     async def settled(self, name: str) -> SpaceInfo:
         """Returns the present version of a space. Waits first if a guard whose process died is being rolled back."""
         return await self._settled(await self.space_info(name))
@@ -440,8 +444,8 @@ class Store:
         """Rolls all spaces whose name starts with `prefix` back to one moment: all or none.
 
         `to`: label of snapshots that were taken of all of them together (`snapshot_many`) or of each, or a time as in
-        `Space.moment`. A time is possible if at most 131,072 spaces have changed since; it takes longer the more there are,
-        and the call waits for that, whatever `timeout_s` is.
+        `Space.moment`. A time is possible if at most 131,072 spaces have changed since; it takes longer the more
+        there are, and the call waits for that, whatever `timeout_s` is.
 
         `update`: label or id of an update, to go back to before it; without a `prefix`, all spaces of the update.
         Spaces that were made since are deleted (`restore_space` brings them back); with `keep_new` they stay. Older
@@ -606,7 +610,7 @@ class Store:
         Raises NotFound if it is no longer kept, Conflict if another space has that name now.
         """
         found = await self.ask(requests.RestoreSpace(space=name, uid=uid))
-        return Space(await self.home(name), found)
+        return await self._plain_handle(found)
 
     # ------------------------------------------------------------ updates
 

@@ -22,10 +22,10 @@ from lastgood.keys import SyncKeys as Keys
 from lastgood.memento.caretaker import Kept, Originator, Shelf, check_originator
 from lastgood.memento.frame import Memento
 from lastgood.process.blocking import T as T
+from lastgood.protocols import SnapshotLike as SnapshotLike
 from lastgood.routes.client import SyncRoute as Route
 from lastgood.routes.client import SyncRoutes as Routes
 from lastgood.space import Bytes as Bytes
-from lastgood.space import SnapshotLike as SnapshotLike
 from lastgood.space import Space as AsyncSpace  # noqa: F401 - a name of the first release, as those above
 from lastgood.space import SyncSpace as Space
 from lastgood.store import SyncStore as Store

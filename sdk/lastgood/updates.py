@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import count
 from types import TracebackType
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 from weakref import WeakValueDictionary
 
 from msgspec import UNSET
@@ -30,11 +30,9 @@ from lastgood.errors import (
     UnknownOutcome,
     UpdateRolledBack,
 )
+from lastgood.process.background import BackgroundTasks
 from lastgood.process.blocking import Worker
-
-if TYPE_CHECKING:
-    from lastgood.space import Space
-    from lastgood.store import Store
+from lastgood.protocols import Asker
 
 REASON_CHARS_MAX: Final = 1_024
 KNOWN_S: Final = 60.0  # a guard asks for so long after the deadline how its update ended
@@ -44,8 +42,34 @@ _CALL_BYTES: Final = 1_024
 _CONFIRMED: Final = "lastgood: update {} had been confirmed before, so nothing was rolled back"
 
 
+class Updater(Asker, Protocol):
+    """A `Store`, as far as it opens updates and holds them."""
+
+    holder: str
+    background: BackgroundTasks
+
+    @property
+    def updates(self) -> Updates: ...
+    @property
+    def _fleet(self) -> object: ...
+    def idempotency_key(self) -> str: ...
+
+
+class _GuardedHandle(Protocol):
+    """A `Space` whose epoch follows when its update is rolled back."""
+
+    name: str
+    uid: int
+    epoch: int
+
+    @property
+    def store(self) -> Updater: ...
+    @property
+    def _own_epoch(self) -> int: ...
+
+
 def opening(
-    store: Store,
+    store: Updater,
     names: Sequence[str] | None,
     prefix: str | None,
     label: str,
@@ -87,7 +111,7 @@ class Updates:
     'confirmed'
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Updater) -> None:
         self._store = store
 
     def open(
@@ -205,7 +229,7 @@ _WINDOWS: Final[WeakValueDictionary[int, Window]] = WeakValueDictionary()
 releases, and `Route.space` says which program may write."""
 
 
-def guard_over(space: Space) -> tuple[Store, Update] | None:
+def guard_over(space: _GuardedHandle) -> tuple[Updater, Update] | None:
     """Returns the update of a guard in this process that covers the space and whose block still runs, as far as we
     know, and the client that knows it by its id."""
     for reference in _WINDOWS.valuerefs():
@@ -219,7 +243,7 @@ def guard_over(space: Space) -> tuple[Store, Update] | None:
     return None
 
 
-async def block_that_went_back(space: Space) -> Update | None:
+async def block_that_went_back(space: _GuardedHandle) -> Update | None:
     """Returns the update if a guard's block in this process still runs although its update was rolled back.
 
     The running code is then the version that failed. It must not write with a new handle either.
@@ -245,8 +269,8 @@ class Window:
 
     def __init__(
         self,
-        store: Store,
-        handles: Sequence[Space],
+        store: Updater,
+        handles: Sequence[_GuardedHandle],
         prepare: Callable[[], Callable[[], Awaitable[Update]]],
         deadline_s: float,
     ) -> None:
@@ -492,7 +516,7 @@ class Guard(_Guarded):
         await self.window.finish(error)
 
 
-def guard(self: Space, label: str, deadline_s: float, holder_s: float = 1.0) -> Guard:
+def guard(self: _GuardedHandle, label: str, deadline_s: float, holder_s: float = 1.0) -> Guard:
     """Guards a block of code with a commit-confirmed update of this space.
 
         async with room.guard("v2.3.1", deadline_s=5) as update:

@@ -25,7 +25,8 @@ from lastgood.files.durable import sync_folder, write_at
 from lastgood.files.hidden_spaces import HELD_S, PREFIX, Held, held_snapshot, hidden_policy
 
 if TYPE_CHECKING:
-    from lastgood.space import MomentLike, Space
+    from lastgood.protocols import MomentLike
+    from lastgood.space import Space
     from lastgood.store import Store
 
 

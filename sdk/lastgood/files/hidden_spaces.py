@@ -20,7 +20,8 @@ from lastgood.names import is_snapshot_text
 from lastgood.requests import Policy
 
 if TYPE_CHECKING:
-    from lastgood.space import MomentLike, Space
+    from lastgood.protocols import MomentLike
+    from lastgood.space import Space
     from lastgood.store import Store
 
 PREFIX: Final = ".receive-"

@@ -6,7 +6,8 @@ from asyncio import gather
 from collections.abc import Awaitable, Sequence
 
 from lastgood.answers import Read, Snapshot, SpaceInfo
-from lastgood.space import MomentLike, SnapshotLike, Space
+from lastgood.protocols import MomentLike, SnapshotLike
+from lastgood.space import Space
 from lastgood.store import Store
 
 

@@ -5,6 +5,5 @@ space's cluster directly, so a fleet adds no cost to its calls.
 """
 
 from lastgood.fleet.clusters import Fleet as Fleet
-from lastgood.fleet.clusters import join as join
 from lastgood.fleet.map import Map as Map
 from lastgood.fleet.map import new_map as new_map

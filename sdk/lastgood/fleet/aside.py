@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 from msgspec import Struct
 
 from lastgood import requests
 from lastgood.answers import KeyEntry
+from lastgood.connection.stream import Stream
+from lastgood.keys import Keys
 from lastgood.requests import KeyStep
-from lastgood.store import Store
 
 ASIDE: Final = "fleet/aside/"
 ASIDE_MAX: Final = 100  # beyond that, the oldest record goes
@@ -27,7 +28,16 @@ class SetAside(Struct, frozen=True):
     why: str
 
 
-async def set_aside(first: Store, name: str, what: str, why: object, *also: KeyStep) -> None:
+class _FirstCluster(Protocol):
+    """Client of the cluster that has the fleet's keys."""
+
+    @property
+    def stream(self) -> Stream: ...
+    @property
+    def kv(self) -> Keys: ...
+
+
+async def set_aside(first: _FirstCluster, name: str, what: str, why: object, *also: KeyStep) -> None:
     """Writes the record `name` into the first cluster, in one entry with `also`. Raises Conflict if that fails."""
     now = await first.stream.ask(requests.GetTime())
     record = SetAside(now.at, what, str(why)[:_WHY_CHARS_MAX])

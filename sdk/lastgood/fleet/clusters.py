@@ -44,7 +44,18 @@ from lastgood.errors import (
 from lastgood.fleet import history
 from lastgood.fleet.ids import UNDO, UPDATE_MOMENT, own_label, place_of, undo_in, update_in, whole_of, with_update
 from lastgood.fleet.map import Map, read_map
-from lastgood.fleet.steps import OF_AN_UPDATE, OF_FIRST, Steps, Taken, chooses, joined, needing, newest, overlap
+from lastgood.fleet.steps import (
+    OF_AN_UPDATE,
+    OF_FIRST,
+    Steps,
+    Taken,
+    chooses,
+    joined,
+    needing,
+    newest,
+    overlap,
+    pending_in,
+)
 from lastgood.routes.state import ROUTES
 from lastgood.store import Store
 from lastgood.updates import Updates
@@ -447,7 +458,7 @@ class Fleet:
         return Changes(count, changed, seen, spaces[:1_000], authors, sum(part.deleted for part in some), others)
 
     async def _history(self, args: requests.ListHistory) -> list[Happening]:
-        found = await self.all(lambda one: history.parts_of(one, args, partial(self._shown, one)))
+        found = await self.all(lambda one: history.parts_of(one.stream, args, partial(self._shown, one)))
         entries = []
         if self.first.name in found:
             entries = (
@@ -455,7 +466,7 @@ class Fleet:
             ).entries
         down = {name: self.down.get(name, "") for name in self.members if name not in found}
         now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        rows = history.troubles(entries, down, now) + history.merged(found, self.map.copied)
+        rows = history.troubles(entries, pending_in(entries), down, now) + history.merged(found, self.map.copied)
         return sorted(rows, key=attrgetter("at"), reverse=True)[: args.limit]
 
     async def _updates(self, args: requests.ListUpdates) -> list[Update]:

@@ -14,10 +14,9 @@ from lastgood.answers import Happening, KeyEntry, Update
 from lastgood.api.events import NAMED, rollback_text
 from lastgood.api.operation import FLEET_KEYS
 from lastgood.connection.calls import PAGE, listed
+from lastgood.connection.stream import Stream
 from lastgood.fleet.aside import records_in
 from lastgood.fleet.ids import UNDO, undo_in
-from lastgood.fleet.steps import pending_in
-from lastgood.store import Store
 
 _EVENTS: Final = msgspec.msgpack.Decoder(list[dict[str, Any]]).decode
 
@@ -34,13 +33,13 @@ class Part(NamedTuple):
     facts: dict[str, Any]
 
 
-async def parts_of(cluster: Store, args: requests.ListHistory, shown: Callable[[Update], Update]) -> list[Part]:
+async def parts_of(stream: Stream, args: requests.ListHistory, shown: Callable[[Update], Update]) -> list[Part]:
     """Returns the history of one cluster. `shown`: gives an update the id that the fleet knows."""
-    rows: list[Happening] = await cluster.stream.ask(replace(args))
+    rows: list[Happening] = await stream.ask(replace(args))
     asked = requests.ListUpdates(limit=args.limit, consistency=args.consistency)
-    updates = {one.id: shown(one) for one in await cluster.stream.ask(asked)}
+    updates = {one.id: shown(one) for one in await stream.ask(asked)}
     # An entry loses the label of its undo when that was used. The event keeps it.
-    ask = partial(cluster.stream.call, "getEvents", decode=_EVENTS, changing=False)
+    ask = partial(stream.call, "getEvents", decode=_EVENTS, changing=False)
     events = requests.GetEvents(types="spaces.rolled_back", limit=PAGE)
     rollbacks = {one["at"]: one async for one in listed(ask, events, "index", lambda last: last["seq"])}
 
@@ -56,11 +55,11 @@ async def parts_of(cluster: Store, args: requests.ListHistory, shown: Callable[[
     return [one for one in map(part, rows) if one.facts.get("prefix") != FLEET_KEYS]
 
 
-def troubles(entries: list[KeyEntry], down: dict[str, str], now: str) -> list[Happening]:
-    """Returns entries for what no cluster's history has: clusters that are down, and the steps among the fleet's keys
-    that are pending or were set aside."""
+def troubles(entries: list[KeyEntry], pending: list[str], down: dict[str, str], now: str) -> list[Happening]:
+    """Returns entries for what no cluster's history has: clusters that are down, the `pending` steps, and those
+    among the fleet's keys that were set aside."""
     rows = [Happening(now, now, "node", f"cluster {name} is down", "trouble", reason=why) for name, why in down.items()]
-    rows += [Happening(now, now, "node", what, "open") for what in pending_in(entries)]
+    rows += [Happening(now, now, "node", what, "open") for what in pending]
     return rows + [
         Happening(one.at, one.at, "node", one.what, "trouble", reason=one.why) for one in records_in(entries).values()
     ]

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 from msgspec import Raw, Struct
@@ -17,12 +17,9 @@ from msgspec import Raw, Struct
 from lastgood.connection.calls import PAGE
 from lastgood.errors import BadRequest, NotFound, OutsideWindow
 from lastgood.repair.outcome import Leave
+from lastgood.repair.protocols import RepairClient, RepairHandle
 from lastgood.repair.saved import Saved, check_size
 from lastgood.requests import GetData, LogState
-
-if TYPE_CHECKING:
-    from lastgood.space import Space
-    from lastgood.store import Store
 
 NULL: Final = b"null"
 START_BYTES: Final = 16 << 10
@@ -64,7 +61,7 @@ class FixedMoment:
     time: datetime | None
 
     @classmethod
-    async def of(cls, store: Store, given: str | int | datetime | timedelta) -> FixedMoment:
+    async def of(cls, store: RepairClient, given: str | int | datetime | timedelta) -> FixedMoment:
         """Fixes a time such as "10m ago", so that it is the same for all spaces."""
         text = await store.moment_text(given)
         try:
@@ -72,7 +69,7 @@ class FixedMoment:
         except ValueError:
             return cls(text, None)
 
-    async def version(self, space: Space, *, or_before: bool) -> Version | None:
+    async def version(self, space: RepairHandle, *, or_before: bool) -> Version | None:
         """Finds the version that the space had; None if it was made later. Raises Leave, Refused."""
         try:
             if self.time is not None:
@@ -101,12 +98,12 @@ class Version(NamedTuple):
     made: str | None = None
 
     @classmethod
-    async def read(cls, space: Space, at: str) -> Version:
+    async def read(cls, space: RepairHandle, at: str) -> Version:
         """Reads a small state along with its version, so that the node has to rebuild it only once."""
         found = await space.store.ask(GetData(space=space.name, at=at, length=START_BYTES))
         return cls(found.lvc, found.size, found.data)
 
-    async def content(self, space: Space) -> bytes:
+    async def content(self, space: RepairHandle) -> bytes:
         if len(self.start) == self.size:
             return self.start
         check_size(self.size)
@@ -142,7 +139,9 @@ class PastStates:
         yield b"}"
 
 
-async def read_past(space: Space, spool: Spool, first: Version | None, last: Version, *, steps: bool) -> PastStates:
+async def read_past(
+    space: RepairHandle, spool: Spool, first: Version | None, last: Version, *, steps: bool
+) -> PastStates:
     """Reads the states from version `first` to `last`. Raises Leave, Refused."""
     before, after = [spool.put(b"" if one is None else await one.content(space)) for one in (first, last)]
     past = PastStates(space.name, spool, before, after, [] if steps else None)
@@ -178,7 +177,9 @@ class _Step(Struct, gc=False):
 _log_of: Final = msgspec.json.Decoder(_Log).decode
 
 
-async def values_between(space: Space, after: int, upto: int, state_bytes: int = 0) -> AsyncIterator[list[Value]]:
+async def values_between(
+    space: RepairHandle, after: int, upto: int, state_bytes: int = 0
+) -> AsyncIterator[list[Value]]:
     """Yields the different states that are kept between two versions, newest first, some at a time."""
     at: int | None = upto
     bound: int | None = after
@@ -198,7 +199,7 @@ async def values_between(space: Space, after: int, upto: int, state_bytes: int =
         at = log.next if len(values) == len(log.values) else None
 
 
-async def _steps(space: Space, after: int, upto: int, state_bytes: int) -> AsyncIterator[list[_Step]]:
+async def _steps(space: RepairHandle, after: int, upto: int, state_bytes: int) -> AsyncIterator[list[_Step]]:
     """Yields steps, newest first, some at a time. The saves of a step are known only with the step before it."""
 
     def steps(values: list[Value]) -> list[_Step]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import Struct
@@ -19,11 +19,8 @@ from lastgood.errors import Conflict, NotFound, StaleEpoch, TooLarge
 from lastgood.memento.frame import Memento, memento_size
 from lastgood.names import is_space_name
 from lastgood.repair.outcome import RepairFailed
+from lastgood.repair.protocols import RepairClient, RepairHandle
 from lastgood.requests import PutSpace
-from lastgood.space import Space
-
-if TYPE_CHECKING:
-    from lastgood.store import Store
 
 PREFIX: Final = "repair."
 NAME_CHARS_MAX: Final = 100
@@ -94,9 +91,9 @@ class _Place(NamedTuple):
 class Record:
     """`saving`: spaces whose last line announces a save. `repaired`: where the line of each repaired space is."""
 
-    def __init__(self, store: Store, name: str) -> None:
+    def __init__(self, store: RepairClient, name: str) -> None:
         self._store, self._name = store, PREFIX + name
-        self._space: Space | None = None
+        self._space: RepairHandle | None = None
         self._size = self._lvc = 0
         self._waiting: list[Line] = []
         self._added = self._written = 0  # lines of this run
@@ -115,7 +112,7 @@ class Record:
         info = await if_there(self._store.space_info(self._name))
         if info is None:
             return
-        self._space, self._lvc = Space(await self._store.home(self._name), info), info.lvc
+        self._space, self._lvc = await self._store._plain_handle(info), info.lvc
         if info.size and await self._space.read(0, len(HEAD)) != HEAD:
             raise RepairFailed(f"space {self._name} is no record of a repair that this release can read")
         self._size = len(HEAD) if info.size else 0
@@ -141,10 +138,10 @@ class Record:
         """Reads the line of a repaired space."""
         return msgspec.json.decode(await (await self._opened()).read(*self.repaired[name]), type=Repaired)
 
-    async def _opened(self) -> Space:
+    async def _opened(self) -> RepairHandle:
         if self._space is None:
             info = await self._store.ask(PutSpace(space=self._name))
-            self._space = Space(await self._store.home(self._name), info)
+            self._space = await self._store._plain_handle(info)
         return self._space
 
     async def add(self, line: Line) -> None:
@@ -181,7 +178,7 @@ class Record:
         self._written += len(raws)
 
 
-async def _lines(space: Space, start: int, stop: int) -> AsyncIterator[bytes]:
+async def _lines(space: RepairHandle, start: int, stop: int) -> AsyncIterator[bytes]:
     rest = b""
     for offset in range(start, stop, PIECE_BYTES):
         *whole, rest = (rest + await space.read(offset, min(PIECE_BYTES, stop - offset))).split(b"\n")

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -42,15 +42,12 @@ from lastgood.repair.answers import state_of
 from lastgood.repair.menders import Mender
 from lastgood.repair.outcome import Leave, Progress, Repaired, RepairedSpace, RepairFailed
 from lastgood.repair.past import Codec, FixedMoment, PastStates, Place, Spool, Version, read_past
+from lastgood.repair.protocols import RepairClient, RepairHandle
 from lastgood.repair.record import Record, Saving
 from lastgood.repair.saved import Saved, check_size
 from lastgood.repair.undo import undone
 from lastgood.repair.versions import is_in_update, rollbacks, version_named
-from lastgood.space import Space
 from lastgood.states.fields import changes, in_texts, is_same, names_of
-
-if TYPE_CHECKING:
-    from lastgood.store import Store
 
 AT_ONCE: Final = 8  # spaces
 ATTEMPTS_MAX: Final = 50  # to save one space
@@ -69,7 +66,7 @@ OF_A_SPACE: Final = (
 )
 
 MomentLike: TypeAlias = str | int | datetime | timedelta
-Check: TypeAlias = Callable[[Space, SpaceInfo], Awaitable["_SpaceChange | None"]]
+Check: TypeAlias = Callable[[RepairHandle, SpaceInfo], Awaitable["_SpaceChange | None"]]
 
 
 class _Updating(Leave):
@@ -82,7 +79,7 @@ class _Updating(Leave):
 class _Now(NamedTuple):
     """The present state of a space, with a handle that may save over it."""
 
-    space: Space
+    space: RepairHandle
     lvc: int
     state: Saved
 
@@ -93,7 +90,7 @@ class _SpaceChange:
     rollback forbids the change. `made`: the new state for the version that was checked."""
 
     make: Callable[[Saved], Awaitable[Any]]
-    check_epoch: Callable[[Space], Awaitable[None]]
+    check_epoch: Callable[[RepairHandle], Awaitable[None]]
     uid: int
     epoch: int
     made: tuple[int, Place] | None = None
@@ -112,7 +109,7 @@ class Asked(NamedTuple):
 
 
 async def repair(
-    store: Store,
+    store: RepairClient,
     name: str,
     mender: Mender,
     asked: Asked,
@@ -130,7 +127,7 @@ async def repair(
         raise BadRequest(f"until ({until}) is before since ({since})")
     began = [] if first.time is None else [first.time]  # for other moments, times that are not later
 
-    async def check(space: Space, info: SpaceInfo) -> _SpaceChange | None:
+    async def check(space: RepairHandle, info: SpaceInfo) -> _SpaceChange | None:
         start = await first.version(space, or_before=or_before)
         if first.time is None and start is not None and start.made:
             began[:] = [max([*began, datetime.fromisoformat(start.made)])]
@@ -145,7 +142,7 @@ async def repair(
         if end is None or (not end.size if start is None else end.lvc <= start.lvc):
             return None
 
-        async def check_epoch(space: Space) -> None:
+        async def check_epoch(space: RepairHandle) -> None:
             if not rolled_back_too and await rollbacks(space, 0 if start is None else start.lvc, first.time):
                 raise Leave("it was rolled back since, so its damage may be gone (--rolled-back-too repairs it)")
 
@@ -168,11 +165,13 @@ async def repair(
         return await run.finish(dry_run=dry_run)
 
 
-async def undo(store: Store, name: str, *, add: Iterable[str], dry_run: bool, progress: Progress | None) -> Repaired:
+async def undo(
+    store: RepairClient, name: str, *, add: Iterable[str], dry_run: bool, progress: Progress | None
+) -> Repaired:
     """See `Store.undo_repair`."""
     sums = [names_of(pointer(path)) for path in several(add)]
 
-    async def check(space: Space, info: SpaceInfo) -> _SpaceChange | None:
+    async def check(space: RepairHandle, info: SpaceInfo) -> _SpaceChange | None:
         line = await run.repair_of(space.name)
         if line.uid != info.uid:
             raise Leave("it was deleted and made anew since the repair")
@@ -180,7 +179,7 @@ async def undo(store: Store, name: str, *, add: Iterable[str], dry_run: bool, pr
             raise Leave("a run was cut off here, and the states around its save are no longer kept")
         states, lvc = run.spool.put(line.states), line.lvc
 
-        async def check_epoch(space: Space) -> None:
+        async def check_epoch(space: RepairHandle) -> None:
             if any(to < lvc for to in await rollbacks(space, lvc)):
                 raise Leave("it was rolled back since the repair")
 
@@ -207,7 +206,7 @@ def _named(names: Iterable[Any] | None) -> list[str]:
     return found
 
 
-async def _below(store: Store, prefix: str) -> list[str]:
+async def _below(store: RepairClient, prefix: str) -> list[str]:
     """Lists the spaces below a prefix. Raises Unavailable if those of one cluster of a fleet would be missing."""
     found = [one.name async for one in store.spaces(prefix) if not one.name.startswith(lines.PREFIX)]
     fleet = await store.fleet()
@@ -227,7 +226,9 @@ async def _mended(mender: Mender, past: PastStates, now: Saved) -> Any:
 class _Run:
     """Checks spaces, then saves them."""
 
-    def __init__(self, store: Store, name: str, progress: Progress | None, spool: Spool, *, is_undo: bool) -> None:
+    def __init__(
+        self, store: RepairClient, name: str, progress: Progress | None, spool: Spool, *, is_undo: bool
+    ) -> None:
         lines.check_name(name)
         self._store, self._progress, self._is_undo = store, progress, is_undo
         self._repair_id = f"repair:{name}"
@@ -298,12 +299,12 @@ class _Run:
         if self._failure is not None:
             raise self._failure
 
-    async def _open(self, name: str) -> tuple[Space, SpaceInfo]:
+    async def _open(self, name: str) -> tuple[RepairHandle, SpaceInfo]:
         """Returns a handle that saves as the space's owner, if it has one."""
         info = await if_there(self._store.space_info(name))
         if info is None:
             raise Leave("there is no such space, or it was deleted")
-        space = Space(await self._store.home(name), info)
+        space = await self._store._plain_handle(info)
         space.owner = info.owner
         return space, info
 
@@ -344,7 +345,7 @@ class _Run:
             self._plans[name] = plan
             self._show(now, new)
 
-    async def _now(self, space: Space, plan: _SpaceChange) -> _Now:
+    async def _now(self, space: RepairHandle, plan: _SpaceChange) -> _Now:
         """Reads the present state. Raises Leave if that must not be changed."""
         while True:
             found = await space.read_version()
@@ -428,7 +429,7 @@ class _Run:
         """Notes that this run has not saved. The announcement of another run stays, because that may still be alive."""
         await self.record.add(self._inherited.get(name) or lines.Unchanged(name))
 
-    async def _save_announced(self, space: Space, saving: Saving) -> lines.Line | None:
+    async def _save_announced(self, space: RepairHandle, saving: Saving) -> lines.Line | None:
         """Saves a space, and returns its line for the record; None if it needs no change any more."""
         name, plan = space.name, self._plans[space.name]
         for _ in range(ATTEMPTS_MAX):
@@ -457,7 +458,7 @@ class _Run:
                 return lines.Repaired(name, space.uid, written.lvc, lines.pack_states(now.state.memento, new))
         raise Leave(f"others saved it first, {ATTEMPTS_MAX} times in a row")
 
-    async def _outcome(self, space: Space, saving: Saving, upto: int) -> lines.Line | None:
+    async def _outcome(self, space: RepairHandle, saving: Saving, upto: int) -> lines.Line | None:
         """Returns the line for an announced save if that is among the versions up to `upto`, else None. Raises Leave
         if that is no longer known."""
         if space.uid != saving.uid:

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from lastgood import answers
 from lastgood.connection.calls import PAGE
 from lastgood.repair.outcome import Leave
 from lastgood.repair.past import values_between
+from lastgood.repair.protocols import RepairHandle
 from lastgood.requests import ListVersions
-
-if TYPE_CHECKING:
-    from lastgood.space import Space
 
 LISTED_MAX: Final = 64  # versions that are searched for rollbacks one by one
 
 
-async def rollbacks(space: Space, lvc: int, time: datetime | None = None) -> list[int]:
+async def rollbacks(space: RepairHandle, lvc: int, time: datetime | None = None) -> list[int]:
     """Finds the rollbacks and imports that have replaced that version or a later one, after that time. Returns the
     versions that they went back to, 0 where that is not known. Each has left a snapshot of what it replaced, which
     may have been deleted, and has made a version, which may be forgotten or not listed yet."""
@@ -39,7 +37,7 @@ async def rollbacks(space: Space, lvc: int, time: datetime | None = None) -> lis
     return found
 
 
-async def _listed_rollbacks(space: Space, after: int, upto: int) -> list[answers.Version]:
+async def _listed_rollbacks(space: RepairHandle, after: int, upto: int) -> list[answers.Version]:
     """Finds the rollbacks between two versions. Each begins an epoch, so most versions need not be looked at."""
     if upto - after <= LISTED_MAX:
         return [one for one in await _versions(space, after, upto) if one.kind == "rollback"]
@@ -50,7 +48,7 @@ async def _listed_rollbacks(space: Space, after: int, upto: int) -> list[answers
     return await _listed_rollbacks(space, after, middle) + await _listed_rollbacks(space, middle, upto)
 
 
-async def _versions(space: Space, after: int, upto: int) -> list[answers.Version]:
+async def _versions(space: RepairHandle, after: int, upto: int) -> list[answers.Version]:
     """Lists some of the versions between two, newest first, as far as the node has them."""
     if upto <= after:
         return []
@@ -58,7 +56,7 @@ async def _versions(space: Space, after: int, upto: int) -> list[answers.Version
     return [one for one in found if one.lvc > after]
 
 
-async def version_named(space: Space, tx_id: str, after: int, upto: int) -> int | None:
+async def version_named(space: RepairHandle, tx_id: str, after: int, upto: int) -> int | None:
     """Finds the version that a transaction made between two others. Raises Leave if some of them are not known."""
     while upto > after and (versions := await _versions(space, after, upto)):
         for version in versions:
@@ -76,7 +74,7 @@ async def version_named(space: Space, tx_id: str, after: int, upto: int) -> int 
     return None
 
 
-async def is_in_update(space: Space, lvc: int) -> bool:
+async def is_in_update(space: RepairHandle, lvc: int) -> bool:
     """Tells whether an update began right before this version, and is still open or was rolled back."""
     info = await space.info()
     if info.state != "updating" and info.epoch == space.epoch:

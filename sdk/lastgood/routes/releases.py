@@ -15,23 +15,31 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from msgspec import Struct, UnsetType
 from msgspec.structs import replace
 
-from lastgood.answers import RolledBack, Update
+from lastgood.answers import ClusterStatus, RolledBack, Update
 from lastgood.connection.calls import if_there
 from lastgood.errors import BadRequest, Conflict, LastgoodError, NotFound, UpdateInProgress, UpdateRolledBack
+from lastgood.keys import Keys
 from lastgood.names import LABEL_CHARS_MAX, check_seconds, several
+from lastgood.protocols import Client
 from lastgood.requests import KeyStep, PostRollbacks
 from lastgood.routes.checks import CHECK_S, LOOKS, Check, Health, url_check
 from lastgood.routes.rules import USER, Cohort, Match, Router, Rules, space_of
-from lastgood.routes.state import Draft, ReleaseState, check_share, check_version, decisive, service_prefix, without
-from lastgood.updates import Window, opening
-
-if TYPE_CHECKING:
-    from lastgood.store import Store
+from lastgood.routes.state import (
+    Draft,
+    ReleaseState,
+    RouteState,
+    check_share,
+    check_version,
+    decisive,
+    service_prefix,
+    without,
+)
+from lastgood.updates import Updater, Window, opening
 
 WEIGHTS: Final = (1.0, 10.0, 50.0, 100.0)
 GRACE_S: Final = 60.0  # without further steps, the cluster ends a release so long after a step's time
@@ -45,6 +53,31 @@ FIRST: Final = "first"
 HOLDER_S: Final = 1.0
 T = TypeVar("T")
 APPROVAL: Final = "waits for approval"
+
+
+class _RouteReader(Protocol):
+    """`Routes`, as far as they are read."""
+
+    async def draft(self, service: str) -> Draft: ...
+    async def get(self, service: str) -> RouteState: ...
+
+
+class _FleetOfRoutes(Protocol):
+    """A fleet, whose first cluster has the routes."""
+
+    @property
+    def first(self) -> _Releaser: ...
+
+
+class _Releaser(Client, Updater, Protocol):
+    """A client that runs a release."""
+
+    @property
+    def kv(self) -> Keys: ...
+    @property
+    def routes(self) -> _RouteReader: ...
+    def cluster(self) -> Awaitable[ClusterStatus]: ...
+    async def fleet(self) -> _FleetOfRoutes | None: ...
 
 
 class ReleaseStep(Struct, frozen=True):
@@ -64,7 +97,7 @@ class ReleaseStep(Struct, frozen=True):
 
 
 async def release(
-    self: Store,
+    self: _Releaser,
     service: str,
     version: str,
     *,
@@ -146,7 +179,7 @@ class TakenBack(Struct, frozen=True):
 
 
 @asynccontextmanager
-async def _held(store: Store, service: str) -> AsyncIterator[Window]:
+async def _held(store: _Releaser, service: str) -> AsyncIterator[Window]:
     """Opens an update of the route alone: if this process dies, or the block raises, the route is rolled back."""
     label = f"route {service}"[:LABEL_CHARS_MAX]  # "update:LABEL" must only name releases
 
@@ -174,7 +207,7 @@ async def _when_free(ask: Callable[[], Awaitable[T]]) -> T:
         await asyncio.sleep(AGAIN_S)
 
 
-async def move(store: Store, draft: Draft, steps: Sequence[KeyStep], reason: str) -> None:
+async def move(store: _Releaser, draft: Draft, steps: Sequence[KeyStep], reason: str) -> None:
     """Changes a route. If spaces move with it they get new epochs, so that two versions never write to one."""
     before, after = draft.state, draft.after(steps)
     moves = before.rules and after.rules and decisive(before.rules) != decisive(after.rules)
@@ -189,7 +222,7 @@ def _changes(back: RolledBack) -> int:
     return back.from_lvc - back.to_lvc if isinstance(back.undone, UnsetType) else back.undone
 
 
-async def take_back(store: Store, service: str, reason: str) -> TakenBack:
+async def take_back(store: _Releaser, service: str, reason: str) -> TakenBack:
     """See `Routes.take_back`."""
     draft = await store.routes.draft(service)
     release = draft.state.release
@@ -222,7 +255,7 @@ async def take_back(store: Store, service: str, reason: str) -> TakenBack:
     return TakenBack(service, version, done.changed, done.writes, done.undo)
 
 
-async def _is_wide(store: Store) -> bool:
+async def _is_wide(store: _Releaser) -> bool:
     """Tells whether all nodes support updates over any number of spaces, and cohorts that list users."""
     return (await store.cluster()).cluster_version >= WIDE_LEVEL
 
@@ -234,7 +267,7 @@ async def _is_wide(store: Store) -> bool:
 class _Moving:
     """One release while it is under way."""
 
-    _store: Store
+    _store: _Releaser
     _service: str
     _version: str
     _prefix: str | None

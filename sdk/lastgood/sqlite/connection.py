@@ -14,7 +14,8 @@ from urllib.parse import quote
 import apsw
 
 from lastgood.errors import Conflict, LastgoodError
-from lastgood.space import MomentLike, SyncSpace
+from lastgood.protocols import MomentLike
+from lastgood.space import SyncSpace
 from lastgood.sqlite.vfs import SpaceVFS, not_opened, opened
 from lastgood.store import SyncStore
 from lastgood.sync import connect as connect_store

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -14,10 +14,7 @@ from lastgood.connection.endpoints import Endpoints, Trust, why_not
 from lastgood.connection.http_client import Reply, error_of
 from lastgood.connection.stream import Timing
 from lastgood.errors import Gone, LastgoodError, Unavailable
-
-if TYPE_CHECKING:
-    from lastgood.space import Space
-
+from lastgood.protocols import Handle
 
 _HEAD_S_MAX: Final = 3.0  # a node sends the header at once, with or without events
 _SILENCE_S_MAX: Final = 40.0  # nodes send a comment every 15 s
@@ -131,7 +128,7 @@ LOOK_S: Final = 15.0  # how often the epoch is checked while no event comes
 SOON_S: Final = 1.0  # an event that is still kept comes within this time
 
 
-async def follow_rollbacks(space: Space, seen: int) -> AsyncIterator[Rollback]:
+async def follow_rollbacks(space: Handle, seen: int) -> AsyncIterator[Rollback]:
     """Yields the rollbacks of a space after epoch `seen`. See `Space.rollbacks`.
 
     All spaces share one ring of events, so a rollback may be dropped from it while this reader has no connection. The
@@ -167,7 +164,7 @@ async def follow_rollbacks(space: Space, seen: int) -> AsyncIterator[Rollback]:
             await feed.aclose()
 
 
-async def _ahead(space: Space, seen: int) -> SpaceInfo | None:
+async def _ahead(space: Handle, seen: int) -> SpaceInfo | None:
     """Returns the space if its epoch is after `seen`. Returns None also if no node can be asked."""
     try:
         found = await space.info(stale=True)

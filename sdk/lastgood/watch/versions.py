@@ -5,21 +5,31 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from lastgood.api.spaces import SpacesWatched, SpaceVersion, WatchSpaces
 from lastgood.errors import NoAnswer, Refused, Unavailable
-
-if TYPE_CHECKING:
-    from lastgood.store import Store
+from lastgood.protocols import Client
 
 WAIT_S: Final = 300.0
 WAIT_SHARE: Final = 3  # share of a call's time limit: the rest is for finding another node
 AGAIN_S: Final = 0.5
 
 
+class _FleetWatcher(Protocol):
+    """A fleet, which watches all its clusters."""
+
+    def watch(self, prefix: str) -> AsyncGenerator[SpaceVersion, None]: ...
+
+
+class _Watcher(Client, Protocol):
+    """A client that may belong to a fleet."""
+
+    async def fleet(self) -> _FleetWatcher | None: ...
+
+
 async def watched(
-    store: Store, space: str | None, prefix: str | None, index: int | None, wait: float | None
+    store: _Watcher, space: str | None, prefix: str | None, index: int | None, wait: float | None
 ) -> SpacesWatched:
     """See `Store.watched`."""
     left_s = WAIT_S if wait is None else wait
@@ -33,7 +43,7 @@ async def watched(
         index = found.index
 
 
-async def watch(store: Store, space: str | None, prefix: str | None) -> AsyncGenerator[SpaceVersion, None]:
+async def watch(store: _Watcher, space: str | None, prefix: str | None) -> AsyncGenerator[SpaceVersion, None]:
     """See `Store.watch`."""
     known: dict[str, SpaceVersion] = {}
     index: int | None = None

@@ -1,0 +1,66 @@
+"""Protocols for the parts that `Store` and `Space` are made of, which call back and import neither.
+
+A part that needs more declares that itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
+from datetime import datetime, timedelta
+from typing import Any, Protocol
+
+from lastgood.answers import Event, Snapshot, SpaceInfo, Then, Written
+from lastgood.connection.http_client import HttpClient
+from lastgood.connection.stream import Timing
+from lastgood.requests import Request
+
+SnapshotLike = Snapshot | int | str
+MomentLike = SnapshotLike | datetime | timedelta
+"""A snapshot, its id or label, "lvc:N", "update:LABEL", or a time: "14:05", "yesterday 18:00", "5m ago"."""
+
+
+class Asker(Protocol):
+    """A `Store`, as far as it starts calls."""
+
+    def ask(self, args: Request, *, size: int = ..., timeout_s: float | None = ...) -> asyncio.Future[Any]: ...
+
+
+class Client(Asker, Protocol):
+    """A `Store`, as far as it is asked about the cluster."""
+
+    @property
+    def timing(self) -> Timing: ...
+    @property
+    def door(self) -> HttpClient: ...
+    async def space_info(self, name: str) -> SpaceInfo: ...
+    def spaces(self, prefix: str | None) -> AsyncIterator[SpaceInfo]: ...
+    async def when(self, moment: str | timedelta) -> datetime | None: ...
+    def events(self, *, space: str, types: Sequence[str], after: int) -> AsyncGenerator[Event, None]: ...
+
+
+class Handle(Protocol):
+    """A `Space`, as far as it is asked about its versions."""
+
+    name: str
+    uid: int
+    epoch: int
+
+    @property
+    def store(self) -> Client: ...
+    async def info(self, *, stale: bool = ...) -> SpaceInfo: ...
+    async def moment(self, at: MomentLike) -> Then: ...
+
+
+class Writer(Protocol):
+    """A `Space`, as far as it is written to."""
+
+    def tx(
+        self,
+        writes: Sequence[tuple[int, bytes]],
+        *,
+        size: int | None = ...,
+        if_lvc: int | None = ...,
+        if_epoch: int | None = ...,
+        tx_id: str | None = ...,
+    ) -> Awaitable[Written]: ...

@@ -1,0 +1,38 @@
+"""Protocols for what a repair uses of `Store` and `Space`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable
+from datetime import datetime, timedelta
+from typing import Protocol
+
+from lastgood.answers import DeletedSpace, Read, Snapshot, SpaceInfo
+from lastgood.protocols import Client, Handle, Writer
+
+
+class RepairHandle(Handle, Writer, Protocol):
+    """A space that is repaired, or that has the record of a repair."""
+
+    page_size: int
+    owner: int | None
+
+    async def read(
+        self, offset: int = ..., length: int | None = ..., *, at_lvc: int | None = ..., snapshot: int | None = ...
+    ) -> bytes: ...
+    def read_version(self) -> Awaitable[Read]: ...
+    def snapshots(self) -> AsyncIterator[Snapshot]: ...
+
+
+class _Outages(Protocol):
+    """A fleet, which knows why clusters are down."""
+
+    down: dict[str, str]
+
+
+class RepairClient(Client, Protocol):
+    """A client that runs a repair."""
+
+    async def moment_text(self, moment: int | str | datetime | timedelta) -> str: ...
+    def deleted_spaces(self, prefix: str) -> AsyncIterator[DeletedSpace]: ...
+    async def fleet(self) -> _Outages | None: ...
+    async def _plain_handle(self, found: SpaceInfo) -> RepairHandle: ...
