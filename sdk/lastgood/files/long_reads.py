@@ -6,11 +6,12 @@ from asyncio import gather
 from collections.abc import Awaitable, Sequence
 
 from lastgood.answers import Read, Snapshot, SpaceInfo
-from lastgood.space import MomentLike, SnapshotLike, Space
+from lastgood.protocols import MomentLike, SnapshotLike
+from lastgood.space import Space
 from lastgood.store import Store
 
 
-class Past(Space):
+class SpaceAtVersion(Space):
     """Space as it was in `seen`. It can be read for as long as the undo window reaches back to that version."""
 
     def __init__(self, store: Store, seen: SpaceInfo) -> None:

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -41,16 +41,13 @@ from lastgood.repair import record as lines
 from lastgood.repair.answers import state_of
 from lastgood.repair.menders import Mender
 from lastgood.repair.outcome import Leave, Progress, Repaired, RepairedSpace, RepairFailed
-from lastgood.repair.past import Codec, Moment, Past, Place, Spool, Version, read_past
+from lastgood.repair.past import Codec, FixedMoment, PastStates, Place, Spool, Version, read_past
+from lastgood.repair.protocols import RepairClient, RepairHandle
 from lastgood.repair.record import Record, Saving
 from lastgood.repair.saved import Saved, check_size
 from lastgood.repair.undo import undone
 from lastgood.repair.versions import is_in_update, rollbacks, version_named
-from lastgood.space import Space
 from lastgood.states.fields import changes, in_texts, is_same, names_of
-
-if TYPE_CHECKING:
-    from lastgood.store import Store
 
 AT_ONCE: Final = 8  # spaces
 ATTEMPTS_MAX: Final = 50  # to save one space
@@ -69,7 +66,7 @@ OF_A_SPACE: Final = (
 )
 
 MomentLike: TypeAlias = str | int | datetime | timedelta
-Check: TypeAlias = Callable[[Space, SpaceInfo], Awaitable["_Plan | None"]]
+Check: TypeAlias = Callable[[RepairHandle, SpaceInfo], Awaitable["_SpaceChange | None"]]
 
 
 class _Updating(Leave):
@@ -82,18 +79,18 @@ class _Updating(Leave):
 class _Now(NamedTuple):
     """The present state of a space, with a handle that may save over it."""
 
-    space: Space
+    space: RepairHandle
     lvc: int
     state: Saved
 
 
 @dataclass(slots=True)
-class _Plan:
+class _SpaceChange:
     """How to change one space. `make`: returns the new value for a present state. `check_epoch`: raises Leave if a
     rollback forbids the change. `made`: the new state for the version that was checked."""
 
     make: Callable[[Saved], Awaitable[Any]]
-    check_epoch: Callable[[Space], Awaitable[None]]
+    check_epoch: Callable[[RepairHandle], Awaitable[None]]
     uid: int
     epoch: int
     made: tuple[int, Place] | None = None
@@ -112,7 +109,7 @@ class Asked(NamedTuple):
 
 
 async def repair(
-    store: Store,
+    store: RepairClient,
     name: str,
     mender: Mender,
     asked: Asked,
@@ -125,12 +122,12 @@ async def repair(
     prefix, names, since, until, steps, or_before, rolled_back_too = asked
     if (prefix is None) == (names is None):
         raise ValueError("name either spaces or a prefix")
-    first, last = await Moment.of(store, since), None if until is None else await Moment.of(store, until)
+    first, last = await FixedMoment.of(store, since), None if until is None else await FixedMoment.of(store, until)
     if last is not None and first.time and last.time and last.time < first.time:
         raise BadRequest(f"until ({until}) is before since ({since})")
     began = [] if first.time is None else [first.time]  # for other moments, times that are not later
 
-    async def check(space: Space, info: SpaceInfo) -> _Plan | None:
+    async def check(space: RepairHandle, info: SpaceInfo) -> _SpaceChange | None:
         start = await first.version(space, or_before=or_before)
         if first.time is None and start is not None and start.made:
             began[:] = [max([*began, datetime.fromisoformat(start.made)])]
@@ -145,13 +142,13 @@ async def repair(
         if end is None or (not end.size if start is None else end.lvc <= start.lvc):
             return None
 
-        async def check_epoch(space: Space) -> None:
+        async def check_epoch(space: RepairHandle) -> None:
             if not rolled_back_too and await rollbacks(space, 0 if start is None else start.lvc, first.time):
                 raise Leave("it was rolled back since, so its damage may be gone (--rolled-back-too repairs it)")
 
         await check_epoch(space)
         past = await read_past(space, run.spool, start, end, steps=steps)
-        return _Plan(partial(_mended, mender, past), check_epoch, info.uid, info.epoch)
+        return _SpaceChange(partial(_mended, mender, past), check_epoch, info.uid, info.epoch)
 
     with closing(_Run(store, name, progress, Spool(codec), is_undo=False)) as run:
         await run.record.load()
@@ -168,11 +165,13 @@ async def repair(
         return await run.finish(dry_run=dry_run)
 
 
-async def undo(store: Store, name: str, *, add: Iterable[str], dry_run: bool, progress: Progress | None) -> Repaired:
+async def undo(
+    store: RepairClient, name: str, *, add: Iterable[str], dry_run: bool, progress: Progress | None
+) -> Repaired:
     """See `Store.undo_repair`."""
     sums = [names_of(pointer(path)) for path in several(add)]
 
-    async def check(space: Space, info: SpaceInfo) -> _Plan | None:
+    async def check(space: RepairHandle, info: SpaceInfo) -> _SpaceChange | None:
         line = await run.repair_of(space.name)
         if line.uid != info.uid:
             raise Leave("it was deleted and made anew since the repair")
@@ -180,7 +179,7 @@ async def undo(store: Store, name: str, *, add: Iterable[str], dry_run: bool, pr
             raise Leave("a run was cut off here, and the states around its save are no longer kept")
         states, lvc = run.spool.put(line.states), line.lvc
 
-        async def check_epoch(space: Space) -> None:
+        async def check_epoch(space: RepairHandle) -> None:
             if any(to < lvc for to in await rollbacks(space, lvc)):
                 raise Leave("it was rolled back since the repair")
 
@@ -189,7 +188,7 @@ async def undo(store: Store, name: str, *, add: Iterable[str], dry_run: bool, pr
             return undone(old.value, new.value, now.value, sums)
 
         await check_epoch(space)
-        return _Plan(make, check_epoch, info.uid, info.epoch)
+        return _SpaceChange(make, check_epoch, info.uid, info.epoch)
 
     with closing(_Run(store, name, progress, Spool(), is_undo=True)) as run:
         await run.record.load()
@@ -207,7 +206,7 @@ def _named(names: Iterable[Any] | None) -> list[str]:
     return found
 
 
-async def _below(store: Store, prefix: str) -> list[str]:
+async def _below(store: RepairClient, prefix: str) -> list[str]:
     """Lists the spaces below a prefix. Raises Unavailable if those of one cluster of a fleet would be missing."""
     found = [one.name async for one in store.spaces(prefix) if not one.name.startswith(lines.PREFIX)]
     fleet = await store.fleet()
@@ -216,7 +215,7 @@ async def _below(store: Store, prefix: str) -> list[str]:
     return found
 
 
-async def _mended(mender: Mender, past: Past, now: Saved) -> Any:
+async def _mended(mender: Mender, past: PastStates, now: Saved) -> Any:
     answer = await mender(past.space, past.line(now))
     try:
         return state_of(answer, [now, *filter(None, past.states())], partial(past.line, now))
@@ -227,7 +226,9 @@ async def _mended(mender: Mender, past: Past, now: Saved) -> Any:
 class _Run:
     """Checks spaces, then saves them."""
 
-    def __init__(self, store: Store, name: str, progress: Progress | None, spool: Spool, *, is_undo: bool) -> None:
+    def __init__(
+        self, store: RepairClient, name: str, progress: Progress | None, spool: Spool, *, is_undo: bool
+    ) -> None:
         lines.check_name(name)
         self._store, self._progress, self._is_undo = store, progress, is_undo
         self._repair_id = f"repair:{name}"
@@ -236,7 +237,7 @@ class _Run:
         self.left: dict[str, str] = {}
         self._seen: set[str] = set()
         self._earlier: set[str] = set()
-        self._plans: dict[str, _Plan] = {}  # of spaces that are to change, or have
+        self._plans: dict[str, _SpaceChange] = {}  # of spaces that are to change, or have
         self._examples: dict[str, RepairedSpace] = {}
         self._inherited: dict[str, Saving] = {}  # saves that another run has announced, as far as they were looked for
         self._found: dict[str, lines.Line] = {}  # lines that another run has not written after its save
@@ -298,12 +299,12 @@ class _Run:
         if self._failure is not None:
             raise self._failure
 
-    async def _open(self, name: str) -> tuple[Space, SpaceInfo]:
+    async def _open(self, name: str) -> tuple[RepairHandle, SpaceInfo]:
         """Returns a handle that saves as the space's owner, if it has one."""
         info = await if_there(self._store.space_info(name))
         if info is None:
             raise Leave("there is no such space, or it was deleted")
-        space = Space(await self._store.home(name), info)
+        space = await self._store._plain_handle(info)
         space.owner = info.owner
         return space, info
 
@@ -344,7 +345,7 @@ class _Run:
             self._plans[name] = plan
             self._show(now, new)
 
-    async def _now(self, space: Space, plan: _Plan) -> _Now:
+    async def _now(self, space: RepairHandle, plan: _SpaceChange) -> _Now:
         """Reads the present state. Raises Leave if that must not be changed."""
         while True:
             found = await space.read_version()
@@ -362,7 +363,7 @@ class _Run:
         check_size(len(found.data))
         return _Now(space, found.lvc or 0, Saved(found.data))
 
-    async def _make(self, plan: _Plan, now: _Now) -> Memento | None:
+    async def _make(self, plan: _SpaceChange, now: _Now) -> Memento | None:
         """Returns the new state; None if the space needs no change."""
         if plan.made is not None and plan.made[0] == now.lvc:
             return Memento.from_bytes(self.spool.get(plan.made[1]))
@@ -428,7 +429,7 @@ class _Run:
         """Notes that this run has not saved. The announcement of another run stays, because that may still be alive."""
         await self.record.add(self._inherited.get(name) or lines.Unchanged(name))
 
-    async def _save_announced(self, space: Space, saving: Saving) -> lines.Line | None:
+    async def _save_announced(self, space: RepairHandle, saving: Saving) -> lines.Line | None:
         """Saves a space, and returns its line for the record; None if it needs no change any more."""
         name, plan = space.name, self._plans[space.name]
         for _ in range(ATTEMPTS_MAX):
@@ -457,7 +458,7 @@ class _Run:
                 return lines.Repaired(name, space.uid, written.lvc, lines.pack_states(now.state.memento, new))
         raise Leave(f"others saved it first, {ATTEMPTS_MAX} times in a row")
 
-    async def _outcome(self, space: Space, saving: Saving, upto: int) -> lines.Line | None:
+    async def _outcome(self, space: RepairHandle, saving: Saving, upto: int) -> lines.Line | None:
         """Returns the line for an announced save if that is among the versions up to `upto`, else None. Raises Leave
         if that is no longer known."""
         if space.uid != saving.uid:
