@@ -98,6 +98,7 @@ def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(running: Local
     url = room.url("n2")
     assert room.read("n2") == (200, room.content)
     assert room.snapshot("n2", "before") == room.content
+    until(lambda: metric(url, "pages_repaired_total") >= ROTTEN)  # they can be read before they are synced, and counted
     assert metric(url, "pages_repaired_total") == metric(url, "pages_found_rotten_total") == ROTTEN
     assert metric(url, "pages_rotten") == 0
 
