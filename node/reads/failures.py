@@ -11,12 +11,12 @@ from typing import Final
 
 from msgspec import UNSET
 
-from lastgood.routes.state import ROUTES
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import UPDATE
 from lastgood_server.node.log.levels import OWN_UPDATE, WHOLE_ENTRIES
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkSnapshot
+from lastgood_server.node.writes.keys import ROUTES
 
 DUE_SOON_MS: Final = 10_000  # an update may expire before an entry that is submitted so long before its deadline
 # These succeed however full the table is, so they are only counted.
