@@ -548,9 +548,9 @@ def _hang_up(loop: asyncio.AbstractEventLoop, transport: asyncio.WriteTransport,
         (waiting,) = _QUEUED.unpack(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(_QUEUED.size)))
     except (AttributeError, OSError, ValueError):
         return  # it is already closed
-    if waiting:
-        return
-    if sure:
+    if waiting:  # also if only the client's acknowledgement is late
+        loop.call_later(GOODBYE_S, _hang_up, loop, transport)
+    elif sure:
         transport.abort()
     else:
         loop.call_later(LOOK_AGAIN_S, lambda: _hang_up(loop, transport, sure=True))

@@ -66,7 +66,7 @@ async def test_those_who_say_nothing_are_bounded_and_make_room(tls, monkeypatch)
 
 async def test_those_who_never_say_goodbye_are_hung_up_on(tls, monkeypatch):
     monkeypatch.setattr(connections, "IDLE_LEAST_S", 0.0)
-    monkeypatch.setattr(connections, "GOODBYE_S", 0.05)
+    monkeypatch.setattr(connections, "GOODBYE_S", 0.001)  # before their kernels acknowledge the last bytes
     server, client = tls
     async with running(options(), tls=server) as door:
 
