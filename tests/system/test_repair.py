@@ -81,6 +81,12 @@ class Room:
         assert hits == len(pages)
 
 
+def has_repaired(url: str, pages: float) -> None:
+    """Pages can be read before they are synced, and are counted only then."""
+    until(lambda: metric(url, "pages_repaired_total") >= pages)
+    assert metric(url, "pages_repaired_total") == pages
+
+
 def flipped(page: bytes) -> bytes:
     return page[:1000] + bytes([page[1000] ^ 16]) + page[1001:]
 
@@ -98,8 +104,8 @@ def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(running: Local
     url = room.url("n2")
     assert room.read("n2") == (200, room.content)
     assert room.snapshot("n2", "before") == room.content
-    until(lambda: metric(url, "pages_repaired_total") >= ROTTEN)  # they can be read before they are synced, and counted
-    assert metric(url, "pages_repaired_total") == metric(url, "pages_found_rotten_total") == ROTTEN
+    has_repaired(url, ROTTEN)
+    assert metric(url, "pages_found_rotten_total") == ROTTEN
     assert metric(url, "pages_rotten") == 0
 
 
@@ -116,7 +122,7 @@ def test_rot_of_a_running_node_is_never_returned(running: LocalCluster, room: Ro
         for node in running.nodes:
             before = metric(node.http, "pages_repaired_total")
             assert room.read(node.id) == (200, room.content)
-            assert metric(node.http, "pages_repaired_total") == before + 2
+            has_repaired(node.http, before + 2)
         found = watched.result()
     facts = [found[0][name] for name in ("type", "node", "space", "page")]
     assert facts == ["page.repaired", "n1", room.name, 3] and found[0]["peer"] in ("n2", "n3")
@@ -132,7 +138,7 @@ def test_rot_in_a_state_that_is_json_is_found_by_its_own_checksum(running: Local
         before = metric(node.http, "pages_repaired_total")
         room.rot(node.id, [page])
         assert get_json(node.http + state) == text
-        assert metric(node.http, "pages_repaired_total") == before + 1
+        has_repaired(node.http, before + 1)
 
 
 def test_entries_that_meet_rot_wait_for_the_repair(running: LocalCluster, room: Room) -> None:
@@ -156,7 +162,7 @@ def test_entries_that_meet_rot_wait_for_the_repair(running: LocalCluster, room: 
     running.wait_ready()
     assert room.read("n3") == (200, bytes(PAGES * PAGE))
     assert room.snapshot("n3", "after") == bytes(expected)
-    assert metric(room.url("n3"), "pages_repaired_total") == ROTTEN
+    has_repaired(room.url("n3"), ROTTEN)
     assert [metric(room.url(name), "pages_repaired_total") for name in ("n1", "n2")] == before
     path = f"/v1/spaces/{room.name}/snapshots/@after?consistency=stale"
     assert len({json.loads(get(node.http + path)[1])["root"] for node in running.nodes}) == 1
