@@ -62,6 +62,7 @@ class Checker(Watch):
         self.lost: set[str] = set()  # members whose disk is empty, or who refuse it with a name for the damage
         self._event_seq: dict[str, int] = {}
         self._marks: dict[str, dict[int, Facts]] = {}
+        self._rows: dict[str, dict[int, bytes | None]] = {}  # of packed spaces, when they were seen last
         self._guards: dict[str, SlotGuard] = {}
         self._roots: dict[tuple[int, int], bytes] = {}
         self._newest = 0  # index that anybody applied
@@ -273,7 +274,13 @@ class Checker(Watch):
     def _see_spaces(self, name: str, machine: StateMachine, index: int, first: bool, raw: bytes) -> None:
         """Spaces that this entry changed, byte by byte."""
         marks, present = self._marks[name], machine.registry.by_uid
-        for uid, space in present.items():
+        spaces, rows = machine.registry.spaces, self._rows.setdefault(name, {})
+        for uid in present:
+            packed = None if uid in spaces.objects else spaces.packed(uid)
+            row, rows[uid] = rows.get(uid), None if packed is None else packed.raw
+            if uid in marks and row is not None and row == rows[uid]:
+                continue  # to unpack each space after each entry would take half of a run
+            space = present[uid]
             mark = space_mark(space)
             if marks.get(uid) == mark:
                 continue
