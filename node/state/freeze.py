@@ -122,7 +122,7 @@ class Freezer:
 
     def _open(self, space: SpaceState) -> None:
         if space.left is not None:
-            image = unpack(space.left[0], owned)
+            image = unpack(space.left[0], owned, with_records=False)
             for leaf in space.table.leaves.values():
                 if isinstance(leaf, Few):
                     widen(leaf)

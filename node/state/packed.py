@@ -588,8 +588,9 @@ def owned(packed: Packed, slots: bytes, said: bytes) -> Small:
     return Small(packed.heap, slots, said)
 
 
-def unpack(packed: Packed, make: MakeLeaf = Borrowed) -> SpaceImage:
-    """Returns the image. Valid as long as the packed space exists. Any thread."""
+def unpack(packed: Packed, make: MakeLeaf = Borrowed, *, with_records: bool = True) -> SpaceImage:
+    """Returns the image. Valid as long as the packed space exists. Any thread. Without `with_records`, its undo window
+    has only the retained pages."""
     raw, row, slots = packed.raw, packed.row, packed.slots
     name, policy, said = lasting_of(raw, row)
     lasting, rest = _lasting(said), _rest_of(raw, row)
@@ -613,7 +614,7 @@ def unpack(packed: Packed, make: MakeLeaf = Borrowed) -> SpaceImage:
         row.first_lvc,
         row.records,
         row.first_lvc,
-        columns_of(raw[slots_at(row) + SLOT_BYTES * row.live : lasting_at(row)]),
+        columns_of(raw[slots_at(row) + SLOT_BYTES * row.live : lasting_at(row)]) if with_records else (),
         {lvc: leaves_of(table) for lvc, table in rest.retained},
     )
     return SpaceImage(_meta_of(row, name, policy, lasting, stamp_of(raw, row)), live, snapshots, window)
