@@ -71,6 +71,7 @@ PRIVATE: Final = (  # of RequestHandler
     "_messages",
     "_message_tail",
     "_next_keepalive_close_time",
+    "_process_keepalive",
     "_reading_paused",
     "_buffer_paused",
 )
@@ -296,6 +297,12 @@ class HttpConnection(RequestHandler):
     def _stay(self) -> None:
         """Keeps aiohttp from closing the connection as an unused one."""
         self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
+
+    def _process_keepalive(self) -> None:
+        """Called by aiohttp's timer, to which a connection seems unused during a request of the shortcut."""
+        if self._later is not None:
+            self._stay()
+        super()._process_keepalive()
 
     def _is_idle(self) -> bool:
         """Tells whether the connection is open, all its requests are answered, and their bodies have come."""

@@ -350,6 +350,17 @@ async def test_a_long_answer_goes_out_in_pieces_and_before_the_next_one(raw, mon
         assert served[0].unsent_bytes() == 0
 
 
+async def test_a_connection_is_not_closed_as_unused_while_a_long_answer_is_read():
+    async with known() as line:
+        line.service.script = lambda op, args: Answer(200, bytes(32 << 20), {"Content-Type": "application/json"})
+        line.writer.write(get())
+        await line.until_asked(3)
+        (served,) = line.door.runner._server.connections
+        served._next_keepalive_close_time = 0
+        served._process_keepalive()  # as its timer would
+        assert len((await line.answer())[2]) == 32 << 20
+
+
 async def test_a_node_that_stops_answers_and_closes():
     async with known() as line:
         line.service.held = True
