@@ -32,7 +32,6 @@ UNDO_HEAD_BYTES: Final = 512  # of an undo record beside its before-images: head
 UNDO_RANGE_BYTES: Final = 96  # of each further range and its pages
 SMALL_BYTES: Final = 16 << 10  # a command up to that size finds room in the journal
 STAGED_BYTES: Final = 256 << 20  # with this much extra room, commits of staged parts need no estimate
-"""Hidden spaces and stages whose names begin so bring older states in, for a rollback: it must work on a full disk."""
 
 
 def slots_at_most(operations: list[LogOperation], raw_bytes: int) -> float:

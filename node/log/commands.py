@@ -24,6 +24,7 @@ CLOCKS_MS: Final = 60_000  # by which the clocks of two leaders may differ
 UNDO: Final = "before-rollback-"  # begins the label of the snapshots that a rollback of many spaces leaves
 DRAWN_SESSIONS = range(2**52, 2**53)  # ids that the counter never reaches, and that JavaScript does not round
 UPDATE: Final = "update:"  # begins the name of the snapshot of an update, where a rollback names its target
+# Hidden spaces and stages whose names begin so bring older states in, for a rollback: it must work on a full disk.
 RESTORED: Final = f"{PREFIX}{'0' * 8}"
 EVERY: Final = 1 << 32  # above the hash of each name
 

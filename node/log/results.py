@@ -402,6 +402,7 @@ def unknown_update(identity: int, space: str | None) -> Refusal:
     return Refusal("not_found", f"there is no update {identity}{where}, or it ended long ago")
 
 
+# Filters of events take these (cluster/api/checks.py).
 EventType = Literal[
     "kv.rollback",
     "member.added",

@@ -20,8 +20,6 @@ RINGS: Final = Names(
 )
 SPARED_MAX: Final = 16  # decides in apply: see `EventBook._pop`
 
-"""All that are told: filters take these (cluster/api/checks.py)."""
-
 
 class EventBook:
     """The newest `events_max` of `snapshot.*`, and as many of all others. `seq` counts from 1 over both."""

@@ -110,6 +110,8 @@ class Batcher:
     def refuses(self) -> bool:
         """Decides whether an operation that needs disk space is refused now: the oldest one has waited too long, or the
         new one would have to."""
+        if not self._late and self._batches_room == inf:
+            return False
         limits = self.limits
         behind = max(len(self._queue) / limits.batch_operations_max, self.queued_bytes / limits.batch_bytes_max)
         if not self._late and behind < self._batches_room:
