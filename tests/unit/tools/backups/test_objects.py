@@ -181,7 +181,7 @@ async def test_a_folder_that_cannot_be_read_is_not_taken_for_an_empty_one(
     scan = os.scandir
 
     def scandir(path: str | int) -> object:
-        if str(path).endswith("a/1"):
+        if str(path).rstrip("/").endswith("a/1"):
             raise OSError(errno.EIO, os.strerror(errno.EIO), path)
         return scan(path)
 
