@@ -1,4 +1,4 @@
-"""Where a node is between its start and its stop."""
+"""Phase of a node between its start and its stop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the service needs of the repair of damaged data (cluster/integrity)."""
+"""Interface of the service to the repair of damaged data (cluster/integrity)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What readers get of a space's past: deltas, authors and older states. The reader may be another process, so this
+"""Deltas, authors and older states of a space, for readers. A reader may be another process, so this
 module does not load the node's storage."""
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""What a node tells of itself and its cluster: health, events, recent activity and samples."""
+"""Reports on a node and its cluster: health, events, recent activity and samples."""
