@@ -25,7 +25,6 @@ from lastgood_server.node.writes.keys import KeyChanges
 
 LOOKED_AT_A_SLICE: Final = 64
 STORED_A_SLICE: Final = 256
-_encode: Final = msgspec.msgpack.Encoder().encode
 _rows: Final = msgspec.msgpack.Decoder(list[Replacement])
 
 
