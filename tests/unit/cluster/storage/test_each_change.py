@@ -221,6 +221,19 @@ async def test_a_cluster_that_rested_before_its_upgrade_has_no_gap(tmp_path, has
     play.world.archivist.stop()
 
 
+async def test_a_thinned_room_was_empty_before_its_first_save(tmp_path):
+    play = Play(tmp_path)
+    play.create("room")
+    await play.pass_time(2 * MINUTE_MS)
+    for _ in range(10):
+        play.save("room")
+        await play.pass_time(1_000)
+    await play.pass_time(2 * MINUTE_MS)
+    await play.pass_time(2 * DAY_MS)
+    assert await play.world.version("room", 0) == b""
+    play.world.archivist.stop()
+
+
 async def test_levels_expire_by_age_also_of_spaces_that_rest(tmp_path):
     play = Play(tmp_path)
     play.create("room", "world", "quiet")
