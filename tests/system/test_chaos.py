@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -20,10 +21,15 @@ pytestmark = pytest.mark.cluster
 SLOW_DISK = Path(__file__).with_name("slow_disk")
 
 
-def hurt(name, seconds, tmp_path, seed=3, plant=None, **env):
+def hurt(name, seconds, tmp_path, seed=3, plant=None, hear=lambda line: None, **env):
     lines = []
+
+    def out(line):
+        lines.append(line)
+        hear(line)
+
     report = run_scenario(
-        SCENARIOS[name], seconds=seconds, seed=seed, out=lines.append, env=env, folder=tmp_path / "cluster", plant=plant
+        SCENARIOS[name], seconds=seconds, seed=seed, out=out, env=env, folder=tmp_path / "cluster", plant=plant
     )
     told = "\n".join([*lines, *(f"{row.name}: {row.holds} {row.detail}" for row in report.findings)])
     return report, {row.name for row in report.findings if not row.holds}, told
@@ -48,14 +54,23 @@ def test_a_leader_that_reads_without_asking_is_found(tmp_path):
 
 @pytest.mark.full
 def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path):
-    """All are killed right after an acknowledgement, for which their disks need another 200 ms."""
-    _, broken, told = hurt("kill-all", 4, tmp_path, plant="no-barrier", **slow_disk(200))
+    """The disks hang before the first client writes, and all are killed after an acknowledgement."""
+    sign = tmp_path / "hangs"
+
+    def hear(line):
+        if "seed 3" in line:
+            time.sleep(2)  # for the empty spaces to reach the disks
+            sign.touch()
+
+    _, broken, told = hurt(
+        "kill-all", 4, tmp_path, plant="no-barrier", hear=hear, SLOW_DISK_HANGS=str(sign), **slow_disk()
+    )
     assert broken & {"linearizable", "acknowledged writes are there"}, told
 
 
-def slow_disk(ms=30):
+def slow_disk():
     path = os.pathsep.join([str(SLOW_DISK), *filter(None, [os.environ.get("PYTHONPATH")])])
-    return {"PYTHONPATH": path, "SLOW_DISK_MS": str(ms)}
+    return {"PYTHONPATH": path, "SLOW_DISK_MS": "30"}
 
 
 @pytest.mark.full
