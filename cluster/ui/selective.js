@@ -21,13 +21,14 @@ function summary({ seen, changed, spaces, without = [] }, { where, only, to }) {
 }
 
 /** What a rollback of everything would do: it deletes what was made since, and undoes good changes too. */
-export const Undone = ({ changed, writes, made, restored, deleted = [] }) => html`
+export const Undone = ({ changed, writes, made, restored, deleted = [], notice }) => html`
   <li>${writes > 0
     ? html`<b>${many(writes, "change")}</b> since then would be undone, in ${many(changed, "space")}. That includes good changes.`
     : changed > 0 ? html`Nobody has written there since. <b>${many(changed, "space")}</b> would change.` : "No space that was there has changed since."}</li>
   ${made > 0 && html`<li><b>${many(made, "space")}</b> made since would be deleted: ${deleted.slice(0, NAMED).join(", ")}${
     made > NAMED && ", …"}</li>`}
-  ${restored > 0 && html`<li>${many(restored, "space")} deleted since would be restored.</li>`}`;
+  ${restored > 0 && html`<li>${many(restored, "space")} deleted since would be restored.</li>`}
+  ${notice && html`<li class="warning">Note: ${notice}.</li>`}`;
 
 /** The time that a dry run went back to, if it was a time. */
 const timeOf = ({ to }) => /^\d{4}-/.test(to) ? to : null;

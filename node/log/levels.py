@@ -66,6 +66,7 @@ RETURNED: Final = 6  # a rollback to a time is too late if one of its spaces was
 ALIKE: Final = 6  # reverted pages and the author of an automatic snapshot don't depend on what a node has in memory
 CLOSING: Final = 6  # the deletion of a space can have an If-Match
 SAVE_KEYS: Final = 6  # the idempotency key of a save has the digest of the save, and a follower passes that on
+PURGED: Final = 6  # the state knows up to which time deleted spaces were removed for good
 DRAWN: Final = 6  # the leader draws the numbers of sessions, so that no client can guess another's
 
 

@@ -284,7 +284,14 @@ class Freezer:
             incarnations=dict(registry.incarnations),
             limits=registry.limits
             if registry.level == 1
-            else Raised(registry.needs, registry.limits, registry.kv.meta, registry.lineage, registry.book.meta).stored,
+            else Raised(
+                registry.needs,
+                registry.limits,
+                registry.kv.meta,
+                registry.lineage,
+                registry.book.meta,
+                registry.purged_ms,
+            ).stored,
             session_seq=registry.idempotency.session_seq,
             event_seq=registry.events.seq,
             events_dropped=dict(registry.events.dropped),
@@ -357,7 +364,7 @@ def _space_meta(space: SpaceState, changed: LastChange | None) -> SpaceMeta:
 def restore_registry(registry: Registry, state: FrozenState) -> None:
     """Fills an empty registry from a whole state. The leaves are used as they are, so nobody may write to them."""
     meta, rows = state.meta, {name: image.rows for name, image in state.tables.items()}
-    registry.needs, limits, kv, registry.lineage, registry.book.meta = meta.raised
+    registry.needs, limits, kv, registry.lineage, registry.book.meta, registry.purged_ms = meta.raised
     registry.set_limits(limits)
     registry.kv.restore(rows[KV_ROW.name], rows[KV_LOG.name], rows[KV_AUTHOR.name], kv)
     registry.applied_index = meta.applied_index

@@ -258,6 +258,7 @@ class Raised(NamedTuple):
     kv: KvMeta = KvMeta()
     lineage: Lineage = Lineage()
     undo: UndoMeta = UndoMeta()
+    purged_ms: int = 0
 
     @property
     def stored(self) -> Raised:

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from itertools import islice, takewhile
 from typing import Any, Final
 
-from lastgood_server.node.log.levels import FIRST, NAMES, WHOLE_ENTRIES, Build
+from lastgood_server.node.log.levels import FIRST, NAMES, PURGED, WHOLE_ENTRIES, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.log.results import PolicyRecord, Refusal
@@ -179,6 +179,7 @@ class Registry:
         self.by_uid = ByUid(self.spaces)  # including deleted ones that can be restored; uids ascend
         self.gone: list[tuple[int, int, str]] = []  # (when, uid, name) of these, ascending
         self.gone_bytes = 0  # of their pages
+        self.purged_ms = 0  # wall time of the newest deletion that can no longer be undone
         # name -> uid of a deleted space that an open update restores if it is aborted, and id of that update
         self.covered: dict[str, tuple[int, int]] = {}
         self.covered_bytes = 0
@@ -323,6 +324,8 @@ class Registry:
             self.returned.discard(space.uid)
         else:
             self._unfile(space, space.gone)
+            if self.level >= PURGED:
+                self.purged_ms = max(self.purged_ms, space.gone.at_ms)
         self.changed.add(space.uid)
         self.spaces.remove(space)
         yield from self.book.drop(space.uid)

@@ -129,7 +129,7 @@ def common_facts(machine: StateMachine) -> Facts:
         (name, stage.nbytes, len(stage.parts), stage.due_ms) for name, stage in registry.stages.stages.items()
     )
     return (
-        registry.needs, registry.now_ms, registry.counter, registry.book.meta,
+        registry.needs, registry.now_ms, registry.counter, registry.book.meta, registry.purged_ms,
         events.seq, len(events.snapshot_ring), len(events.other_ring),
         len(book.keys), book.session_seq, tuple(sorted(sessions)), tuple(sorted(stages)), len(registry.by_name),
         bulk.seq, len(bulk.operations), bulk.touched(bulk.taken), tuple(map(astuple, bulk.pending)), len(registry.gone),

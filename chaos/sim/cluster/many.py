@@ -129,7 +129,8 @@ class ManyTruth:
                 self._bad(index, f"{asked} is refused as {outcome}, and no update is open there")
             return
         self.done[asked.reason or ""] = outcome.undo
-        moment = self._find(asked) if asked.then is None else truth.planned.moment(asked, asked.then)
+        purged_ms = machine.registry.purged_ms
+        moment = self._find(asked) if asked.then is None else truth.planned.moment(asked, asked.then, purged_ms)
         if moment is None and asked.then is not None:
             self._bad(index, f"{asked} goes back to states that the spaces did not have at that time")
             return

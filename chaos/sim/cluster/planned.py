@@ -47,17 +47,22 @@ class PlannedTruth:
 
     def recalled(self, asked: PrepareSpacesOp | RecallSpacesOp) -> None:
         self._recalled.setdefault(asked.snapshot_index, {}).update((one.uid, one.lvc) for one in asked.spaces)
+        for one in asked.spaces:  # the recalled state replaces the snapshot that would have reset its dirtiness
+            self._truth.spaces[one.uid].contexts.pop(one.base, None)
 
-    def moment(self, asked: RollbackSpacesOp, then: PastMoment) -> KnownMoment | None:
+    def moment(self, asked: RollbackSpacesOp, then: PastMoment, purged_ms: int) -> KnownMoment | None:
         """Returns the spaces at the time that a rollback names, if each one is about to get the LVC that it had then.
-        The clocks of leaders differ, so a time may have occurred several times."""
+        The clocks of leaders differ, so a time may have occurred several times. Purged spaces may be missing only if
+        the answer warns of that, by `purged_ms`."""
         spaces, prefix = self._truth.spaces, asked.prefix or ""
         at_ms = round(datetime.fromisoformat(asked.to).timestamp() * 1000)
         cuts = [cut for index, cut in self._cuts.items() if index <= then.snapshot_index]
         last = {uid: lvc for _, lvcs in cuts for uid, lvc in lvcs.items()}
         coming = last | self._recalled.get(then.snapshot_index, {})
+        kept = {space.uid for space in (*self._truth.living.values(), *self._truth.many.gone)}
         for (from_ms, lvcs), (until_ms, _) in reversed([*pairwise([*cuts, (at_ms + 1, {})])]):
             below = {uid: lvc for uid, lvc in lvcs.items() if spaces[uid].name.startswith(prefix)}
+            below = {uid: lvc for uid, lvc in below.items() if uid in kept or purged_ms < at_ms}
             if from_ms <= at_ms < until_ms and below.items() <= coming.items():
                 return KnownMoment(prefix, "", below)
         return None

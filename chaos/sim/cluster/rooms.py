@@ -32,6 +32,7 @@ DAY_MS: Final = 24 * HOUR_MS
 PROMISED_MS: Final = ((1, DAY_MS), (MINUTE_MS, 7 * DAY_MS), (HOUR_MS, 30 * DAY_MS), (DAY_MS, 365 * DAY_MS))
 ROOM: Final = "room-"
 QUIET: Final = "quiet"  # is saved a few times at the start
+QUIET_BYTES: Final = 256  # a larger state would take half of what an average room does, and not count as quiet
 WORLDS: Final = {"world-large": (5_000, 9_000), "world-both": (0, 2_000, 5_000)}  # their sizes
 PROGRAMS: Final = ("game", "shop", "cleanup")
 MIX: Final = {"save": 60, "read": 12, "list": 3, "count": 3, "go_back": 3, "all_go_back": 1}
@@ -91,7 +92,10 @@ class RoomsWorkload(Workload):
     def _write(self, client: SimClient, name: str, nbytes: int) -> Wait:
         rng = client.rng
         size = rng.choice(WORLDS.get(name, (None, None, None, FIRST // 2)))
-        writes = [{"offset": rng.randrange(FIRST - nbytes), "data": rng.randbytes(nbytes)}]  # before the registers
+        offset = rng.randrange(FIRST - nbytes)  # before the registers
+        if name == QUIET:
+            offset, size = offset % QUIET_BYTES, None
+        writes = [{"offset": offset, "data": rng.randbytes(nbytes)}]
         author = Author(None, rng.choice(PROGRAMS), "")
         yield from client.settle("postTx", {"space": name, "writes": writes, "size": size, "author": author})
 

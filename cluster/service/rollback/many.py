@@ -159,7 +159,8 @@ class Rollbacks:
         body: Any = answer.body
         earlier = prepared.earlier if args.or_before and ask.at_ms is not None else UNSET
         prefixes = body.prefixes if args.prefix is None else UNSET
-        answer.body = replace(body, prefix=args.prefix, earlier=earlier, prefixes=prefixes)
+        notice = await self._reports.of_purged(ask)
+        answer.body = replace(body, prefix=args.prefix, earlier=earlier, prefixes=prefixes, notice=notice)
         return answer
 
     async def _settled(self, prefix: str | None) -> None:

@@ -21,6 +21,7 @@ from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Count, Counted, Counting
 from lastgood_server.cluster.service.reading.barrier import JOB_POLL_S
 from lastgood_server.cluster.service.reading.reads import Author, Reads
+from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.past import StepsBack
 from lastgood_server.cluster.service.rollback.plan import LOOKED_BYTES, MENDED, Plan, Row
 from lastgood_server.cluster.service.rollback.searches import each
@@ -106,6 +107,19 @@ class Reports:
         except ProblemError:  # the rollback has happened, and must be answered as such
             undone = []
         return _with_authors(body, await self._authors(undone))
+
+    async def of_purged(self, ask: Ask) -> str | UnsetType:
+        """Returns a notice if spaces of the moment may be gone for good. Their names are gone with them."""
+        slices = partial(self._machine.of_rollbacks.purged_slices, ask.to, ask.args.prefix, ask.at_ms)
+        try:
+            until = rfc3339(await self._reads.sliced(slices) or None)
+        except ProblemError:  # the rollback has happened, and must be answered as such
+            return UNSET
+        return (
+            f"spaces that were deleted until {until} may no longer be kept, and then do not come back"
+            if until
+            else UNSET
+        )
 
     async def _authors(self, undone: list[Undone]) -> Counter[Author]:
         """Counts these changes by author, within the bounds."""

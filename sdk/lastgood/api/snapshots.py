@@ -450,6 +450,7 @@ class SpacesRolledBack(Struct, frozen=True):
     missing: From the SDK in a fleet: the clusters that have not rolled back, with the reason. Absent if all have.
     other_authors: With `changed_by`: up to 1,000 other programs and tokens that have changed these spaces since.
     unknown_paths: Paths of `where` at which no state has a value to compare. Absent if there are none.
+    notice: A warning that spaces which were deleted since may no longer be kept. Usually absent.
 
     >>> cut = await store.snapshot_many(prefix=room.name, label="good")
     >>> written = await room.write(0, b"bad")
@@ -478,6 +479,7 @@ class SpacesRolledBack(Struct, frozen=True):
     missing: dict[str, str] | UnsetType = UNSET
     other_authors: list[str] | UnsetType = UNSET
     unknown_paths: list[str] | UnsetType = UNSET
+    notice: str | UnsetType = UNSET
     authors: list[Overwritten] | UnsetType = UNSET
     at_most: bool | UnsetType = UNSET
     only: str | UnsetType = UNSET

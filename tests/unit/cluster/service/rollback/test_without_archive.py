@@ -56,6 +56,30 @@ async def test_a_change_that_the_undo_log_has_lost_is_no_reason_to_skip_a_space(
     assert contents(leader) == [b"bad!"] * 2 + [b"good"] * 8
 
 
+@pytest.mark.parametrize("dry_run", [False, True])
+async def test_the_answer_warns_of_deleted_rooms_that_are_gone_for_good(leader, dry_run):
+    before = shown(leader.wall_ms)
+    leader.now_ms += 1_000
+    leader.one(ops.DeleteSpaceOp("a0"))
+    write(leader, "a1", b"fine")
+    after = shown(leader.wall_ms)
+    assert not (await leader.ask(at=before, dry_run=True)).notice
+    leader.now_ms += 1_000
+    leader.one(ops.PurgeOp())
+    assert not (await leader.ask(at=after, dry_run=True)).notice
+    done = await leader.ask(at=before, dry_run=dry_run)
+    assert done.restored == 0 and "do not come back" in done.notice
+
+
+async def test_the_undo_of_a_rollback_warns_of_them_too(leader):
+    at = shown(leader.wall_ms)
+    leader.now_ms += 1_000
+    leader.one(ops.CreateSpaceOp("a-new"))
+    undo = (await leader.ask(at=at)).undo
+    leader.one(ops.PurgeOp())
+    assert "do not come back" in (await leader.ask(to=undo)).notice
+
+
 async def test_quiet_rooms_without_records_stay_and_just_deleted_ones_come_back(leader):
     for number in range(40):  # fill the undo log, and are deleted long before the bad deploy
         leader.one(ops.CreateSpaceOp(f"old{number}"))
