@@ -79,8 +79,8 @@ def version_at(runs: Runs, uid: int, then: LogTime) -> Between:
     if run is not None and not then.had(run.last_index, run.last_ms):
         if not run.has_heads:
             return Between(run.lvc + 1, run.last - 1)
-        changes = _heads(runs, run)[:, [INDEX, AT_MS]].tolist()
-        lvc = run.lvc + bisect_left(changes, True, key=lambda change: not then.had(*change))
+        cell, changes = _heads(runs, run).item, range(run.last - run.lvc)
+        lvc = run.lvc + bisect_left(changes, True, key=lambda at: not then.had(cell(at, INDEX), cell(at, AT_MS)))
         return Between(lvc, lvc, bool(run.flags & ALL_STATES))
     low = 0 if run is None else run.last
     after = runs.run(uid, "lvc > ? ORDER BY lvc", -1 if run is None else run.lvc)

@@ -293,11 +293,12 @@ class Runs(Database):
         beyond these. Passes over streaks, and makes no objects of the other rows."""
         sums, ends = dict[int, list[int]](), list[Any]()
         older = "SELECT * FROM run WHERE uid = ? AND lvc < ? ORDER BY lvc DESC"
-        rows, lvc = self.ask(older, (uid, upto)), upto
-        while lvc > after and (row := rows.fetchone()) is not None:
+        rows, reached = self.ask(older, (uid, upto)), upto
+        while reached > after and (row := rows.fetchone()) is not None:
             if not (numbers := _facts(row)):
                 continue
             lvc, at_ms, (changes, since_ms, _, _, streak, *authors) = row[1], row[2], numbers
+            reached = lvc
             if lvc < after or lvc + changes > upto:
                 ends.append(row)
                 del authors[:]
@@ -305,7 +306,9 @@ class Runs(Database):
                 start = self.run(uid, "lvc >= ? ORDER BY lvc", max(after, lvc - streak))
                 if start is not None and (skipped := lvc - start.lvc) > 0:
                     authors[:0] = numbers[5], skipped, 1 - skipped, 0, start.first_ms - at_ms, -since_ms
-                    rows = self.ask(older, (uid, start.lvc))
+                    if start.lvc > after:  # with a second cursor, SQLite would compile the query again
+                        rows.execute(older, (uid, start.lvc))
+                    reached = start.lvc
             for at in range(len(authors) - 6, -1, -6):  # newest first
                 author, changes, oldest, newest, first, last = authors[at : at + 6]
                 own = sums.get(author) or sums.setdefault(author, [0, 0, lvc + newest, 0, at_ms + last])

@@ -35,7 +35,7 @@ class Back(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return nbytes
 
 
-class Authored(NamedTuple):
+class Authored(msgspec.Struct, frozen=True, gc=False):
     """Changes of one author: how many, the oldest and the newest version, and when these were made; 0 if unknown."""
 
     changes: int

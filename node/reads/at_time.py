@@ -172,7 +172,7 @@ def lvc_then(registry: Registry, space: SpaceFacts, then: LogTime) -> Iterator[i
         yield space.lvc
         return
     window, book = registry.window_of(space.uid), registry.book
-    low, high = (window.first_lvc + window.before(key) for key in (then.first, then.stop))
+    low, high = window.first_lvc + window.before(then.first), window.first_lvc + window.before(then.stop)
     if low < high:  # it has to be read for a while, and may change meanwhile
         space = registry.by_uid[space.uid]
         window = space.window

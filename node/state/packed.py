@@ -162,7 +162,7 @@ _look: Final = msgspec.msgpack.Decoder(_Look).decode
 ROWS_TOGETHER: Final = 16_384  # rows processed by one NumPy step
 
 
-class Brief(NamedTuple):
+class Brief(msgspec.Struct, frozen=True, gc=False):
     """Facts of a packed space for bulk rollbacks and for pinning it, named as in `SpaceState`."""
 
     name: str
@@ -228,14 +228,14 @@ class Packed(msgspec.Struct, eq=False, gc=False):
     def look(self) -> tuple[SpaceMeta, int]:
         """Returns the space's facts and the first LVC of its undo window. Takes a tenth of the time of unpacking it."""
         row = self.row
-        name, policy, lasting = lasting_of(self.raw, row)
+        (name, lasting), policy = lasting_of(self.raw, row), policy_at(self.raw, lasting_at(row))
         return _meta_of(row, name, policy, _look(lasting)), row.first_lvc
 
     def brief(self, written: SpaceState | None = None) -> Brief:
         """Returns its facts without unpacking it, which would take twenty times as long. `written`: the space after
         further small writes."""
         row = self.row
-        name, _, rest = lasting_of(self.raw, row)
+        name, rest = lasting_of(self.raw, row)
         lasting, now, last = _lasting(rest), written or row, written.changed if written else stamp_of(self.raw, row)
         return Brief(
             name, row.uid, lasting.created_ms, row.epoch, now.lvc, now.size, now.log_seq, lasting.gone, row.seen,
@@ -246,7 +246,7 @@ class Packed(msgspec.Struct, eq=False, gc=False):
     def snapshot(self, ref: str) -> tuple[SnapshotInfo, int] | None:
         """Returns the facts of the snapshot with that id or `@label`, and the slot of its page 0."""
         raw, row = self.raw, self.row
-        lasting, found = _lasting(lasting_of(raw, row)[2]), None
+        lasting, found = _lasting(lasting_of(raw, row)[1]), None
         at = lasting_at(row) + row.lasting_bytes
         for meta, table in zip(lasting.snapshots, lasting.tables, strict=True):
             if meta.facts.label == ref[1:] if ref.startswith("@") else str(meta.facts.id) == ref:
@@ -297,7 +297,7 @@ class Packed(msgspec.Struct, eq=False, gc=False):
     def due(self) -> Due:
         """Returns what is due for the space: its next snapshot, snapshots that expire, its removal."""
         row = self.row
-        lasting = _lasting(lasting_of(self.raw, row)[2])
+        lasting = _lasting(lasting_of(self.raw, row)[1])
         snapshots = [(one.due_ms, one.facts.id) for one in lasting.snapshots if one.due_ms is not None]
         return Due(row.uid, lasting.interval_due_ms, lasting.gone, lasting.away, snapshots)
 
@@ -343,13 +343,13 @@ def stamp_of(raw: bytes, row: Row) -> LastChange | None:
     return STAMP.unpack_from(raw, lasting_at(row) + stamp_at(row)) if row.version == STAMPED else None
 
 
-def lasting_of(raw: bytes, row: Row) -> tuple[str, PolicyRecord, bytes]:
-    """Returns name, policy, and the other immutable fields, still packed."""
+def lasting_of(raw: bytes, row: Row) -> tuple[str, bytes]:
+    """Returns the name, and the immutable fields after the policy, still packed."""
     at = lasting_at(row)
     name_bytes, policy_bytes = LASTING.unpack_from(raw, at)
     name_at = at + LASTING.size
     rest = raw[name_at + name_bytes + policy_bytes : at + stamp_at(row)]
-    return str(raw[name_at : name_at + name_bytes], "utf-8"), policy_at(raw, at), rest
+    return str(raw[name_at : name_at + name_bytes], "utf-8"), rest
 
 
 def pack(
@@ -592,7 +592,7 @@ def unpack(packed: Packed, make: MakeLeaf = Borrowed, *, with_records: bool = Tr
     """Returns the image. Valid as long as the packed space exists. Any thread. Without `with_records`, its undo window
     has only the retained pages."""
     raw, row, slots = packed.raw, packed.row, packed.slots
-    name, policy, said = lasting_of(raw, row)
+    (name, said), policy = lasting_of(raw, row), policy_at(raw, lasting_at(row))
     lasting, rest = _lasting(said), _rest_of(raw, row)
     slot_at = 0
 
@@ -884,7 +884,7 @@ def check_packed(stored: StoredPacked, where: str) -> list[tuple[SnapshotMeta, l
 
     try:
         row = Row(*_unpack_row(raw))
-        lasting = _lasting(lasting_of(raw, row)[2])
+        lasting = _lasting(lasting_of(raw, row)[1])
         rest = _rest_of(raw, row)
         leaves_of(_live_of(raw, row))
         found = [leaves_of(table) for table in lasting.tables]

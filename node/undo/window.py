@@ -178,6 +178,8 @@ class UndoWindow:
     def before(self, key: int) -> int:
         """Returns how many of the records have a lower `Entry.key`."""
         entries, places = self.entries, range(self.head * _ENTRY_BYTES, len(self.entries), _ENTRY_BYTES)
+        if not places or key <= _unpack_entry(entries, places[0])[0]:  # as for all times that only the archive has
+            return 0
         return bisect_left(places, key, key=lambda at: _unpack_entry(entries, at)[0])
 
     def lvc_of_seq(self, seq: int) -> int:

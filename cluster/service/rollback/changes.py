@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from functools import cache, reduce
 from math import inf
 from operator import or_
@@ -136,7 +137,7 @@ class ChangeReads:
 
     async def _answer(self, changed: list[_Changed], seen: int, named: str | None, limit: int) -> Changes:
         """`named`: the program or token whose changes count; None for all."""
-        authors, met, own = dict[Author, _Author](), set[Author](), list[_Changed]()
+        authors, met, own = defaultdict[Author, _Author](_Author), set[Author](), list[_Changed]()
         if named is None:
             changed.sort(key=_Changed.order)
         looked_at = changed[:AUTHORED_MAX] if named is None else changed
@@ -150,7 +151,7 @@ class ChangeReads:
                 own += [one.within(reduce(or_, meant.values()))] if meant else []
                 for author, its in by_author.items():
                     if author in meant or author == UNKNOWN_AUTHOR:
-                        authors.setdefault(author, _Author()).add(one, its)
+                        authors[author].add(one, its)
         changed = changed if named is None else sorted(own, key=_Changed.order)
         diffs = await self._diffs(changed[:limit])
         diffs += [NOT_COMPARED] * (CHANGED_MAX - len(diffs))

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 import pytest
+from msgspec.structs import astuple
 
 from lastgood.api.operation import Author
 from lastgood_server.cluster.storage import recorder
@@ -110,7 +111,7 @@ class Play:
         assert {book.get(number): one.changes for number, one in found.items()} == counts
         for number, one in found.items():
             own = [lvc for lvc in range(after + 1, upto + 1) if made[lvc].author == book.get(number)]
-            assert one[1:] == (own[0], own[-1], made[own[0]].at_ms, made[own[-1]].at_ms)
+            assert astuple(one)[1:] == (own[0], own[-1], made[own[0]].at_ms, made[own[-1]].at_ms)
 
     async def pass_time(self, ms: int) -> None:
         self.world.rig.now_ms += ms
