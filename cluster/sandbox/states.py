@@ -26,10 +26,9 @@ from lastgood.memento.placing import (
     is_modest,
     kept_note,
     looks_placed,
+    payload_in,
     place,
-    read_pages,
     read_placed,
-    whole_payload,
 )
 from lastgood.memento.plain import NO_SCHEMA
 from lastgood.states.fields import (
@@ -412,7 +411,7 @@ def _has_json_types(content: bytes) -> bool:
 def _text_in(content: bytes | Sequence[memoryview]) -> bytes | None:
     """Returns the text of a state that is JSON. Raises MementoError."""
     if not isinstance(content, bytes):
-        return whole_payload(read_pages(content, crc32)) if small.is_text(content[0]) else None
+        return payload_in(content, crc32) if small.is_text(content[0]) else None
     return (small.payload_of(content, crc32) or _text_in([memoryview(content)])) if small.is_text(content) else None
 
 

@@ -136,7 +136,7 @@ def differences_between(newer: StateRef, older: StateRef) -> Iterator[Difference
         before = _contents(heap, then)
         found.append(_differences(pages, _contents(heap, now) ^ before, before))
         many += found[-1].page_count
-    yield _joined(found)
+    yield found[0] if len(found) == 1 else _joined(found)
 
 
 def _joined(pieces: Iterable[Differences]) -> Differences:
@@ -171,8 +171,10 @@ def moved(newer: Leaves, older: Leaves) -> Iterator[tuple[int, int, int]]:
             continue
         now = a.slots if a is not None else NO_SLOTS
         then = b.slots if b is not None else NO_SLOTS
-        for at in (now != then).nonzero()[0].tolist():
-            yield number * LEAF_PAGES + at, int(now[at]), int(then[at])
+        places = (now != then).nonzero()[0]
+        yield from zip(
+            (places + number * LEAF_PAGES).tolist(), now[places].tolist(), then[places].tolist(), strict=True
+        )
 
 
 def writes_back(heap: Heap, newer: Leaves, older: Leaves, size: int) -> list[tuple[int, memoryview]]:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from struct import Struct as Layout
 from typing import Final, NamedTuple
 
+import msgspec
 from msgspec import Struct
 
 from lastgood_server.node.archive.deltas import StateRef, changed_pages, moved
@@ -30,8 +30,7 @@ DIGEST_ROW: Final = Layout(">Q4096s")  # leaf number, digests of its 256 pages (
 invariant(DIGEST_ROW.size == 4104, "docs/format.md, table digest rows", size=DIGEST_ROW.size)
 
 
-@dataclass(frozen=True)
-class PinnedVersion:
+class PinnedVersion(msgspec.Struct, frozen=True):
     """One pinned version. Its slots are released when the object is freed. `snapshot` is None for the live state."""
 
     space: str

@@ -231,6 +231,8 @@ class BulkBook:
     def reverts(self, space: Follows) -> bool:
         """Tells whether a bulk operation that the space has yet to follow changes its content."""
         made = self.replacements.get(space.uid, ())
+        if not made and space.seen == self.seq:
+            return False
         if made and any(isinstance(self.operations[seq], BulkReplace) for seq in made):
             return True
         return any(self._ends.get(take, 0) > space.seen for take in (*made, *(take for take, _ in space.taken)))

@@ -96,17 +96,12 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def _checked(cls, head: bytes, payload: memoryview, crc_of: Crc32) -> Memento:
         """Decodes a memento from the bytes before its payload, and the payload, which is not copied."""
-        size = memento_size(head)
-        if len(head) + len(payload) != size:
-            raise DamagedMemento(f"a memento of {size} bytes ends after {len(head) + len(payload)}")
-        _, _, code, _, version, reads_from, _, fingerprint, checksum, _ = HEAD.unpack_from(head)
-        name = head[HEAD_BYTES:]
-        if crc_of(payload, crc_of(name)) != checksum:
-            raise DamagedMemento(f"the checksum of a memento's {size} bytes does not fit")
+        check_payload(head, payload, crc_of)
+        _, _, code, _, version, reads_from, _, fingerprint, _, _ = HEAD.unpack_from(head)
         try:
             return cls(
                 kind=Kind(code),
-                schema=name.decode(),
+                schema=head[HEAD_BYTES:].decode(),
                 version=version,
                 fingerprint=fingerprint,
                 payload=payload,
@@ -157,6 +152,15 @@ def check_identity(schema: str, version: int, reads_from: int) -> None:
 def looks_like_memento(start: bytes) -> bool:
     """Tells whether a memento begins with these bytes."""
     return start[:4] == MAGIC
+
+
+def check_payload(head: bytes, payload: bytes | memoryview, crc_of: Crc32) -> None:
+    """Raises DamagedMemento unless the payload has the length and checksum that the bytes before it announce."""
+    size = memento_size(head)
+    if len(head) + len(payload) != size:
+        raise DamagedMemento(f"a memento of {size} bytes ends after {len(head) + len(payload)}")
+    if crc_of(payload, crc_of(head[HEAD_BYTES:])) != HEAD.unpack_from(head)[-2]:
+        raise DamagedMemento(f"the checksum of a memento's {size} bytes does not fit")
 
 
 def memento_size(start: bytes | bytearray | memoryview) -> int:

@@ -21,7 +21,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from lastgood.memento.frame import MEMENTO_BYTES_MAX, Crc32, DamagedMemento, Memento, head_of
+from lastgood.memento.frame import MEMENTO_BYTES_MAX, Crc32, DamagedMemento, Memento, check_payload, head_of
 from lastgood.memento.plain import NO_SCHEMA
 
 HEAD: Final = Struct(">4sBBHIIQI")  # magic format page_bits memento_head_bytes runs first_page payload_bytes crc
@@ -113,12 +113,13 @@ def read_placed(content: bytes, crc_of: Crc32 = crc32) -> Placed:
     page_size, first, runs, header = _read_header(content)
     view = memoryview(content)
     parts = [view[page * page_size : page * page_size + length] for page, length in runs]
-    memento, note = _memento(header, parts, len(runs), crc_of), _note_behind(header, content)
+    memento = Memento._checked(_head_in(header, len(runs)), memoryview(b"".join(parts)), crc_of)
+    note = _note_behind(header, content)
     return Placed(memento, page_size, first, runs, bytes(content[: len(header) + _room_for(note)]), note)
 
 
-def read_pages(pages: Sequence[memoryview], crc_of: Crc32) -> Memento:
-    """Decodes a state from the pages of its space, and copies its bytes only once. Raises DamagedMemento, also if the
+def payload_in(pages: Sequence[memoryview], crc_of: Crc32) -> bytes:
+    """Returns the payload of a state from the pages of its space, copied only once. Raises DamagedMemento, also if the
     header is longer than a page, or announces more bytes than there are."""
     size = len(pages[0])
     page_size, _, runs, header = _read_header(pages[0])
@@ -132,7 +133,9 @@ def read_pages(pages: Sequence[memoryview], crc_of: Crc32) -> Memento:
             run[-1] = run[-1][: stop + 1]
             run[0] = run[0][start:]
             parts += run
-    return _memento(header, parts, len(runs), crc_of)
+    payload = b"".join(parts)
+    check_payload(_head_in(header, len(runs)), payload, crc_of)
+    return payload
 
 
 def _read_header(content: bytes | memoryview) -> tuple[int, int, tuple[tuple[int, int], ...], bytes]:
@@ -154,8 +157,9 @@ def _read_header(content: bytes | memoryview) -> tuple[int, int, tuple[tuple[int
     return 1 << page_bits, first, runs, header
 
 
-def _memento(header: bytes, parts: list[memoryview], runs: int, crc_of: Crc32) -> Memento:
-    return Memento._checked(header[HEAD.size : len(header) - runs * RUN_BYTES], memoryview(b"".join(parts)), crc_of)
+def _head_in(header: bytes, runs: int) -> bytes:
+    """Returns the bytes of the memento before its payload."""
+    return header[HEAD.size : len(header) - runs * RUN_BYTES]
 
 
 def _note_behind(header: bytes, content: bytes) -> bytes:
