@@ -115,6 +115,8 @@ from lastgood_server.node.writes.transact import (
 
 STAGED_RANGES_FACTOR = 16  # lower limit of ranges for transactions that are applied in slices
 
+SLICE_STEPS: Final = 12  # operations of a slice that unpack or make a space: each costs as much as ten small writes
+
 
 class Applier:
     """Handlers of all operations on one registry. Calls `on_snapshot` for every snapshot taken, so that it is
@@ -218,12 +220,12 @@ class Applier:
         yields damage that an operation met before it had any effect. Once that is repaired, the operation starts
         again."""
         authors = self.registry.authors.of_entry = self._authors_of(operations)
-        paused_at = 0
+        paused_at = steps = 0
         while (position := len(outcomes)) < len(operations):
-            if position >= paused_at + SLICE_OPERATIONS:
-                paused_at = position
+            if position >= paused_at + SLICE_OPERATIONS or steps == SLICE_STEPS:
+                paused_at, steps = position, 0
                 yield None
-            operation = operations[position]
+            operation, steps = operations[position], steps + 1
             try:
                 small = type(operation) is Tx and operation.stage is None
                 if not small or not self._small(operations, outcomes):

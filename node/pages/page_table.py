@@ -232,8 +232,7 @@ def shrink(leaf: Leaf) -> None:
 
 
 class Few(Leaf):
-    """A writable leaf with few entries, in lists, which are faster to make than a block. `widen` makes an ordinary leaf
-    of it."""
+    """A writable leaf with few entries, in lists, which are faster to make than a block."""
 
     __slots__ = ()
 
@@ -251,16 +250,6 @@ class Few(Leaf):
 
 
 SLOTS: Final = {few: Layout(f"<{few}I") for few in FEW}
-
-
-def widen(leaf: Few) -> None:
-    """Turns a `Few` into an ordinary leaf with 256 entries."""
-    slots, versions, marks = leaf.slot_of, leaf.version_of, leaf.mark_of
-    block = bytearray(BLOCK_BYTES)
-    leaf.__class__ = Leaf  # type: ignore[assignment]
-    Leaf.__init__(leaf, leaf.heap, block, leaf.owner)
-    for at, entry in enumerate(zip(versions, slots, marks, strict=True)):
-        leaf.version_of[at], leaf.slot_of[at], leaf.mark_of[at] = entry
 
 
 _BLOCK_DESCRIPTORS: Final[tuple[Any, ...]] = tuple(vars(Leaf)[name] for name in sorted(BLOCK_MEMBERS))
@@ -375,8 +364,7 @@ def read_leaves(heap: Heap, leaves: Leaves, start: int, stop: int) -> bytes:
     size = heap.page_size
     first, last = start // size, (stop - 1) // size
     if first == last:
-        leaf = leaves.get(first >> 8)
-        slot = leaf.slot_of[first & 255] if leaf is not None else 0
+        slot = slot_of(leaves, first)
         if slot == 0:
             return bytes(stop - start)
         if heap.flag_of[slot] != VERIFIED:
@@ -407,11 +395,15 @@ def sealed_pages(heap: Heap, leaves: Leaves, size: int) -> list[memoryview]:
     page_size, view, flag_of, zeros = heap.page_size, heap.view, heap.flag_of, memoryview(heap.zeros)
     count, leaf = -(-size // page_size), leaves.get(0)
     invariant(count <= 256, "a sealed state lies in one leaf", size=size)
-    slots = [0] * count if leaf is None else leaf.slot_of[:count].tolist()
-    for slot in [slots[0], *[slot for slot in slots if not flag_of[slot] & VERIFIED]]:
+    slots = (
+        [] if leaf is None else (memoryview(leaf.numbers).cast("I") if type(leaf) is Small else leaf.slot_of)[:count]
+    )
+    parts = [zeros] * count
+    for page, slot in enumerate(slots):
         if slot:
-            heap.check(slot)
-    parts = [view[slot * page_size : (slot + 1) * page_size] if slot else zeros for slot in slots]
+            if not (page and flag_of[slot] & VERIFIED):
+                heap.check(slot)
+            parts[page] = view[(at := slot * page_size) : at + page_size]
     parts[-1] = parts[-1][: size - (count - 1) * page_size]
     return parts
 

@@ -22,7 +22,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.state.space_cache import SpaceFacts
 from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkReplace, BulkReplacePart, BulkSnapshot
-from lastgood_server.node.tables.events import EventBook
+from lastgood_server.node.tables.events import NO_EVENTS
 from lastgood_server.node.undo.window import NoBook
 
 FOLLOWING_AN_ENTRY: Final = 8  # spaces that follow pending bulk operations with an entry
@@ -143,7 +143,7 @@ def resolved(registry: Registry, space: SpaceState, rolled_back: Callable[[Space
     if not any(operation.covers(space) for operation in registry.bulk.since(space.seen)):
         return space
     twin = space.twin()
-    reverter = Reverter(NoBook(registry.book.log, registry.limits), EventBook(1), registry.limits)
+    reverter = Reverter(NoBook(), NO_EVENTS, registry.limits)
     CatchUp(registry, reverter, lambda *told: None, rolled_back).follow(twin)
     return twin
 

@@ -132,7 +132,7 @@ class ManySpaces:
         if waiting and take.seq not in registry.bulk.waiting:
             registry.set_timer(take.now_ms + PREPARING_MS, PREPARED_TTL, take.seq)
         registry.bulk.replace(take, waiting)
-        book = NoBook(registry.book.log, registry.limits)
+        book = NoBook()
         for space, then, tx, writes in found:
             for _ in apply_slices(then, tx, writes, book, self.catalogue.moment, position):
                 yield None

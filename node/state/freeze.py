@@ -11,7 +11,6 @@ from lastgood_server.node.log.levels import PACKED
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.pages.digest import DigestTable
 from lastgood_server.node.pages.heap import HeapSet
-from lastgood_server.node.pages.page_table import Few, widen
 from lastgood_server.node.state.audit import SPACES_A_SLICE, AuditView
 from lastgood_server.node.state.freeze_ahead import Images, Preparation
 from lastgood_server.node.state.image import (
@@ -122,10 +121,8 @@ class Freezer:
 
     def _open(self, space: SpaceState) -> None:
         if space.left is not None:
-            image = unpack(space.left[0], owned, with_records=False)
-            for leaf in space.table.leaves.values():
-                if isinstance(leaf, Few):
-                    widen(leaf)
+            image = unpack(repack(space, space.left), owned, with_records=False)
+            space.table.leaves.update(image.leaves)  # frozen and small, until a write needs more
             for lvc, leaves in image.window.retained.items():
                 space.window.retain(lvc, leaves)
                 space.window.retained_bytes += space.window.retained_by(lvc)

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from itertools import islice, takewhile
 from typing import Any, Final
 
+from lastgood.files.hidden_spaces import PREFIX
 from lastgood_server.node.log.levels import FIRST, NAMES, PURGED, WHOLE_ENTRIES, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
@@ -440,10 +441,11 @@ class Registry:
 
     def is_room(self, space: SpaceState) -> bool:
         """Tells whether a whole object is better packed, because probably only small writes will follow. An open update
-        may have to roll it back in a hurry."""
+        may have to roll it back in a hurry, and a hidden space gets one snapshot after the other."""
         if space.left is not None or not 0 < space.size <= SMALL_BYTES or space.window.retained:
             return False
-        return space.state == "active" and not self.updates.is_over(space.uid, space.name)
+        is_plain = space.state == "active" and not space.name.startswith(PREFIX)
+        return is_plain and not self.updates.is_over(space.uid, space.name)
 
     def update_over(self, space: SpaceState) -> int:
         """Returns the id of the open update that covers the space, 0 if there is none. A space that was made since the

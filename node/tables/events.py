@@ -111,8 +111,11 @@ class EventBook:
 
     def _find(self, name: int) -> EventRecord | None:
         ring = self.other_ring if name & 1 else self.snapshot_ring
-        at = bisect_left(ring, name >> 1, key=_seq_of)
-        return ring[at] if at < len(ring) and ring[at].seq == name >> 1 else None
+        if not ring or not ring[0].seq <= (seq := name >> 1) <= ring[-1].seq:
+            return None
+        low, high = max(0, len(ring) - 1 - (ring[-1].seq - seq)), min(len(ring) - 1, seq - ring[0].seq)
+        found = ring[bisect_left(ring, seq, low, high, key=_seq_of)]  # each look into a deque is slow
+        return found if found.seq == seq else None
 
     def _names(self) -> list[int]:
         return [event.seq << 1 | ring for ring in (0, 1) for event in (self.snapshot_ring, self.other_ring)[ring]]
@@ -126,3 +129,11 @@ class EventBook:
 
 def _seq_of(event: EventRecord) -> int:
     return event.seq
+
+
+class _NoEvents(EventBook):
+    def add(self, index: int, type_: EventType, space: str, at_ms: int, body: dict[str, Any]) -> None:
+        """Discards the event."""
+
+
+NO_EVENTS: Final = _NoEvents(1)  # for changes of copies that are only read

@@ -846,11 +846,17 @@ class UndoBook:
 class NoBook(UndoBook):
     """Discards undo records, for changes of copies that are only read."""
 
+    def __init__(self) -> None:
+        self.author = 0  # the other fields would form a cycle, which only the garbage collector frees
+
     def append(self, window: UndoWindow, **rest: Any) -> None:
         """Discards the record."""
 
     def show_retained(self, *rest: Any) -> None:
         """Tells nobody."""
+
+    def evict_in_slices(self, newest_key: int, spare_bytes: int = 0) -> Iterator[None]:
+        return iter(())
 
 
 def _first_retained(window: UndoWindow) -> tuple[int, int]:
