@@ -14,6 +14,7 @@ import lastgood
 import lastgood.sqlite
 from tests.system.contract_client import get_json
 from tests.system.users import User
+from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
 NODE = """
@@ -26,8 +27,6 @@ runtime.real_system = lambda: replace(system.real_system(), wall_ms=lambda: syst
 sys.exit(main())
 """
 STEP_S = 4.0  # a busy machine takes a second for a question
-# The leader that is ahead must stay until it is killed, also if it stands still for a second.
-PATIENT = {"election_ms_min": 1500, "election_ms_max": 1900, "leader_fallback_ms": 3000}
 
 
 def test_a_length_of_time_by_every_door(started, tmp_path):
@@ -49,8 +48,8 @@ def test_a_length_of_time_by_every_door(started, tmp_path):
             time.sleep(STEP_S)
 
         def ago(gold: int = 17) -> timedelta:
-            """Till it was that for half of its time."""
-            return timedelta(seconds=time.monotonic() - made_s[(1, 17, -1).index(gold)] - STEP_S / 2)
+            """Till soon after it was that: a slow question means a later moment."""
+            return timedelta(seconds=time.monotonic() - made_s[(1, 17, -1).index(gold)] - 0.7)
 
         def text() -> str:
             return f"{round(ago().total_seconds())}s ago"

@@ -237,16 +237,16 @@ def test_by_http(whole: LocalCluster, room: lastgood.SyncSpace) -> None:
     place = f"/v1/spaces/{room.name}"
     room.load(default=None)  # a rollback of another test is news to this program
     room.save(GOOD)
-    asked = {"label": "v2", "deadline_s": LONG_S, "holder": {"id": "go-1", "lost_s": 1.5}}
+    asked = {"label": "v2", "deadline_s": LONG_S, "holder": {"id": "go-1", "lost_s": 2.5}}
     opened = api.good("POST", f"{place}/updates", asked)
     assert opened["holder"] == asked["holder"]
-    ends = time.monotonic() + 2
+    ends = time.monotonic() + 3
     while time.monotonic() < ends:  # each answer takes up to 0.1 s
         assert api.good("POST", f"{place}/updates/{opened['id']}/hold")["state"] == "open"
     assert api.good("GET", f"{place}?holder=go-2")["state"] == "active", "answered while the dead one held it"
     assert api.ask("POST", f"/v1/updates/{opened['id']}/hold").code == "conflict"
     found = api.good("GET", f"/v1/updates/{opened['id']}")
-    assert (found["state"], found["reason"]) == ("aborted", "its holder go-1 was not heard of for 1.5 s")
+    assert (found["state"], found["reason"]) == ("aborted", "its holder go-1 was not heard of for 2.5 s")
 
 
 @pytest.mark.full

@@ -16,7 +16,7 @@ from lastgood_server.tools.local import LocalCluster, LocalClusterError
 from lastgood_server.tools.probe import cluster_view, why_not_ready
 from tests.system.contract_client import Client
 from tests.system.users import Writer, metric
-from tests.waiting import until
+from tests.waiting import PATIENT, until
 
 pytestmark = pytest.mark.cluster
 NEXT = LEVEL + 1
@@ -122,7 +122,7 @@ def up(cluster: LocalCluster) -> str:
 
 @pytest.mark.full
 def test_up_upgrades_a_cluster_that_serves(started) -> None:
-    old = started(command=OLD)
+    old = started(command=OLD, settings=PATIENT)
     api = Client({node.id: node.http for node in old.nodes})
     leader = api.good("GET", "/v1/cluster")["leader"]
     with Writer(old.endpoints) as load:

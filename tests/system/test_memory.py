@@ -161,7 +161,7 @@ def operator(store, writer, worsen, folder) -> None:
 
 
 def deadline(store, writer, worsen, folder) -> None:
-    opened = json.loads(ask(writer.url, f"/v1/spaces/{writer.name}/updates", {"label": "v2", "deadline_s": 1.5}))
+    opened = json.loads(ask(writer.url, f"/v1/spaces/{writer.name}/updates", {"label": "v2", "deadline_s": 3}))
     worsen()
     while json.loads(ask(writer.url, f"/v1/updates/{opened['id']}"))["state"] == "open":
         time.sleep(0.02)

@@ -184,14 +184,14 @@ async def test_another_cluster_is_refused(site: Site, tmp_path: Any) -> None:
 
 
 async def test_a_large_command_on_a_slow_line_costs_no_leader(tmp_path: Any) -> None:
-    site = Site(tmp_path)
+    site = Site(tmp_path, election_min_s=1.2, election_max_s=2.0, fallback_s=2.8)  # a command takes 2.7 s
     await site.start("a")
     first = LocalNode("a", None, "http://127.0.0.1:1", f"127.0.0.1:{site.ports['a']}", "127.0.0.1:1", "")
     with Fabric() as fabric:
         (seen,) = fabric.peers_of("b", [first])
         fabric.start()
         for way in ("ab", "ba"):
-            fabric.shape(*way, rate=1_500_000)
+            fabric.shape(*way, rate=750_000)
         site.seen_by["b"] = {"a": int(seen.raft.rpartition(":")[2])}
         for node_id in ("b", "c"):
             await site.start(node_id)
