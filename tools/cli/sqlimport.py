@@ -28,6 +28,7 @@ _SEPARATORS: Final = {  # each with its name, and how to choose it
     ";": ("semicolons", "`.mode csv` and `.separator ;`, without --csv"),
     "\t": ("tabs", "`.mode tabs`, without --csv"),
 }
+_NAMED: Final = re.compile(r'("?)sep=([^"\r\n])\1[\r\n]*', re.IGNORECASE)
 _QUOTED: Final = re.compile('"[^"]*"')
 _NUMBER: Final = re.compile(r"\s*[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?\s*", re.ASCII)
 _INTEGER: Final = re.compile(r"0|-?[1-9]\d{0,18}", re.ASCII)
@@ -38,6 +39,12 @@ _COLUMNS: Final = """select name, upper(type) = 'ANY' and not exists (select 1 f
 
 class BadCsv(Exception):
     """The file can't be imported without a loss. Nothing was added."""
+
+
+def named_separator(line: str) -> str | None:
+    """Returns the separator that a first line such as `sep=;` names for spreadsheets."""
+    found = _NAMED.fullmatch(line)
+    return None if found is None else found[2]
 
 
 class Sample:

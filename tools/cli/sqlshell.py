@@ -18,7 +18,7 @@ import apsw.shell
 
 from lastgood.sqlite.texts import answer
 from lastgood_server.tools.cli.output import cut, readable
-from lastgood_server.tools.cli.sqlimport import SAMPLE_LINES, BadCsv, Sample, import_csv
+from lastgood_server.tools.cli.sqlimport import SAMPLE_LINES, BadCsv, Sample, import_csv, named_separator
 from lastgood_server.tools.cli.sqlscript import (
     MODES,
     Runner,
@@ -156,7 +156,7 @@ class Shell(apsw.shell.Shell):
         A TABLE that is not there is made, with the names in the first row. A column of it is TEXT if a number would
         not read as written, such as 007 or 3.50. Columns are separated as in answers (.mode, .separator), and by
         commas with --csv. Else, in a file that is named so (.csv), by what its first line has most of: commas,
-        semicolons or tabs. --skip N leaves out the first N rows.
+        semicolons or tabs. A first line such as sep=; decides instead. --skip N leaves out the first N rows.
         """
         asked = argparse.ArgumentParser(prog=".import", exit_on_error=False)
         asked.add_argument("--csv", action="store_true")
@@ -172,13 +172,17 @@ class Shell(apsw.shell.Shell):
         with open(given.file, "rb") as file:
             lines = text_lines(file, *self.encoding, newline="")  # a line end in a quoted value stays as it is
             head = list(islice(lines, given.skip + SAMPLE_LINES))
-            sample, lines = Sample(head[given.skip :]), chain(head, lines)
-            if separator != "," and given.file.lower().endswith(".csv"):
+            named = named_separator(head[0]) if head else None
+            skip = max(given.skip, 1) if named else given.skip
+            sample, lines = Sample(head[skip:]), chain(head, lines)
+            if named:
+                separator = named
+            elif separator != "," and given.file.lower().endswith(".csv"):
                 separator = sample.separator(separator if separator == style.separator else None)
             if warning := sample.warning(separator):
                 self.stderr.write(readable(f"{given.file} {warning}") + "\n")
             try:
-                texts = import_csv(self.runner.db, given.table, map(utf8, lines), separator, given.skip)
+                texts = import_csv(self.runner.db, given.table, map(utf8, lines), separator, skip)
             except BadCsv as error:
                 raise self.Error(f"{given.file}: {error}") from None
         for column, value in texts.items():

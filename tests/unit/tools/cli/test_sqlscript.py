@@ -381,3 +381,10 @@ def test_a_table_that_is_read_as_one_column(
     run(f"{words} {tmp_path / name} a")
     said = capsys.readouterr().err
     assert "is read as one column" in said and advice in said if advice else not said
+
+
+@pytest.mark.parametrize("first", ["sep=;\n", "\ufeffSEP=;\r\n", '"sep=;"\n'])
+@pytest.mark.parametrize("options", ["", "--csv", "--skip 1"])
+def test_a_first_line_may_name_the_separator(run: Run, tmp_path: Path, first: str, options: str) -> None:
+    (tmp_path / "a.csv").write_text(f"{first}x;y\n1;2,5\n")
+    assert "2,5" in run(f".import {options} {tmp_path}/a.csv a\nselect y from a where x = 1;")
