@@ -29,7 +29,7 @@ from lastgood_server.node.rollback.many_spaces import (
     restores_namesakes,
 )
 from lastgood_server.node.rollback.new_content import moved
-from lastgood_server.node.rollback.resolve import Together, part_undone, resolve
+from lastgood_server.node.rollback.resolve import UPDATE, part_undone
 from lastgood_server.node.rollback.revert import outside_window
 from lastgood_server.node.state.image import PastRollback
 from lastgood_server.node.state.space_cache import Deleted
@@ -200,13 +200,16 @@ class RollbackReader(Reader):
 
     # ------------------------------------------------------------ reporting
 
-    def purged_slices(self, to: str, prefix: str | None, at_ms: int | None) -> Iterator[int | None]:
-        """Finds the time of the newest deletion that can no longer be undone, if it came after this moment; else 0."""
-        registry = self.registry
-        if at_ms is None and registry.purged_ms:
-            moment = yield from resolve(registry, to, prefix)
-            at_ms = min((take.wall_ms for take in moment.takes), default=None) if isinstance(moment, Together) else None
-        yield registry.purged_ms if at_ms is not None and at_ms <= registry.purged_ms else 0
+    def time_of(self, to: str, prefix: str | None) -> int:
+        """Returns the time of an update or of a label of many spaces; 0 if that is not known at once."""
+        if to.startswith(UPDATE):
+            info = self.registry.updates.named(to.removeprefix(UPDATE), prefix)
+            return 0 if info is None else info.opened_ms
+        return min((take.wall_ms for take in self.registry.bulk.labelled(to[1:], prefix)), default=0)
+
+    def purged_since(self, at_ms: int) -> int:
+        """Returns the time of the newest deletion that can no longer be undone; 0 if there is none since then."""
+        return self.registry.purged_ms if at_ms <= self.registry.purged_ms else 0
 
     def first_deleted(self, plan: SwitchPlan) -> list[str]:
         """Names the first spaces that a plan deletes."""

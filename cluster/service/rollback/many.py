@@ -128,11 +128,11 @@ class Rollbacks:
         self._levels.need_many()
         if not args.dry_run:
             await self._settled(args.prefix)
+        rollbacks = self._machine.of_rollbacks
+        at_ms = ask.at_ms or rollbacks.time_of(ask.to, args.prefix)
         if ask.at_ms is None:
             switch = ask.switch()
-            undoes_all = conditions.unwrap(
-                self._machine.of_rollbacks.undoes_all(ask.to, args.prefix, keep_new=args.keep_new)
-            )
+            undoes_all = conditions.unwrap(rollbacks.undoes_all(ask.to, args.prefix, keep_new=args.keep_new))
             prepared = Prepared(replace(switch, prefix=None) if undoes_all else switch, 0, {})
         else:
             await self._reads.caught_up()
@@ -159,7 +159,7 @@ class Rollbacks:
         body: Any = answer.body
         earlier = prepared.earlier if args.or_before and ask.at_ms is not None else UNSET
         prefixes = body.prefixes if args.prefix is None else UNSET
-        notice = await self._reports.of_purged(ask)
+        notice = self._reports.of_purged(at_ms)
         answer.body = replace(body, prefix=args.prefix, earlier=earlier, prefixes=prefixes, notice=notice)
         return answer
 

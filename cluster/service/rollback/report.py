@@ -21,7 +21,6 @@ from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.cluster.sandbox.tasks import Count, Counted, Counting
 from lastgood_server.cluster.service.reading.barrier import JOB_POLL_S
 from lastgood_server.cluster.service.reading.reads import Author, Reads
-from lastgood_server.cluster.service.rollback.ask import Ask
 from lastgood_server.cluster.service.rollback.past import StepsBack
 from lastgood_server.cluster.service.rollback.plan import LOOKED_BYTES, MENDED, Plan, Row
 from lastgood_server.cluster.service.rollback.searches import each
@@ -108,18 +107,11 @@ class Reports:
             undone = []
         return _with_authors(body, await self._authors(undone))
 
-    async def of_purged(self, ask: Ask) -> str | UnsetType:
-        """Returns a notice if spaces of the moment may be gone for good. Their names are gone with them."""
-        slices = partial(self._machine.of_rollbacks.purged_slices, ask.to, ask.args.prefix, ask.at_ms)
-        try:
-            until = rfc3339(await self._reads.sliced(slices) or None)
-        except ProblemError:  # the rollback has happened, and must be answered as such
+    def of_purged(self, at_ms: int) -> str | UnsetType:
+        """Returns a notice if spaces of that time may be gone for good. Their names are gone with them."""
+        if not (purged_ms := self._machine.of_rollbacks.purged_since(at_ms)):
             return UNSET
-        return (
-            f"spaces that were deleted until {until} may no longer be kept, and then do not come back"
-            if until
-            else UNSET
-        )
+        return f"spaces that were deleted until {rfc3339(purged_ms)} may no longer be kept, and then do not come back"
 
     async def _authors(self, undone: list[Undone]) -> Counter[Author]:
         """Counts these changes by author, within the bounds."""

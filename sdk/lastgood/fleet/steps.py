@@ -1083,8 +1083,7 @@ def _sum_up(found: dict[str, SpacesRolledBack], missing: dict[str, str]) -> Spac
     sums["other_authors"] = sorted({name for one in parts for name in one.other_authors or ()})[:1_000] or UNSET
     unknown = [one.unknown_paths or [] for one in parts if one.seen] or [[]]
     sums["unknown_paths"] = [path for path in unknown[0] if all(path in paths for paths in unknown)] or UNSET
-    sums |= {
-        name: next(filter(None, (getattr(one, name) for one in parts)), UNSET) for name in ("at_most", "only", "notice")
-    }
+    sums |= {name: next(filter(None, (getattr(one, name) for one in parts)), UNSET) for name in ("at_most", "only")}
+    sums["notice"] = max(one.notice or "" for one in parts) or UNSET  # the one with the latest time
     times = [one.took_ms for one in parts if one.took_ms is not None]
     return replace(parts[0], took_ms=max(times, default=None), missing=dict(sorted(missing.items())) or UNSET, **sums)

@@ -77,7 +77,10 @@ async def test_the_undo_of_a_rollback_warns_of_them_too(leader):
     leader.one(ops.CreateSpaceOp("a-new"))
     undo = (await leader.ask(at=at)).undo
     leader.one(ops.PurgeOp())
-    assert "do not come back" in (await leader.ask(to=undo)).notice
+    leader.now_ms += 1_000
+    done = await leader.ask(to=undo)
+    assert "do not come back" in done.notice
+    assert not (await leader.ask(to=done.undo)).notice
 
 
 async def test_quiet_rooms_without_records_stay_and_just_deleted_ones_come_back(leader):
