@@ -85,7 +85,7 @@ def ready(checks: dict[str, bool]) -> bool:
 
 
 def usable(checks: dict[str, bool]) -> bool:
-    """Tells whether the node is ready, or is installing a checkpoint."""
+    """Tells whether the node is ready, or is getting a transfer."""
     return ready(checks) or not checks.get("installing", True)
 
 

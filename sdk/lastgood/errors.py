@@ -338,7 +338,7 @@ class NoLeader(Refused, code="no_leader"):
 
 
 class Installing(Refused, code="installing"):
-    """The asked node is installing a checkpoint, and can't answer yet.
+    """The asked node is getting a transfer, and can't answer yet.
 
     >>> error = lastgood.Installing("why")
     >>> error.code, error.status, error.retryable

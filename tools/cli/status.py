@@ -139,7 +139,7 @@ def _kept(cluster: lastgood.ClusterStatus) -> list[dict[str, Any]]:
 
 
 def _copy_text(copy: lastgood.Transfer) -> str:
-    facts = [f"copies the state of {copy.peer or 'another node'}"]
+    facts = [f"gets a transfer from {copy.peer or 'another node'}"]
     if copy.total_bytes:
         facts.append(f"{size_text(copy.done_bytes)} of {size_text(copy.total_bytes)}")
     if copy.eta_s:

@@ -115,7 +115,7 @@ class Barrier:
             )
             return problem("installing", detail)
         if self._replica.installing:
-            return problem("installing", "this node is installing a checkpoint; ask another one, or read stale")
+            return problem("installing", "this node is getting a transfer; ask another one, or read stale")
         if self._replica.halted_at:
             return problem("installing", f"this node {halted_text(self._replica.halted_at)}")
         return problem("no_leader", "no majority of the nodes confirmed a leader in time")

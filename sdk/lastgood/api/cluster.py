@@ -59,7 +59,7 @@ class NodeStatus(Struct, frozen=True):
     reachable: Whether the leader hears from it.
     match_index: Index up to which its log is known to be the leader's.
     lag_entries: Log entries that it is behind.
-    state: `installing` while it copies another node's state, `repairing` while it replaces damaged pages.
+    state: `installing` while it gets a transfer, `repairing` while it replaces damaged pages.
     version: Release that it runs, null where that is not known.
     level: Highest feature level that it supports.
     disk: Its disk, as reported to the leader within the last seconds; null without a report.
