@@ -381,6 +381,12 @@ class Archivist:
             found += await self._thread.do(partial(list, starmap(self._archive.authors, some)))
         return found
 
+    async def sole_authors(self, lvcs: Mapping[int, int], at_ms: int) -> dict[int, int]:
+        """See `run_lookup.sole_authors`."""
+        await self._recorder.catch_up(lvcs)
+        then = self._machine.registry.clock.when(at_ms)
+        return await self._of_changes(partial(run_lookup.sole_authors, lvcs=lvcs, then=then), {})
+
     async def versions(self, uid: int, lvcs: range) -> list[VersionRow]:
         """Lists the changes that made these descending versions, as far as the archive has each."""
         await self._catch_up(uid, lvcs.start)

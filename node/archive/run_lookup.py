@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import pairwise, takewhile
 from typing import Final, NamedTuple
 
@@ -230,6 +230,19 @@ def authors(runs: Runs, uid: int, after: int, upto: int) -> dict[int, Authored]:
         elif low < high and len(run.authors) == 1:  # the times are those of the whole run
             part = Authored(high - low, low + 1, high, run.first_ms, run.last_ms)
             add_authors(found, [(author, part) for author in run.authors])
+    return found
+
+
+def sole_authors(runs: Runs, lvcs: Mapping[int, int], then: LogTime) -> dict[int, int]:
+    """Returns by uid the author who has made all changes since that time, up to these versions. Reads no block, and
+    leaves out spaces for which that is not certain, and unchanged ones."""
+    found = {}
+    for uid, newest in runs.newest_of(lvcs).items():
+        if newest.lvc >= lvcs[uid] and newest.made_ms > then.at_ms:
+            start = newest.lvc - newest.streak
+            run = runs.run(uid, "lvc >= ? ORDER BY lvc", start)
+            if run is not None and (not start or then.had(run.first_index, run.first_ms)):
+                found[uid] = newest.author
     return found
 
 

@@ -316,9 +316,9 @@ class Runs(Database):
         return {author: Authored(*own) for author, own in sums.items()}, [*filter(None, map(Run.read, ends))]
 
     def newest(self, uid: int) -> Newest | None:
-        return self._newest_of([uid]).get(uid)
+        return self.newest_of([uid]).get(uid)
 
-    def _newest_of(self, uids: Collection[int]) -> dict[int, Newest]:
+    def newest_of(self, uids: Collection[int]) -> dict[int, Newest]:
         rows = self.among("SELECT uid, lvc, made_ms, author, streak, crc FROM space WHERE uid", uids)
         return {row[0]: Newest._make(row[1:-1]) for row in rows if row[-1] == _crc(row[:-1])}
 
@@ -351,7 +351,7 @@ class Runs(Database):
         uids, lvcs = records.heads[:, UID], records.heads[:, LVC]
         jumps = np.flatnonzero((np.diff(uids, prepend=-1) != 0) | (np.diff(lvcs, prepend=-1) != 1))
         drafts, gaps, newest = list[_Draft](), list[Gap](), dict[int, Newest]()
-        stored = self._newest_of(copies)
+        stored = self.newest_of(copies)
         for uid, lvc, (start, stop) in zip(
             uids[jumps].tolist(), lvcs[jumps].tolist(), pairwise([*jumps.tolist(), len(uids)]), strict=True
         ):
@@ -384,7 +384,7 @@ class Runs(Database):
 
     def meet(self, versions: Mapping[int, int], watched_ms: int) -> list[Gap]:
         """Notes that these spaces have had these versions since that time, unless the file knows them."""
-        known = dict.fromkeys(versions) | self._newest_of(versions)
+        known = dict.fromkeys(versions) | self.newest_of(versions)
         missed = {uid: one for uid, one in known.items() if one is None or one.lvc < versions[uid]}
         missed = {uid: one for uid, one in missed.items() if one is None or not is_same_state(one.lvc, versions[uid])}
         self._set_newest({uid: Newest(versions[uid], watched_ms) for uid in missed})

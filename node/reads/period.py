@@ -54,6 +54,15 @@ class Period:
         keys += yield from names_below(registry, prefix)
         yield keys or none_below(prefix)
 
+    def version_slices(self, keys: list[str]) -> Iterator[dict[str, tuple[int, int]] | None]:
+        """Finds the uid and the present version of these spaces."""
+        found = {}
+        for key in keys:
+            if (space := brief(self._registry, self._registry.spaces.uid_of(key) or 0, snapshots=False)) is not None:
+                found[key] = space.uid, space.lvc
+            yield None
+        yield found
+
     def life_of(self, key: str) -> Life | None:
         """Returns None for a space that was made later, or was deleted all the time."""
         space = brief(self._registry, self._registry.spaces.uid_of(key) or 0)

@@ -11,7 +11,7 @@ from msgspec import UNSET
 from lastgood.answers import DryRun
 from lastgood.api.operation import FLEET_KEYS
 from lastgood_server.node.archive.deltas import writes_back
-from lastgood_server.node.log.commands import Recalled, RollbackOp, RollbackSpacesOp, is_undo
+from lastgood_server.node.log.commands import UPDATE, Recalled, RollbackOp, RollbackSpacesOp, is_undo
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads import long_reads as slices
 from lastgood_server.node.reads.changed_since import RECALLED_MAX, Since, counter_at, since, too_many
@@ -29,7 +29,7 @@ from lastgood_server.node.rollback.many_spaces import (
     restores_namesakes,
 )
 from lastgood_server.node.rollback.new_content import moved
-from lastgood_server.node.rollback.resolve import UPDATE, part_undone
+from lastgood_server.node.rollback.resolve import part_undone
 from lastgood_server.node.rollback.revert import outside_window
 from lastgood_server.node.state.image import PastRollback
 from lastgood_server.node.state.space_cache import Deleted

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from functools import cache, reduce
+from functools import cache, partial, reduce
 from math import inf
 from operator import or_
 from typing import Any, Final, NamedTuple
@@ -112,6 +112,9 @@ class ChangeReads:
             await self._reads.caught_up()
         period = Period(self._machine, since_ms, until_ms)
         names = await in_turns(period.key_slices(args.prefix))
+        named, seen = None if args.changed_by is msgspec.UNSET else args.changed_by, len(names)
+        of_others = {} if named is None else await self._of_others(period, names, since_ms, named)
+        names = [key for key in names if key not in of_others]
         changed: list[_Changed] = []
         known = {at_ms: dict[str, int]() for at_ms in (since_ms, until_ms)}  # nearly all versions, found at once
         for at_ms in known:
@@ -132,12 +135,27 @@ class ChangeReads:
                 await compare(key)
 
         await each([*range(0, len(names), A_TURN)], compare_some)
-        named = None if args.changed_by is msgspec.UNSET else args.changed_by
-        reply(Answer(200, await self._answer(changed, len(names), named, args.limit)))
+        reply(Answer(200, await self._answer(changed, seen, named, args.limit, {*of_others.values()})))
 
-    async def _answer(self, changed: list[_Changed], seen: int, named: str | None, limit: int) -> Changes:
-        """`named`: the program or token whose changes count; None for all."""
-        authors, met, own = defaultdict[Author, _Author](_Author), set[Author](), list[_Changed]()
+    async def _of_others(self, period: Period, keys: list[str], since_ms: int, named: str) -> dict[str, Author]:
+        """Finds among many spaces those that only one author has changed since then, known and not the named one."""
+        found: dict[str, Author] = {}
+        if self._archivist is None or len(keys) <= AUTHORED_AT_ONCE:
+            return found
+        versions = [*(await self._reads.found(partial(period.version_slices, keys))).items()]
+        for start in range(0, len(versions), AUTHORED_AT_ONCE):
+            some = dict(versions[start : start + AUTHORED_AT_ONCE])
+            numbers = await self._archivist.sole_authors(dict(some.values()), since_ms)
+            authors = {number: self._machine.of_versions.author(number)[:2] for number in {*numbers.values()}}
+            others = {number: one for number, one in authors.items() if one != UNKNOWN_AUTHOR and not is_by(named, one)}
+            found |= {key: others[numbers[uid]] for key, (uid, _) in some.items() if numbers.get(uid) in others}
+        return found
+
+    async def _answer(
+        self, changed: list[_Changed], seen: int, named: str | None, limit: int, met: set[Author]
+    ) -> Changes:
+        """`named`: the program or token whose changes count; None for all. `met`: authors of further spaces."""
+        authors, own = defaultdict[Author, _Author](_Author), list[_Changed]()
         if named is None:
             changed.sort(key=_Changed.order)
         looked_at = changed[:AUTHORED_MAX] if named is None else changed

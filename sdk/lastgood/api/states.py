@@ -143,7 +143,7 @@ class Changes(Struct, frozen=True):
     authors: Authors of the changes in the first 10,000 of these spaces, the most active first. With `changed_by`: those
         that it matches in all spaces, and an entry without names for changes whose author is not known any more.
     deleted: Number of spaces that were deleted, as far as they can still be restored.
-    other_authors: With `changed_by`: up to 1,000 programs and tokens that made the other changes.
+    other_authors: With `changed_by`: up to 1,000 other programs and tokens that have changed these spaces since.
     """
 
     count: int

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import random
 from datetime import datetime
 
 import pytest
 
 from lastgood import requests
+from lastgood_server.cluster.service.rollback import changes
+from lastgood_server.node.archive import run_lookup
 from lastgood_server.node.log.commands import CreateSpaceOp
 from lastgood_server.node.log.limits import StateLimits
 from tests.unit.cluster.service.rollback.leader import Leader, shown
@@ -45,4 +48,31 @@ async def test_a_program_that_has_stopped_has_its_times_and_an_example(tmp_path,
     assert [(one.before, one.after) for one in own.spaces[0].changes] == [(42, 112)]
     nobody = await changed(changed_by="gaem")
     assert (nobody.count, nobody.authors, nobody.other_authors) == (0, [], ["game 1", "game 2"])
+    leader.close()
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_passing_over_the_spaces_of_others_changes_no_answer(tmp_path, monkeypatch, seed: int) -> None:
+    leader, rng = Leader(tmp_path, StateLimits(undo_bytes_total=2_000)), random.Random(seed)
+    names, times, passed = [f"a{number}" for number in range(6)], [], []
+    for name in names:
+        leader.one(CreateSpaceOp(name))
+    for gold in range(120):
+        leader.now_ms += rng.choice([1, 700, 20_000])
+        leader.save(rng.choice(names), {"gold": gold}, rng.choices(["game 1", "script 1", None], [20, 2, 1])[0])
+        times += [leader.wall_ms - 1, leader.wall_ms]
+        await leader.archivist.tick()
+    find = run_lookup.sole_authors
+    monkeypatch.setattr(
+        run_lookup, "sole_authors", lambda *args, **more: passed.append(find(*args, **more)) or passed[-1]
+    )
+    for at_ms in times[::-1][:150:3]:
+        for by in ("game", "script"):
+            answers = []
+            for at_once in (4, 256):
+                monkeypatch.setattr(changes, "AUTHORED_AT_ONCE", at_once)
+                asked = requests.GetChanges(prefix="a", since=shown(at_ms), changed_by=by, limit=1)
+                await leader.changes.get_changes(asked, answers.append)
+            assert answers[0].body == answers[1].body
+    assert sum(map(len, passed)) > 50
     leader.close()
