@@ -291,14 +291,12 @@ class Applier:
             return False
         uid, is_behind = space.uid, space.seen != registry.bulk.seq
         if is_behind:
-            registry.spaces.whole_one(uid)
-            self._follow(space)
+            self._follow(registry.by_uid[uid])
         if (due := commit_small(registry, space, operations, outcomes, self.moment)) is not None:
             self._automatic_snapshot(due)
-        # Else a snapshot of all rooms would leave thousands whole, which the garbage collector has to visit.
-        if is_behind and registry.spaces.has_many_whole and registry.is_room(space):
+        if is_behind:
             del space, due
-            registry.spaces.put_away(uid)
+            registry.let_rest(uid)
         return len(outcomes) > position
 
     def _take_over(self, asked: TakeOverOp, position: int) -> Result:
@@ -350,8 +348,7 @@ class Applier:
     def _automatic_snapshot(self, space: SpaceState) -> None:
         reason = due_reason(space, self.registry.limits)
         if reason is not None:
-            self.registry.spaces.opened(space)
-            self.catalogue.take(space, kind="hybrid", reason=reason)
+            self.catalogue.take(self.registry.by_uid[space.uid], kind="hybrid", reason=reason)
 
     def _stage_part(self, part: StagePart, position: int) -> Result:
         due_ms = self.registry.stages.add(part.stage, part.part, part.writes, self.registry.now_ms)

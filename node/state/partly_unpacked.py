@@ -35,17 +35,6 @@ _ENTRY_BYTES: Final = ENTRY.size
 _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
 
 
-def has_entries(space: SpaceState, writes: list[tuple[int, memoryview]]) -> bool:
-    """Tells whether a partly unpacked space has the entries of all pages of a small transaction."""
-    leaves, page_size = space.table.leaves, space.page_size
-    for offset, _ in writes:
-        page = offset // page_size
-        leaf = leaves.get(page >> 8)
-        if leaf is None or page & 255 >= len(leaf.slot_of):
-            return False
-    return True
-
-
 def unpack_partly(packed: Packed) -> SpaceState:
     """Makes the object of a packed space with the parts that small writes need. `Spaces.open` adds the rest."""
     raw, heap = packed.raw, packed.heap

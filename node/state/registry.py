@@ -447,6 +447,14 @@ class Registry:
         is_plain = space.state == "active" and not space.name.startswith(PREFIX)
         return is_plain and not self.updates.is_over(space.uid, space.name)
 
+    def let_rest(self, uid: int) -> None:
+        """Packs a room that was just changed, if many are whole: the garbage collector has to visit these. The caller
+        must not refer to it any more."""
+        space = self.spaces.objects.get(uid)
+        if space is not None and self.spaces.has_many_whole and self.is_room(space):
+            del space
+            self.spaces.put_away(uid)
+
     def update_over(self, space: SpaceState) -> int:
         """Returns the id of the open update that covers the space, 0 if there is none. A space that was made since the
         update was opened is not covered."""

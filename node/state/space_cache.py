@@ -321,6 +321,16 @@ class Spaces:
         uid = self.uids.get(name)
         return None if uid is None else self.objects.get(uid) or self.use(uid)
 
+    def make_writable(self, space: SpaceState, writes: list[tuple[int, memoryview]]) -> None:
+        """Unpacks more of a space from `find`, if it lacks the entries of a small transaction's pages."""
+        leaves, page_size = space.table.leaves, space.page_size
+        for offset, _ in writes if space.left is not None else ():
+            page = offset // page_size
+            leaf = leaves.get(page >> 8)
+            if leaf is None or page & 255 >= len(leaf.slot_of):
+                self.whole_one(space.uid)
+                return
+
     @property
     def has_many_whole(self) -> bool:
         return len(self.whole) > self.objects_max // 8

@@ -15,7 +15,6 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Outcome, TxDone
 from lastgood_server.node.pages.heap import VERIFIED
 from lastgood_server.node.snapshots.take import EntryTime, due_reason
-from lastgood_server.node.state.partly_unpacked import has_entries
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import (
@@ -112,8 +111,7 @@ def commit_small(
             name = tx.space
             if not is_small(space, tx, limits, level):
                 break
-            if space.left is not None and not has_entries(space, tx.writes):
-                spaces.whole_one(space.uid)  # not the plain way: below level ALIKE that makes other events
+            spaces.make_writable(space, tx.writes)  # not the plain way: below level ALIKE that makes other events
             done = _commit(space, tx, authors[position] if authors else 0, book, at_moment, position)
             if not key:
                 registry.changed.add(space.uid)

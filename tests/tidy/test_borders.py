@@ -71,9 +71,12 @@ def test_no_handler_gets_all_parts():
     )
 
 
-def test_readers_do_not_know_which_spaces_are_packed():
+def test_readers_and_writers_do_not_know_which_spaces_are_packed():
     readers = inside("node.reads", "node.rollback", "cluster.storage", "cluster.integrity", "cluster.runtime")
-    assert using({"Packed", "Brief", "last_packed", "whole_one", "objects"}, readers) == set()
+    assert (
+        using({"Packed", "Brief", "last_packed", "whole_one", "objects"}, readers | inside("node.apply", "node.writes"))
+        == set()
+    )
 
 
 @pytest.mark.parametrize("package", ["lastgood.", "lastgood_server."])
