@@ -3,8 +3,7 @@
     python -m tests.run [options of pytest]        what `make test` runs: what tells soon whether all is well
     python -m tests.run rest [options of pytest]   all others, for `.ci/run`
 
-Without real nodes tests are cheap, and run in `make test` unless they are marked `full` or named in LATER. With real
-nodes they run there if PROMISES names them.
+`make test` runs the tests that PROMISES names, unless they are marked `full`.
 
 All tests are read once, by the process that is then forked. Its copies take file after file, in the order of
 tests/conftest.py: the long ones first.
@@ -29,105 +28,76 @@ from typing import Any, Final
 
 import pytest
 
-# Of tests with real nodes: those that show each promise of docs/testing.md, and each feature once, for little time.
+# Tests that show each promise of docs/testing.md in little time. Each text is the beginning of a test's name.
 PROMISES: Final = {
-    "nothing acknowledged is lost": ("test_partitions.py", "test_chaos.py::test_holds"),
-    "nodes have equal states, or say so": ("test_diverged.py",),
-    "damaged data is never returned": ("test_damage.py", "test_repair.py"),
-    "an interrupted transfer continues": ("test_install.py::test_one_install_cut_at_10_50_and_90_percent[64]",),
+    "nothing acknowledged is lost": (
+        "system/test_partitions.py",
+        "system/test_chaos.py::test_holds",
+        "sim/test_older_copy.py::test_a_lost_write_",
+        "unit/wal/",
+        "unit/cluster/consensus/",
+    ),
+    "nodes have equal states, or say so": (
+        "system/test_diverged.py",
+        "unit/node/",
+        "unit/cluster/service/test_known_failures.py",
+    ),
+    "damaged data is never returned": ("system/test_damage.py", "system/test_repair.py"),
+    "an interrupted transfer continues": ("system/test_install.py::test_one_install_cut_at_10_50_and_90_percent[64]",),
     "overload and full disks are survived": (
-        "test_overload.py",
-        "test_full_disk.py::test_writes_are_refused_and_a_delete_makes_room",
-        "test_full_disk.py::test_each_combination_of_full_disks_under_load[leader]",
-        "test_drain.py",
+        "system/test_overload.py",
+        "system/test_full_disk.py::test_writes_are_refused_and_a_delete_makes_room",
+        "system/test_full_disk.py::test_each_combination_of_full_disks_under_load[leader]",
     ),
     "old and new code never write to the same space": (
-        "test_releases.py::test_a_host_saves_nothing_while_another_version_serves_its_room",
-        "test_releases.py::test_one_way_back_ends_a_release_and_keeps_what_the_old_version_writes",
-        "test_releases.py::test_users_meet_the_version_that_serves_their_space",
-        "test_releases.py::test_a_release_is_taken_back_long_after_it_ended_well",
+        "system/test_releases.py::test_a_host_saves_nothing_while_another_version_serves_its_room",
+        "system/test_releases.py::test_one_way_back_ends_a_release_and_keeps_what_the_old_version_writes",
+        "system/test_releases.py::test_users_meet_the_version_that_serves_their_space",
+        "system/test_releases.py::test_a_release_is_taken_back_long_after_it_ended_well",
     ),
-    "a repair keeps all else, and happens at most once": ("test_repair_rules.py::test_a_run_that_",),
+    "a repair keeps all else, and happens at most once": ("system/test_repair_rules.py::test_a_run_that_",),
     "members can be replaced while it runs": (
-        "test_members.py::test_three_five_three_under_load",
-        "test_members.py::test_one_becomes_two_and_one_again",
+        "system/test_members.py::test_three_five_three_under_load",
+        "system/test_members.py::test_one_becomes_two_and_one_again",
     ),
     "strangers stay out": (
-        "test_security.py::test_every_operation_of_every_node_by_every_role",
-        "test_security.py::test_nobody_speaks_as_a_node_without_its_certificate",
-        "test_security.py::test_secrets_are_nowhere",
+        "system/test_security.py::test_every_operation_of_every_node_by_every_role",
+        "system/test_security.py::test_nobody_speaks_as_a_node_without_its_certificate",
+        "system/test_security.py::test_secrets_are_nowhere",
     ),
-    "no input crashes a node": ("test_api.py", "test_corpora.py"),
-    "each change is kept, and an old moment is right or refused": (),  # simulated: tests/sim/test_cluster_slice.py
-    "a hot update never spoils the state": (),  # against a fake cluster: tests/unit/sdk/hotswap
-    "a step reaches all clusters of a fleet, or none": (),  # simulated: tests/sim/test_cluster_fleet.py
+    "no input crashes a node": ("fuzz/",),
+    "each change is kept, and an old moment is right or refused": (
+        "sim/test_cluster_slice.py",
+        "unit/cluster/storage/test_each_change.py",
+    ),
+    "a hot update never spoils the state": ("unit/sdk/hotswap/",),
+    "a step reaches all clusters of a fleet, or none": (
+        "sim/test_cluster_fleet.py::test_a_step_reaches_both_clusters_or_none[0]",
+    ),
     "the tests find bugs": (
-        "test_judge.py",
-        "test_cluster_plants.py::test_a_planted_bug_is_found[no-barrier]",
-        "test_cluster_plants.py::test_a_planted_bug_is_found[stands-by-name]",
+        "sim/test_apply_bugs.py",
+        "sim/test_cluster_plants.py::test_a_planted_bug_is_found[no-barrier]",
+        "sim/test_cluster_plants.py::test_a_planted_bug_is_found[stands-by-name]",
     ),
     "what was released goes on working": (
-        "test_released.py::test_stored_data_opens_whole[d816ac3]",
-        "test_released.py::test_stored_data_opens_whole[bd6bc719]",
+        "compat/test_released.py::test_stored_data_opens_whole[d816ac3]",
+        "compat/test_released.py::test_stored_data_opens_whole[bd6bc719]",
+        "compat/test_released.py::test_names_",
     ),
     "the features work together": (
-        "test_contract.py",
-        "test_contract_stories.py",
-        "test_arena.py",
-        "test_arena_readers.py",
-        "test_backup_packs.py::test_rooms_share_objects_and_come_back",
-        "test_docs_examples.py::test_examples_run_in_reading_order[README.md]",
-        "test_keys.py",
-        "test_replica.py",
-        "test_sdk.py::test_the_main_job",
-        "test_sqlite.py::test_sql_over_http_at_any_moment",
-        "test_state.py::test_a_",
-        "test_state.py::test_over_http",
-        "test_streams.py::test_full_then_incremental",
-        "test_updates.py::test_the_leader_dies_before_the_deadline",
+        "system/test_arena.py",
+        "system/test_arena_readers.py",
+        "system/test_backup_packs.py::test_rooms_share_objects_and_come_back",
+        "system/test_docs_examples.py::test_examples_run_in_reading_order[README.md]",
+        "system/test_keys.py",
+        "system/test_sdk.py::test_the_main_job",
+        "system/test_state.py::test_a_",
+        "system/test_state.py::test_over_http",
+        "system/test_streams.py::test_full_then_incremental",
+        "system/test_updates.py::test_the_leader_dies_before_the_deadline",
     ),
 }
-# Without real nodes, but long: others find most of what these do.
-LATER: Final = (
-    "test_alerts.py::test_each_alert_fires_when_it_must_and_only_then",
-    "test_any_second.py::test_every_second_of_hours_is_kept[1]",
-    "test_any_second.py::test_every_second_of_hours_is_kept[2]",
-    "test_any_second.py::test_every_second_of_more_spaces_than_stay_in_memory_is_kept",
-    "test_api.py::test_json_bodies_are_refused_or_well_typed",
-    "test_arena_kill.py",
-    "test_beside.py::test_a_locked_database_is_not_waited_for",
-    "test_by_chance.py",
-    *(f"test_cluster_fleet.py::test_a_step_reaches_both_clusters_or_none[{seed}]" for seed in range(1, 6)),
-    "test_cluster_fleet.py::test_clusters_of_three_nodes",
-    "test_cluster_members.py::test_a_history_of_any_plans_holds[2]",
-    "test_cluster_plants.py::test_a_planted_bug_is_found",
-    "test_cluster_slice.py::test_five_nodes_hold",
-    "test_cluster_world.py::test_one_seed_is_one_run_whatever_ran_before",
-    "test_commands.py::test_bench_prints_figures",
-    "test_days_with_gaps.py::test_played_days[1]",
-    "test_effects.py",
-    "test_exit_codes.py",
-    "test_http_client.py::test_all_of_a_space_is_read_whatever_its_size",
-    "test_interrupted.py::test_every_frame_damaged_in_turn_is_refused",
-    "test_local.py::test_an_installing_node_is_not_waited_for_but_a_missing_one_is",
-    "test_local.py::test_asking_does_not_drop_the_own_lock",
-    "test_local.py::test_modules_of_the_users_folder_are_not_the_nodes",
-    *(f"test_model.py::test_every_form_keeps_the_laws[{seed}]" for seed in (2, 3)),
-    "test_objects.py",
-    "test_older_copy.py::test_the_simulation_finds_",
-    "test_openapi.py::test_the_document_is_valid",
-    "test_played_day.py",
-    "test_portable.py",
-    "test_repository.py::test_builders_and_deleters_at_once",
-    "test_rolling.py",
-    "test_run.py",
-    "test_same_effects.py::test_entries_have_the_same_effects_as_with_the_release[3]",
-    "test_same_effects.py::test_entries_have_the_same_effects_as_with_the_release[4]",
-    "test_source.py::test_no_banned_calls",
-    "test_sqlite.py::test_connections_of_a_process_have_the_same_pages_as_a_file",
-    "test_stream.py::test_a_client_that_does_not_read_is_not_read_either",
-)
-REAL: Final = ("tests/system", "tests/install", "tests/root")  # folders of tests that `make test` runs by name only
+REAL: Final = ("tests/system", "tests/install", "tests/root")  # folders of tests with real nodes
 PROCESSES: Final = 4  # tests of real nodes wait for a good part of their time: these keep two processors busy
 CLUSTERS: Final = 3  # of these processes take files with real nodes
 # For the nodes of each process: two that draw from the same might take the port of a node that is not up yet, or that a
@@ -142,14 +112,14 @@ class Choice:
 
     def __init__(self, *, rest: bool) -> None:
         self._rest = rest
-        self._named = tuple(name for names in PROMISES.values() for name in names)
+        self._named = tuple(f"tests/{name}" for names in PROMISES.values() for name in names)
 
     def pytest_ignore_collect(self, collection_path: Path, config: pytest.Config) -> bool | None:
-        """With real nodes PROMISES names the files. To read the others takes longer than many a test."""
+        """To read the files that PROMISES does not name takes longer than many a test."""
         if self._rest or config.args_source is config.ArgsSource.ARGS or collection_path.suffix != ".py":
             return None
-        real = collection_path.parent.relative_to(config.rootpath).as_posix() in REAL
-        return True if real and not any(name.startswith(collection_path.name) for name in self._named) else None
+        file = collection_path.relative_to(config.rootpath).as_posix()
+        return None if any(file.startswith(name.partition("::")[0]) for name in self._named) else True
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -159,11 +129,7 @@ class Choice:
         items[:] = [item for item in items if self._is_soon(item) is not self._rest]
 
     def _is_soon(self, item: pytest.Item) -> bool:
-        if item.get_closest_marker("full") or item.get_closest_marker("install"):
-            return False
-        file, _, test = item.nodeid.partition("::")
-        name = f"{file.rpartition('/')[2]}::{test}"
-        return name.startswith(self._named) or not (name.startswith(LATER) or item.get_closest_marker("cluster"))
+        return item.nodeid.startswith(self._named) and not item.get_closest_marker("full")
 
 
 def with_real_nodes(item: pytest.Item) -> bool:

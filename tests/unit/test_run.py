@@ -82,9 +82,10 @@ def test_what_make_test_does_not_read_is_left_to_the_rest():
     soon, rest = run.Choice(rest=False), run.Choice(rest=True)
     paths = list((ROOT / "tests").rglob("test_*.py"))
     unread = [path for path in paths if soon.pytest_ignore_collect(path, config)]
-    assert unread and {path.parent.relative_to(ROOT).as_posix() for path in unread} == set(run.REAL)
+    assert 0 < len(unread) < len(paths)
     for path in unread:
-        assert re.search(r"mark\.(cluster|full|install)", path.read_text()) or path.name in run.LATER, path
+        assert not any(name.startswith(path.relative_to(ROOT).as_posix()) for name in soon._named)
+        assert not path.relative_to(ROOT).as_posix().startswith(soon._named)
     assert not any(rest.pytest_ignore_collect(path, config) for path in paths)
 
 
@@ -127,8 +128,10 @@ def test_every_promise_has_a_test_that_runs_soon():
     """The first column of the table of evidence, and what `make test` runs for each row."""
     table = (ROOT / "docs" / "testing.md").read_text().partition("## Evidence for each claim")[2].partition("\n## ")[0]
     claims = re.findall(r"^\| ([^|(]+?)(?: \([\d, ]+\))? \|", table, re.M)[1:]
-    assert len(claims) > 5 and set(claims) <= run.PROMISES.keys()
-    for name in (*run.LATER, *(name for names in run.PROMISES.values() for name in names)):
+    assert len(claims) > 5 and all(map(run.PROMISES.get, claims))
+    for name in (name for names in run.PROMISES.values() for name in names):
         file, _, test = name.partition("::")
-        found = [path.read_text() for path in (ROOT / "tests").rglob(file)]
+        found = [
+            path.read_text() for path in (ROOT / "tests").glob(f"{file}**/test_*.py" if file.endswith("/") else file)
+        ]
         assert found and any(f"def {test.partition('[')[0]}" in text for text in found), name
