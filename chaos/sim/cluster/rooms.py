@@ -151,6 +151,8 @@ class RoomsWorkload(Workload):
             return False
         if by_time:
             self.past.time(node.name, space, at_ms, read.lvc)
+        elif (heir := self.checker.truth.spaces[read.uid]).name == space.name:
+            space = heir  # a repeated creation has come after a rollback; a version is of the space that has the name
         self.past.state(node.name, space, read.lvc if by_time else lvc, read)
         self.checker.counts["archived"] += read.lvc < space.lvc - self.world.scenario.undo_records_max
         return True
