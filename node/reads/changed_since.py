@@ -58,12 +58,10 @@ def since(
     changed, unsure = dict[str, None](), list[tuple[str, int, int]]()
     place = registry.clock.when(at_ms)
     now_ms = registry.now_ms + 1
-    for when, uid, name in registry.gone[::-1]:
+    for when, uid, name in (yield from deleted_since(registry, prefix, then.has, at_ms)):
         space = registry.by_uid.get(uid)
         if space is None or space.gone is None:  # purged or restored meanwhile
             continue
-        if has_gone(space, then.has, at_ms):
-            break
         now_ms = when
         if then.covers(space):
             there = True
@@ -131,6 +129,24 @@ def since(
             yield too_many(prefix)
             return
     yield Since(list(changed), unsure, PastMoment(snapshot_index, counter, now_ms))
+
+
+def deleted_since(
+    registry: Registry, prefix: str, has: Callable[[int, int], bool], at_ms: int
+) -> Generator[None, None, list[tuple[int, int, str]]]:
+    """Returns the rows of `Registry.gone` below a prefix that came after a time, newest first. `has`: see `is_away`."""
+    found, oldest_ms = [], 0
+    for number, (when, uid, name) in enumerate(registry.gone[::-1], 1):
+        if when < oldest_ms:
+            break
+        if (space := registry.look_up(uid)) is not None and space.gone is not None:
+            if has_gone(space, has, at_ms):
+                oldest_ms = when  # rows of one replicated time are sorted by uid, so a later deletion may follow
+            elif name.startswith(prefix):
+                found.append((when, uid, name))
+        if number % A_SLICE == 0:
+            yield None
+    return found
 
 
 def too_many(prefix: str) -> Refusal:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from lastgood_server.node.log.results import Refusal
-from lastgood_server.node.reads.changed_since import A_SLICE, has_gone
+from lastgood_server.node.reads.changed_since import deleted_since, has_gone
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.reads.scope import names_below, none_below
 from lastgood_server.node.rollback.catch_up import brief
@@ -43,14 +43,9 @@ class Period:
     def key_slices(self, prefix: str) -> Iterator[list[str] | Refusal | None]:
         """Finds the keys of the spaces below a prefix, also of those that were deleted since. Refuses if there is
         none."""
-        registry, keys = self._registry, list[str]()
-        for number, (_, uid, name) in enumerate(registry.gone[::-1], 1):
-            if name.startswith(prefix) and (space := registry.look_up(uid)) is not None and space.gone is not None:
-                if has_gone(space, self._since.has, self._since.at_ms):
-                    break
-                keys.append(Deleted(name, uid))
-            if number % A_SLICE == 0:
-                yield None
+        registry = self._registry
+        deleted = yield from deleted_since(registry, prefix, self._since.has, self._since.at_ms)
+        keys: list[str] = [Deleted(name, uid) for _, uid, name in deleted]
         keys += yield from names_below(registry, prefix)
         yield keys or none_below(prefix)
 

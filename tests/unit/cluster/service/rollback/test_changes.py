@@ -10,7 +10,7 @@ import pytest
 from lastgood import requests
 from lastgood_server.cluster.service.rollback import changes
 from lastgood_server.node.archive import run_lookup
-from lastgood_server.node.log.commands import CreateSpaceOp
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, encode_command
 from lastgood_server.node.log.limits import StateLimits
 from tests.unit.cluster.service.rollback.leader import Leader, shown
 
@@ -75,4 +75,28 @@ async def test_passing_over_the_spaces_of_others_changes_no_answer(tmp_path, mon
                 await leader.changes.get_changes(asked, answers.append)
             assert answers[0].body == answers[1].body
     assert sum(map(len, passed)) > 50
+    leader.close()
+
+
+async def test_a_moment_between_two_deletions_of_one_replicated_time(tmp_path, monkeypatch) -> None:
+    """That time stands still for a while after a restart. The older room is deleted later."""
+    leader, answers = Leader(tmp_path), []
+    for name in ("a-old", "a-new", "a-stays"):
+        leader.one(CreateSpaceOp(name))
+        leader.save(name, {"gold": 1})
+    leader.now_ms += 1_000
+    stamp_ms = leader.now_ms
+    monkeypatch.setattr(
+        f"{type(leader.node).__module__}.encode_command",
+        lambda operations, **times: encode_command(operations, **times | {"stamp_ms": stamp_ms}),
+    )
+    leader.one(DeleteSpaceOp("a-new"))
+    at = shown(leader.wall_ms)
+    leader.now_ms += 5
+    leader.save("a-old", {"gold": -1})
+    leader.one(DeleteSpaceOp("a-old"))
+    leader.now_ms += 1_000
+    await leader.changes.get_changes(requests.GetChanges(prefix="a", since=at), answers.append)
+    assert (answers[0].body.deleted, (await leader.ask(at=at)).restored) == (1, 1)
+    assert sorted(leader.spaces("a")) == ["a-old", "a-stays"] and leader.load("a-old") == {"gold": 1}
     leader.close()
