@@ -117,10 +117,10 @@ def test_a_slow_client_gets_his_whole_answer_from_a_node_that_drains(tls, monkey
 
 
 async def drain_beside_a_slow_client(server, client):
-    room, answered = 1 << 30, asyncio.Event()
+    room, answered = 1 << 30, asyncio.Queue()
 
     async def answer(request):
-        """As much as waits somewhere while the client reads nothing; the first one finds out how much that is."""
+        """As much as waits somewhere while the client reads nothing; one that gets stuck shows how much that is."""
         nonlocal room
         request.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 15)
         response = web.StreamResponse()
@@ -134,7 +134,9 @@ async def drain_beside_a_slow_client(server, client):
             await response.write_eof()
         except TimeoutError:
             room = written
-        answered.set()
+            answered.put_nowait(False)
+        else:
+            answered.put_nowait(True)
         return response
 
     served = ConnectionServer(answer, Metrics(), ConnectionLimits(), greeting=True)
@@ -154,11 +156,11 @@ async def drain_beside_a_slow_client(server, client):
             got = got[-8:] + part
         return got
 
-    with await asyncio.to_thread(ask):
-        await answered.wait()
-    answered.clear()
-    with await asyncio.to_thread(ask) as sock:
-        await answered.wait()
+    sock = await asyncio.to_thread(ask)
+    while not await answered.get():  # the kernel does not take the same amount each time
+        sock.close()
+        sock = await asyncio.to_thread(ask)
+    with sock:
         await asyncio.sleep(0.01)
         served.close_idle()
         await asyncio.sleep(0.2)
