@@ -131,7 +131,8 @@ async def drain_beside_a_slow_client(server, client):
                 async with asyncio.timeout(0.3):
                     await response.write(bytes(4_000))
                 written += 4_000
-            await response.write_eof()
+            async with asyncio.timeout(0.3):
+                await response.write_eof()
         except TimeoutError:
             room = written
             answered.put_nowait(False)
