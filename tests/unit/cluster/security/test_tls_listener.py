@@ -120,7 +120,7 @@ async def drain_beside_a_slow_client(server, client):
     room, answered = 1 << 30, asyncio.Queue()
 
     async def answer(request):
-        """As much as waits somewhere while the client reads nothing; one that gets stuck shows how much that is."""
+        """Writes an answer that just fits into the buffers. If a write gets stuck, the next answer is shorter."""
         nonlocal room
         request.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 15)
         response = web.StreamResponse()

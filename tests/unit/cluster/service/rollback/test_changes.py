@@ -79,7 +79,7 @@ async def test_passing_over_the_spaces_of_others_changes_no_answer(tmp_path, mon
 
 
 async def test_a_moment_between_two_deletions_of_one_replicated_time(tmp_path, monkeypatch) -> None:
-    """That time stands still for a while after a restart. The older room is deleted later."""
+    """Deletes the newer room and then the older one while replicated time stands still, as after a restart."""
     leader, answers = Leader(tmp_path), []
     for name in ("a-old", "a-new", "a-stays"):
         leader.one(CreateSpaceOp(name))
