@@ -66,6 +66,8 @@ async def test_the_answer_warns_of_deleted_rooms_that_are_gone_for_good(leader, 
     assert not (await leader.ask(at=before, dry_run=True)).notice
     leader.now_ms += 1_000
     leader.one(ops.PurgeOp())
+    leader.node.checkpoint()
+    leader.restart()
     assert not (await leader.ask(at=after, dry_run=True)).notice
     done = await leader.ask(at=before, dry_run=dry_run)
     assert done.restored == 0 and "do not come back" in done.notice
