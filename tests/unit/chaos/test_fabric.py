@@ -9,6 +9,7 @@ import pytest
 
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.localfiles import LocalNode
+from tests.waiting import until
 
 
 @contextmanager
@@ -116,7 +117,9 @@ def test_one_way_cut_holds_bytes_until_the_heal(fabric, dial, way):
     sock.sendall(b"held")
     assert silent(sock)
     # The request arrives when only the answer's way is cut.
-    assert fabric.sent("a", "b", "raft") - count == (4 if way == ("b", "a") else 0)
+    arrives = 4 if way == ("b", "a") else 0
+    until(lambda: fabric.sent("a", "b", "raft") - count >= arrives)
+    assert fabric.sent("a", "b", "raft") - count == arrives
     fabric.heal()
     assert exactly(sock, 4) == b"held"
 

@@ -15,9 +15,20 @@ def run(program: str) -> int:
     return install.watched([sys.executable, "-c", program], "at first", time.monotonic())
 
 
-def test_a_long_install_shows_what_it_is_at(capsys, monkeypatch):
+def test_a_long_install_shows_what_it_is_at(capsys, monkeypatch, tmp_path):
+    step, seen = install.step, tmp_path / "seen"
+
+    def look(lines):
+        if "Collecting aiohttp==3" in lines:
+            seen.touch()
+        return step(lines)
+
+    monkeypatch.setattr(install, "step", look)
     monkeypatch.setattr(install, "QUIET_S", 0.0)
-    program = f"import time; print({NOISE!r}); print('Collecting aiohttp==3', flush=True); time.sleep(2.5)"
+    program = (
+        f"import os, time; print({NOISE!r}); print('Collecting aiohttp==3', flush=True)\n"
+        f"for _ in range(3000): os.path.exists({str(seen)!r}) or time.sleep(0.02)"
+    )
     assert run(program) == 0
     shown = capsys.readouterr()
     assert "s  Collecting aiohttp==3" in shown.out

@@ -4,6 +4,7 @@ import asyncio
 import random
 import threading
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 
 import pytest
 
@@ -22,6 +23,8 @@ QUICK = lastgood.Timing(
     reconnect_min_s=0.005,
     reconnect_max_s=0.02,
 )
+# For a sole node in another thread. With QUICK a read fails if that thread stands still for 0.4 s.
+PATIENT = replace(QUICK, timeout_s=30.0, unreachable_s=10.0, connect_s=5.0, heartbeat_s=10.0, stall_s=10.0)
 
 
 @pytest.fixture

@@ -16,12 +16,12 @@ import pytest
 
 import lastgood
 from lastgood.process import blocking
-from tests.unit.sdk.conftest import QUICK
+from tests.unit.sdk.conftest import PATIENT
 from tests.unit.sdk.fake_cluster import FakeCluster
 
 
 def test_the_blocking_client(url: str) -> None:
-    with lastgood.sync.connect(url, timing=QUICK) as store:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         room = store.space("room", create=True)
         room.write(0, b"good")
         before = room.snapshot("good")
@@ -49,7 +49,7 @@ def test_a_client_that_can_not_be_opened_leaves_nothing_behind(tmp_path: Path) -
 
 
 def test_threads_share_a_store(url: str, cluster: FakeCluster) -> None:
-    with lastgood.sync.connect(url, timing=QUICK) as store, ThreadPoolExecutor(16) as pool:
+    with lastgood.sync.connect(url, timing=PATIENT) as store, ThreadPoolExecutor(16) as pool:
         room = store.space("room", create=True)
         done = list(pool.map(lambda number: room.write(number, b"x").lvc, range(200)))
         assert sorted(done) == list(range(1, 201))
@@ -59,8 +59,8 @@ def test_clients_share_a_loop_where_all_threads_are_one(url: str, monkeypatch: p
     """As with gevent, where a second loop could not run."""
     monkeypatch.setattr("lastgood.process.blocking.is_one_thread", lambda: True)
     before = set(threading.enumerate())
-    with lastgood.sync.connect(url, timing=QUICK) as store:
-        with lastgood.sync.connect(url, timing=QUICK) as other:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
+        with lastgood.sync.connect(url, timing=PATIENT) as other:
             (thread,) = set(threading.enumerate()) - before
             other.space("room", create=True).write(0, b"good")
         assert store.space("room").read() == b"good"
@@ -74,7 +74,7 @@ def test_clients_share_a_loop_where_all_threads_are_one(url: str, monkeypatch: p
 
 def test_events_stop_when_the_reader_does(url: str, cluster: FakeCluster) -> None:
     cluster.events = [{"seq": 1, "index": 1, "type": "t", "space": None, "at": None}]
-    with lastgood.sync.connect(url, timing=QUICK) as store:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         for event in store.events(after=0):
             assert event.seq == 1
             break
@@ -83,7 +83,7 @@ def test_events_stop_when_the_reader_does(url: str, cluster: FakeCluster) -> Non
 @pytest.mark.parametrize("what", ["events", "rollbacks"])
 def test_closing_wakes_who_waits_in_other_threads(url: str, cluster: FakeCluster, what: str) -> None:
     cluster.events = [{"seq": 1, "index": 1, "type": "t", "space": None, "at": None}]
-    store = lastgood.sync.connect(url, timing=QUICK)
+    store = lastgood.sync.connect(url, timing=PATIENT)
     room = store.space("room", create=True)
     feed: Iterator[object] = store.events(after=0) if what == "events" else room.rollbacks(since_epoch=0)
     next(feed)
@@ -115,7 +115,7 @@ def is_waited_for(store: lastgood.sync.Store) -> bool:
 
 
 def test_closing_cancels_what_does_not_end_by_itself(url: str) -> None:
-    store = lastgood.sync.connect(url, timing=QUICK)
+    store = lastgood.sync.connect(url, timing=PATIENT)
     begun = threading.Event()
 
     async def endless() -> None:
@@ -155,7 +155,7 @@ def test_what_its_own_thread_collects_or_calls_back_does_not_wait_for_itself(url
 
 
 def test_a_guard_of_the_blocking_client(url: str, cluster: FakeCluster) -> None:
-    with lastgood.sync.connect(url, timing=QUICK) as store:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         room = store.space("room", create=True)
         room.write(0, b"good")
         with room.guard("v2", deadline_s=60) as update:
@@ -184,7 +184,7 @@ def test_an_interrupt_leaves_the_loop_no_lock_to_wait_for(url: str, monkeypatch:
             raise TimeLimitError
         return taken(condition)
 
-    with lastgood.sync.connect(url, timing=QUICK) as store:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         room = store.space("room", create=True)
         with monkeypatch.context() as patched:
             patched.setattr(threading.Condition, "__enter__", interrupted)
@@ -200,7 +200,7 @@ def test_a_handler_may_save_in_the_midst_of_another_call(url: str, monkeypatch: 
             room.write(0, told.pop())
         return start(work, loop)
 
-    store = lastgood.sync.connect(url, timing=QUICK)
+    store = lastgood.sync.connect(url, timing=PATIENT)
     room = store.space("room", create=True)
     monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", interrupted)
     main = threading.Thread(target=room.read, daemon=True)
@@ -221,7 +221,7 @@ def test_an_interrupted_guard_does_not_stay_open(url: str, monkeypatch: pytest.M
             run(worker, start)  # the answer has just come; at the end the request has not gone yet
         raise TimeLimitError
 
-    with lastgood.sync.connect(url, timing=QUICK) as store:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         room = store.space("room", create=True)
         guard = room.guard("v2", deadline_s=60)
         if method == "__exit__":

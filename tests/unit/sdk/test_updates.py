@@ -191,6 +191,7 @@ async def test_an_exception_after_a_confirmation_says_so(store: lastgood.Store, 
     assert "had been confirmed before" in raised.value.__notes__[0]
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_a_generator_that_nobody_goes_on_with_goes_back(cluster: FakeCluster, room: lastgood.Space) -> None:
     """As that of a response whose reader has gone. Its task lives on, also at the deadline."""
     await room.write(0, b"good")

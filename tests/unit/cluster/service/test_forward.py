@@ -13,6 +13,8 @@ from lastgood_server.cluster.answer import Answer
 from lastgood_server.cluster.service.peers import forward
 from lastgood_server.cluster.service.peers.forward import LARGE_SILENCE_S, MESSAGE_BYTES_MAX, SILENCE_S, Forwarder
 
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
 
 class Leader:
     """A stream that answers every request with its size, or breaks the connection when it is told to."""

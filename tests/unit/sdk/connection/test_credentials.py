@@ -82,6 +82,7 @@ async def test_a_token_is_taken_as_its_file_has_it(places, tmp_path, way):
     assert seen == [(ports[0], f"Bearer {TOKEN}")]
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_a_token_that_is_missing_for_a_moment_costs_that_moment(cluster: FakeCluster) -> None:
     """Its file is written anew just when the client connects: everything that comes after finds the new one."""
     node, tokens = FakeNode(cluster, 0), ["old"]

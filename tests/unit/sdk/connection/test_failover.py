@@ -19,6 +19,8 @@ from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
 
 async def test_calls_that_start_together_travel_together(room: lastgood.Space, cluster: FakeCluster) -> None:
     await room.write(0, b"session is open")

@@ -17,6 +17,8 @@ from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
 
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
 EVENT = {"seq": 1, "index": 1, "type": "t", "space": None, "at": None}
 
 LONG = 2 << 20  # what is asked for by itself, not over the stream

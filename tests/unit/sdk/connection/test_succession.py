@@ -12,6 +12,8 @@ from tests.unit.sdk.conftest import QUICK
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
 
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
 OLD, NEW, FOREIGN, SILENT = ["aa 0 aa games"], ["bb 1 aa games-2", "aa"], ["cc 0 cc games"], list[str]()
 Start = Callable[[list[str]], Coroutine[None, None, FakeNode]]
 

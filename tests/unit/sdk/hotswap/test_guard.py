@@ -138,6 +138,7 @@ async def test_a_rollback_that_fails_is_told(tmp_path: Path) -> None:
     assert outcome.reason is Reason.TICK and outcome.guard_error is not None and "no answer" in outcome.guard_error
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_ticks_wait_for_a_slow_rollback_only_so_long(tmp_path: Path) -> None:
     log: list[str] = []
     ending = asyncio.Event()

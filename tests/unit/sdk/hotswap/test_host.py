@@ -18,6 +18,7 @@ from lastgood.hotswap import Host, Phase, Reason
 from tests.unit.sdk.hotswap import plugins
 from tests.unit.sdk.hotswap.hosts import HANGS, PATIENT, SHORT_S, limits, made, swap, turns
 from tests.unit.sdk.hotswap.plugins import Gate
+from tests.waiting import eventually
 
 """A limit for what hangs until the test ends; nothing that is to succeed runs under it."""
 
@@ -139,9 +140,36 @@ async def test_anything_that_hangs(
         assert turns(said) == list(range(1, len(said) + 1)) and host.version == "v1"
 
 
-async def test_threads_that_hang_are_bounded(tmp_path: Path, gate: threading.Event) -> None:
+CANNOT_BE_ENDED = """
+import builtins, threading, time
+
+def health_check(state):
+    gate = builtins.lastgood_test_gate
+    try:
+        threading.current_thread().name = "hangs"
+        while not gate.is_set():
+            time.sleep(0.01)
+    finally:
+        gate.wait()
+"""
+
+
+async def test_threads_that_hang_are_bounded(
+    tmp_path: Path, gate: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with made(tmp_path, limits=limits(check_s=SHORT_S)) as host:
-        path = plugins.write(tmp_path, "bad.py", plugins.GOOD + HANGS.format("def health_check(state): "))
+        from_lane = host._from_lane
+
+        async def hangs() -> bool:
+            return host._lane._thread.name == "hangs"
+
+        async def once_it_hangs(answer: object, limit_s: float) -> object:
+            if limit_s == SHORT_S:  # a thread that is given up on its way to the check just ends
+                await eventually(hangs)
+            return await from_lane(answer, limit_s)
+
+        monkeypatch.setattr(host, "_from_lane", once_it_hangs)
+        path = plugins.write(tmp_path, "bad.py", plugins.GOOD + CANNOT_BE_ENDED)
         for _ in range(4):
             outcome, _ = await swap(host, path)
             assert outcome.reason is Reason.HANG

@@ -15,14 +15,14 @@ import lastgood
 from lastgood.arena import Arena
 from lastgood.arena.folder import Folder
 from lastgood.process.forks import FORKED
-from tests.unit.sdk.conftest import QUICK
+from tests.unit.sdk.conftest import PATIENT
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.process.children import fork, succeeds
 
 
 @pytest.fixture
 def store(url: str) -> Iterator[lastgood.SyncStore]:
-    with lastgood.sync.connect(url, timing=QUICK) as made:
+    with lastgood.sync.connect(url, timing=PATIENT) as made:
         yield made
 
 
@@ -36,7 +36,7 @@ def test_a_child_is_told_to_connect_itself(url: str, store: lastgood.SyncStore, 
             with pytest.raises(RuntimeError, match=FORKED):
                 call()
         store.close()
-        with lastgood.sync.connect(url, timing=QUICK) as own:
+        with lastgood.sync.connect(url, timing=PATIENT) as own:
             assert own.space("room").read() == b"good"
 
     with store._worker._lock:  # as another thread may, which the child does not have
@@ -48,7 +48,7 @@ def test_a_child_is_told_to_connect_itself(url: str, store: lastgood.SyncStore, 
 
 async def test_a_client_can_be_opened_anew_in_a_child(url: str) -> None:
     """Under another name: what the parent holds is not the child's."""
-    async with lastgood.connect(url, timing=QUICK) as store:
+    async with lastgood.connect(url, timing=PATIENT) as store:
         room = await store.space("room", create=True)
         holder = store.holder
 

@@ -16,12 +16,12 @@ import pytest
 
 import lastgood.sqlite
 from lastgood.sqlite import dbapi
-from tests.unit.sdk.conftest import QUICK
+from tests.unit.sdk.conftest import PATIENT
 
 
 @pytest.fixture
 def store(url: str) -> Iterator[lastgood.sync.Store]:
-    with lastgood.sync.connect(url, timing=QUICK) as store:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         yield store
 
 

@@ -13,7 +13,7 @@ import pytest
 
 import lastgood.sqlite
 from lastgood.sqlite import dbapi
-from tests.unit.sdk.conftest import QUICK
+from tests.unit.sdk.conftest import PATIENT
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.process.children import fork, succeeds
 
@@ -22,7 +22,7 @@ sqlalchemy = pytest.importorskip("sqlalchemy")
 
 @pytest.fixture
 def store(url: str) -> Iterator[lastgood.sync.Store]:
-    with lastgood.sync.connect(url, timing=QUICK) as store:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         yield store
 
 

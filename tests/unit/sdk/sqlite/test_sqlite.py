@@ -22,7 +22,7 @@ from lastgood.process.blocking import Worker
 from lastgood.sqlite import vfs
 from lastgood.sqlite.pages import BLOCK_BYTES, KEPT_BLOCKS, PagesFile
 from tests.effort import some
-from tests.unit.sdk.conftest import QUICK
+from tests.unit.sdk.conftest import PATIENT
 from tests.unit.sdk.fake_cluster import FakeCluster
 
 Connect = Callable[..., lastgood.sqlite.Connection]
@@ -30,7 +30,7 @@ Connect = Callable[..., lastgood.sqlite.Connection]
 
 @pytest.fixture
 def store(url: str) -> Iterator[lastgood.sync.Store]:
-    with lastgood.sync.connect(url, timing=QUICK) as store:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         yield store
 
 
@@ -199,7 +199,7 @@ def test_what_a_program_is_told_is_of_the_newest_state(url: str, connect: Connec
     """Also of a change that changes nothing or fails, and so has no commit that could be refused."""
     db = connect()
     db.execute("create table items(id integer primary key, price); insert into items values (1, 1)")
-    with lastgood.sync.connect(url, timing=QUICK) as store:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         for change, elsewhere in (
             ("delete from items where id = 7", "insert into items values (7, 7)"),
             ("insert into items values (1, 2)", "delete from items"),
@@ -250,7 +250,7 @@ def test_several_writers_beside_rollbacks(url: str, seed: int) -> None:
     """Against a plain dict. Each client writes by itself, so none knows what the others have done."""
     chance = Random(seed)
     with ExitStack() as open_until_here:
-        stores = [open_until_here.enter_context(lastgood.sync.connect(url, timing=QUICK)) for _ in range(4)]
+        stores = [open_until_here.enter_context(lastgood.sync.connect(url, timing=PATIENT)) for _ in range(4)]
         writers = [
             open_until_here.enter_context(closing(lastgood.sqlite.connect(store, "shop.db"))) for store in stores[1:]
         ]

@@ -1,0 +1,31 @@
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any, Final
+
+import pytest
+
+TURN_S_MAX: Final = 0.0005
+
+
+@pytest.fixture
+async def steady_clock() -> None:
+    """Hides a busy machine from the test's event loop, for tests with short limits and both sides on that loop.
+
+    Its clock counts the time that the loop waits for a timer, and at most TURN_S_MAX for the work of a turn. So a limit
+    ends when nothing comes, and not because the process stood still while the answer was on its way.
+    """
+    loop: Any = asyncio.get_running_loop()  # it ends with the test, so nothing is put back
+    select = loop._selector.select
+    now = looked_at = time.monotonic()
+
+    def turn(timeout: float | None) -> Any:
+        nonlocal now, looked_at
+        events = select(timeout)
+        waited_s = 0.0 if events or timeout is None else timeout
+        before, looked_at = looked_at, time.monotonic()
+        now += min(looked_at - before, waited_s + TURN_S_MAX)
+        return events
+
+    loop._selector.select, loop.time = turn, lambda: now
