@@ -13,6 +13,7 @@ import apsw
 import lastgood.sqlite
 
 STEPS: Final = 25
+PATIENT: Final = {"timeout_s": 60, "unreachable_s": 60}  # a client may begin while a majority of the nodes starts
 Statement = tuple[str, tuple[Any, ...]]
 REFUSED: Final = (apsw.ConstraintError, apsw.SQLError)  # by SQL itself, on both sides
 LOST: Final = (apsw.IOError, apsw.BusyError)  # with the leader, or by an own commit that came late
@@ -93,7 +94,7 @@ def live(endpoints: list[str], name: str, path: str, seed: int, pipe: Pipe) -> N
     """Goes on where the last life ended. Says the number of each step when both databases are equal after it."""
     twin = apsw.Connection(path)
     twin.execute("pragma synchronous = off")
-    with lastgood.sync.connect(endpoints) as store:
+    with lastgood.sync.connect(endpoints, **PATIENT) as store:
         db = lastgood.sqlite.connect(store, name)
         for step in range(progress(twin) + 1, STEPS + 1):
             told = None
@@ -133,6 +134,8 @@ def take_part(db: apsw.Connection, seed: int, writer: int, step: int) -> None:
     ]
     db.execute("begin immediate")
     try:
+        if db.execute("select 1 from history where (writer, step) = (?, ?)", (writer, step)).get:
+            return  # asked within the transaction, because a commit of unknown outcome may arrive late
         for sql, values in [*statements(rng), *orders]:
             with suppress(*REFUSED):
                 db.execute(sql, values)
@@ -145,14 +148,13 @@ def take_part(db: apsw.Connection, seed: int, writer: int, step: int) -> None:
 
 def write_beside_others(endpoints: list[str], name: str, seed: int, writer: int, pipe: Pipe) -> None:
     """Says the number of each step that was acknowledged, or is there since an earlier life."""
-    with lastgood.sync.connect(endpoints) as store:
+    with lastgood.sync.connect(endpoints, **PATIENT) as store:
         db = lastgood.sqlite.connect(store, name, timeout=30)
         db.execute("pragma foreign_keys = on")
         for step in range(1, STEPS + 1):
             while True:
                 try:
-                    if db.execute("select 1 from history where (writer, step) = (?, ?)", (writer, step)).get is None:
-                        take_part(db, seed, writer, step)
+                    take_part(db, seed, writer, step)
                     break
                 except LOST:
                     continue

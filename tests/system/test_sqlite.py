@@ -111,7 +111,7 @@ def check_writers(cluster: LocalCluster, seed: int, folder: Path) -> None:
     over, seen = threading.Event(), [0, 0]
 
     def read(reader: int) -> None:
-        db = lastgood.sqlite.connect(cluster.endpoints, name, max_age_s=0.05 * reader)
+        db = lastgood.sqlite.connect(cluster.endpoints, name, max_age_s=0.05 * reader, **sqlite_child.PATIENT)
         while not over.wait(0.01):
             with suppress(*sqlite_child.LOST):
                 count, last = db.execute("select count(*), ifnull(max(at), 0) from history").get
@@ -122,6 +122,7 @@ def check_writers(cluster: LocalCluster, seed: int, folder: Path) -> None:
     forks = multiprocessing.get_context("forkserver")
     lives: dict[int, Any] = {}
     steps = dict.fromkeys((1, 2), 0)
+    killed_at = None  # the steps at the last kill of a node: a busy machine starts nodes slower than it kills them
     with ThreadPoolExecutor(2) as readers:
         reads = [readers.submit(read, reader) for reader in (0, 1)]
         try:
@@ -145,8 +146,8 @@ def check_writers(cluster: LocalCluster, seed: int, folder: Path) -> None:
                             del lives[writer]
                 if chance.random() < 0.05 and lives:
                     lives.get(chance.choice((1, 2)), next(iter(lives.values())))[0].kill()
-                elif chance.random() < 0.04:
-                    victim = chance.choice(cluster.ids)
+                elif chance.random() < 0.08 and steps != killed_at:
+                    victim, killed_at = chance.choice(cluster.ids), dict(steps)
                     cluster.kill(victim)
                     cluster.start([victim])
         finally:
@@ -174,7 +175,7 @@ def test_writers_together_for_longer(running: LocalCluster, tmp_path: Path) -> N
 def test_a_long_transaction_beside_many_short_ones(running: LocalCluster) -> None:
     """Each succeeds: who writes waits for his turn, and the turn of who dies is over."""
     with lastgood.sync.connect(running.endpoints) as store:
-        db, other = (lastgood.sqlite.connect(store, "busy") for _ in range(2))
+        db, other = (lastgood.sqlite.connect(store, "busy", timeout=60) for _ in range(2))
         db.execute("create table a(x)")
         over = threading.Event()
 
@@ -246,6 +247,7 @@ def test_changes_without_begin_happen_once(running: LocalCluster, tmp_path: Path
                     db.execute("update a set x = ? where id = 0", (turn,))
                 one.send_signal(signal.SIGCONT)
                 if turn % 3 == 0:
+                    running.wait_ready()  # the last victim too
                     victim = chance.choice(running.ids)
                     running.kill(victim)
                     running.start([victim])
@@ -257,7 +259,6 @@ def test_changes_without_begin_happen_once(running: LocalCluster, tmp_path: Path
                 one.wait()
         assert lived == [None, None]
         running.wait_ready()
-        time.sleep(0.1)  # a last change may be on its way
         found = [count for (count,) in db.execute("select x from a where id > 0 order by id")]
         last = [int(one.read_text().split()[-1]) for one in told]
         assert [count - known in (0, 1) for count, known in zip(found, last, strict=True)] == [True, True], (
