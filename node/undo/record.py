@@ -6,6 +6,7 @@ counters. There is one record for each LVC.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from struct import Struct as Layout
 from struct import error as layout_error
 from typing import Any, Final, NamedTuple
@@ -117,14 +118,19 @@ class UndoRange(NamedTuple):
 
 
 class UndoRecord(NamedTuple):
-    """A decoded record. `pages` are (page, version, mark, present) before; `rollback` is set for rollbacks only."""
+    """A decoded record. `rollback` is set for rollbacks only."""
 
     head: UndoHead
     tx_id: str
-    pages: list[tuple[int, int, int, int]]
+    page_rows: memoryview
     ranges: list[UndoRange]
     rollback: tuple[int, int, int, int, int] | None
     author: int  # number in node/tables/authors.py, 0 = none
+
+    @property
+    def pages(self) -> Iterator[tuple[int, int, int, int]]:
+        """Page, version, mark and presence of each page before. Decoded one by one, because there may be thousands."""
+        return PAGE.iter_unpack(self.page_rows)
 
     @property
     def written(self) -> list[UndoRange]:
@@ -176,11 +182,12 @@ def _decode_record(raw: memoryview) -> UndoRecord:
     if head.kind == ROLLBACK:
         rollback = ROLLED_BACK.unpack_from(raw, at)
     page_stop = at + head.pages * PAGE.size
-    page_rows = list(PAGE.iter_unpack(raw[at:page_stop])) if head.pages else []
+    if page_stop > len(raw):
+        raise ValueError(f"it ends within its {head.pages} pages")
     range_stop = page_stop + head.ranges * RANGE.size
     rows = []
     image = range_stop
     for offset, length, nbytes, before_crc, after_crc in RANGE.iter_unpack(raw[page_stop:range_stop]):
         rows.append(UndoRange(offset, length, raw[image : image + nbytes], before_crc, after_crc))
         image += nbytes
-    return UndoRecord(head, tx_id, page_rows, rows, rollback, author)
+    return UndoRecord(head, tx_id, raw[at:page_stop], rows, rollback, author)

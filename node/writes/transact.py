@@ -39,7 +39,7 @@ _pack_range = RANGE.pack
 TX_ID_CHARS_MAX = 128
 SLICE_BYTES = 128 << 10  # written between two looks at the clock, unless a range is longer
 SMALL_RANGE_BYTES = 4096  # a smaller range takes about as long, and counts as this size
-CHECKED_A_SLICE = 256  # pages compared with their digests between two looks at the clock
+CHECKED_A_SLICE = 32  # pages compared with their digests between two looks at the clock
 CUT_BYTES_MAX = 64 << 10  # cut off by a lower size, that the archive keeps with the change
 CUT_A_SLICE = 64  # leaves that a lower size empties between two looks: a millisecond or two
 
