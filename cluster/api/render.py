@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from base64 import b64encode
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from email.utils import formatdate
 from functools import lru_cache
 from hashlib import sha256
@@ -35,10 +35,10 @@ SERVER: Final = "lastgood"
 # Without this, caches may keep an answer for minutes (RFC 9111, 4.2.2), but reads are linearizable.
 ON_ALL: Final = {"Server": SERVER, "Cache-Control": "no-cache"}
 HASHED_BYTES_MAX: Final = 64 * 1024
-_SAVED: Final = (  # head of the usual answer to a save
-    b'%bX-Lastgood-LVC: %d\r\nX-Lastgood-Epoch: %d\r\nX-Lastgood-Index: %d\r\nETag: "%d-%d-%d"\r\n'
-    b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n"
-)
+# Heads of the usual answers to a save and to a load.
+_USUAL: Final = b"%bX-Lastgood-LVC: %d\r\nX-Lastgood-Epoch: %d\r\nX-Lastgood-Index: %d\r\nContent-Length: %d\r\n"
+_SAVED: Final = _USUAL + b'ETag: "%d-%d-%d"\r\nContent-Type: application/json\r\n\r\n'
+_LOADED: Final = _USUAL + b"%b\r\n"
 
 _log = get_log("cluster.api.http")
 _encode: Final = msgspec.json.Encoder().encode
@@ -89,9 +89,14 @@ def head_and_body(answer: Answer, *, closing: bool) -> tuple[bytes, bytes]:
     """Makes the response that `respond` would make for the load or save of a state. `closing`: it is the last one on
     its connection."""
     about, body = answer.about, answer.body
-    if type(body) is Written and about and about.uid is not None and not (closing or answer.headers or answer.replayed):
-        body, first = _encode(body), _first_lines(answer.status, int(time()))
-        return _SAVED % (first, about.lvc, about.epoch, about.index, about.uid, about.epoch, about.lvc, len(body)), body
+    first = _first_lines(answer.status, int(time()))
+    if about and not (closing or answer.replayed):
+        lvc, epoch = about.lvc, about.epoch
+        if type(body) is Written and about.uid is not None and not answer.headers:
+            body = _encode(body)
+            return _SAVED % (first, lvc, epoch, about.index, len(body), about.uid, epoch, lvc), body
+        if type(body) is bytes and about.uid is None and answer.status == 200 and answer.headers:
+            return _LOADED % (first, lvc, epoch, about.index, len(body), _lines(answer.headers)), body
     headers = base_headers(answer)
     if body is None:
         body = b""
@@ -102,15 +107,20 @@ def head_and_body(answer: Answer, *, closing: bool) -> tuple[bytes, bytes]:
         headers["Content-Length"] = str(len(body))
     if closing:
         headers["Connection"] = "close"
-    lines = "\r\n".join(map(": ".join, headers.items()))
-    return b"".join((_first_lines(answer.status, int(time())), lines.encode(), b"\r\n\r\n")), body
+    return b"%b%b\r\n" % (first, _lines(headers)), body
+
+
+def _lines(headers: Mapping[str, str]) -> bytes:
+    lines = ""
+    for name in headers:
+        lines = f"{lines}{name}: {headers[name]}\r\n"
+    return lines.encode()
 
 
 @lru_cache(maxsize=16)
 def _first_lines(status: int, wall_s: int) -> bytes:
     headers = {**ON_ALL, "Date": formatdate(wall_s, usegmt=True)}
-    lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", *map(": ".join, headers.items()), ""]
-    return "\r\n".join(lines).encode()
+    return f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n".encode() + _lines(headers)
 
 
 async def tell_digest(response: web.Response) -> None:

@@ -115,6 +115,17 @@ def pin_live(registry: Registry, name: str, *, for_long: bool) -> PinnedVersion 
     return PinnedVersion(name, space.uid, space.size, space.lvc, epoch, None, space.heap, leaves)
 
 
+def glance(registry: Registry, name: str) -> PinnedVersion | Refusal:
+    """Returns the live state for one read within this tick. The space is not unpacked, and usually the next write need
+    not copy its pages."""
+    uid, bulk = registry.spaces.uids.get(name, 0), registry.bulk
+    if (found := registry.spaces.present(uid)) is not None:
+        now, heap, leaves = found
+        if now.seen == bulk.seq and uid not in bulk.replacements:
+            return PinnedVersion(name, uid, now.size, now.lvc, now.epoch, None, heap, leaves)
+    return pin_live(registry, name, for_long=True)
+
+
 def pin_snapshot(registry: Registry, name: str, ref: str) -> PinnedVersion | Refusal:
     """Pins a living snapshot, given by id, `@label` or `update:LABEL`."""
     space = find(registry, name)

@@ -12,7 +12,7 @@ from lastgood_server.node.reads import long_reads as slices
 from lastgood_server.node.reads.at_index import pin_at_index
 from lastgood_server.node.reads.at_time import Unwritten, had, lvc_at
 from lastgood_server.node.reads.long_reads import back_by_undo
-from lastgood_server.node.reads.pinned import AtIndex, PinnedVersion, SmallSpace, pin_live, pin_snapshot
+from lastgood_server.node.reads.pinned import AtIndex, PinnedVersion, SmallSpace, glance, pin_live, pin_snapshot
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.reads.small_spaces import read_small, read_small_snapshot
 from lastgood_server.node.rollback.catch_up import find, pending_authors
@@ -55,6 +55,10 @@ class VersionReader(Reader):
     def read_small(self, name: str) -> SmallSpace | None:
         """Reads a small space at once. None: the caller has to pin it."""
         return read_small(self.registry, name)
+
+    def glance(self, name: str) -> PinnedVersion | Refusal:
+        """Returns the live state for one read within this tick."""
+        return glance(self.registry, name)
 
     def pin_live(self, name: str, *, for_long: bool) -> PinnedVersion | Refusal:
         """`for_long`: it is read after this tick too."""

@@ -252,6 +252,13 @@ class Spaces:
         table = self.objects[uid].table
         return table.heap, table.freeze()
 
+    def present(self, uid: int) -> tuple[Numbers, Heap, Leaves] | None:
+        """Returns a space with its page table, which is valid within this tick."""
+        if (space := self.objects.get(uid)) is not None and space.left is None:
+            return space, space.heap, space.table.leaves
+        packed = self.packed(uid)
+        return None if packed is None else (packed.row, packed.heap, packed.leaves())
+
     def finish_some(self, uid: int) -> bool:
         """Does some of the work that a rollback has left for `frozen`. Returns whether there was any."""
         space = self.objects.get(uid)

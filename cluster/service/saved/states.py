@@ -108,14 +108,14 @@ class States:
 
     def _show_present(self, args: requests.GetState, reply: Reply) -> None:
         versions = self._machine.of_versions
-        found = versions.read_small(args.space)
-        if found is None or not self._show_at_once(args, reply, found, _etag(found), found.content):
+        found: SmallSpace | PinnedVersion = versions.read_small(args.space) or unwrap(versions.glance(args.space))
+        if not self._show_at_once(args, reply, found, etag := _etag(found)):
             pinned = unwrap(versions.pin_live(args.space, for_long=True))
-            self._show(args, reply, pinned, _etag(pinned))
+            self._start("getState", self._show_decoded(args, reply, pinned, etag), reply)
 
     def _show_snapshot(self, args: requests.GetState, at: str, reply: Reply) -> None:
         found = self._machine.of_versions.read_small_snapshot(args.space, at)
-        if found is None or not self._show_at_once(args, reply, found[0], snapshot_etag(found[1]), found[0].content):
+        if found is None or not self._show_at_once(args, reply, found[0], snapshot_etag(found[1])):
             wanted = requests.GetSnapshotData(space=args.space, snapshot=at, consistency="stale")  # after the barrier
             self._reads.with_snapshot(
                 wanted, lambda pinned, root: self._show(args, reply, pinned, snapshot_etag(root)), reply
@@ -126,23 +126,19 @@ class States:
         self._barrier.guard(partial(self._show, args, reply, pinned, _etag(pinned)), reply)
 
     def _show(self, args: requests.GetState, reply: Reply, pinned: PinnedVersion, etag: str) -> None:
-        content = _content_at_once(pinned, CUT_BYTES_MAX if args.path else AT_ONCE_BYTES_MAX)
-        if not self._show_at_once(args, reply, pinned, etag, content):
+        if not self._show_at_once(args, reply, pinned, etag):
             self._start("getState", self._show_decoded(args, reply, pinned, etag), reply)
 
     def _show_at_once(
-        self,
-        args: requests.GetState,
-        reply: Reply,
-        version: SmallSpace | PinnedVersion,
-        etag: str,
-        content: bytes | list[memoryview] | None,
+        self, args: requests.GetState, reply: Reply, version: SmallSpace | PinnedVersion, etag: str
     ) -> bool:
-        """Replies if that needs no sandboxed process, and returns whether it did. `content`: None if it is long."""
+        """Replies if that needs no sandboxed process, and returns whether it did."""
         about = About(version.lvc, version.epoch, self._machine.applied_index)
         if args.if_none_match is not None and not if_none_match_holds(args.if_none_match, etag):
             reply(Answer(304, None, {"ETag": etag}, about))
-        elif content and (shown := sandbox.show_at_once(content, args.path)) is not None:
+            return True
+        content = _content_at_once(version, CUT_BYTES_MAX if args.path else AT_ONCE_BYTES_MAX)
+        if content and (shown := sandbox.show_at_once(content, args.path)) is not None:
             reply(Answer(200, shown, {"ETag": etag, **JSON_HEADERS}, about))
         elif content == b"":
             reply(_with_version(problem("not_found", sandbox.NOTHING_SAVED), etag, about))
@@ -240,7 +236,7 @@ class States:
         old = versions.read_small(args.space) or versions.pin_live(args.space, for_long=False)
         if isinstance(old, Refusal) or len(args.data) > PLACED_BYTES_MAX:
             return False
-        content = old.content if isinstance(old, SmallSpace) else _content_at_once(old, PLACED_BYTES_MAX)
+        content = _content_at_once(old, PLACED_BYTES_MAX)
         if content is None:
             return False
         content = content if isinstance(content, bytes) else b"".join(content)
@@ -436,8 +432,10 @@ def _check_size(pinned: PinnedVersion) -> None:
         raise ProblemError("unsupported_media_type", detail)
 
 
-def _content_at_once(pinned: PinnedVersion, text_bytes_max: int) -> bytes | list[memoryview] | None:
+def _content_at_once(pinned: SmallSpace | PinnedVersion, text_bytes_max: int) -> bytes | list[memoryview] | None:
     """Reads a content if the node itself may be able to handle it: a small one as bytes, others as their pages."""
+    if isinstance(pinned, SmallSpace):
+        return pinned.content
     if pinned.size <= small.BYTES_MAX:
         return pinned.read(0, pinned.size)
     # If its own checksum is wrong, it is read once more for a process, and then repaired.

@@ -13,10 +13,10 @@ A small state shares one page with its header. It follows right behind the heade
 
 from __future__ import annotations
 
-import sys
-from array import array
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import starmap
+from operator import itemgetter
 from struct import Struct
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -28,12 +28,14 @@ HEAD: Final = Struct(">4sBBHIIQI")  # magic format page_bits memento_head_bytes 
 NOTE: Final = Struct(">IH")  # crc note_bytes
 MAGIC: Final = b"LGST"
 FORMAT: Final = 1
-RUN_BYTES: Final = 8  # page << 32 | bytes
+RUN: Final = Struct(">II")  # page bytes
+RUN_BYTES: Final = RUN.size
 RUNS_A_PAGE: Final = 256  # the header has room for a run for each page of a payload of so many pages, at least
 WRITES_MAX: Final = 1000  # in one transaction
 NEAR_BYTES: Final = 1024  # small changes before a page's bytes may have moved them so far
 SPAN_BYTES: Final = 64  # small states are compared in spans of this length
 _CRC_AT: Final = HEAD.size - 4
+_LENGTH: Final = itemgetter(1)  # of a run
 
 
 class Piece(NamedTuple):
@@ -123,7 +125,7 @@ def payload_in(pages: Sequence[memoryview], crc_of: Crc32) -> bytes:
     header is longer than a page, or announces more bytes than there are."""
     size = len(pages[0])
     page_size, _, runs, header = _read_header(pages[0])
-    if sum([length for _, length in runs]) > size * len(pages):
+    if sum(map(_LENGTH, runs)) > size * len(pages):
         raise DamagedMemento("a state is longer than its space")
     parts: list[memoryview] = []
     for page, length in runs:
@@ -148,11 +150,12 @@ def _read_header(content: bytes | memoryview) -> tuple[int, int, tuple[tuple[int
     if version != FORMAT:
         raise DamagedMemento(f"a state of format {version}; this version of the library reads format {FORMAT}")
     runs_at = HEAD.size + head_bytes
-    header = bytes(content[: runs_at + count * RUN_BYTES])
-    if crc32(header[HEAD.size :], crc32(header[:_CRC_AT])) != crc:
+    stop = runs_at + count * RUN_BYTES
+    header = bytes(content[:stop])
+    if len(header) < stop or crc32(header[HEAD.size :], crc32(header[:_CRC_AT])) != crc:
         raise DamagedMemento("the checksum of a state's header does not fit")
-    runs = tuple([(run >> 32, run & 0xFFFF_FFFF) for run in _swapped(header[runs_at:])])
-    if sum([length for _, length in runs]) != payload_bytes or payload_bytes > MEMENTO_BYTES_MAX:
+    runs = tuple(RUN.iter_unpack(header[runs_at:]))
+    if sum(map(_LENGTH, runs)) != payload_bytes or payload_bytes > MEMENTO_BYTES_MAX:
         raise DamagedMemento(f"a state of {payload_bytes} bytes whose pages hold others")
     return 1 << page_bits, first, runs, header
 
@@ -266,21 +269,13 @@ def _header(
     crc_of: Crc32 = crc32,
 ) -> bytes:
     head = head_of(memento, crc_of)
-    rows = _swapped(array("Q", [page << 32 | length for page, length in runs]).tobytes()).tobytes()
+    rows = b"".join(starmap(RUN.pack, runs))
     fixed: bytes = HEAD.pack(
         MAGIC, FORMAT, page_size.bit_length() - 1, len(head), len(runs), first, len(memento.payload), 0
     )[:_CRC_AT]
     crc = crc32(rows, crc32(head, crc32(fixed)))
     noted = NOTE.pack(crc32(note, crc), len(note)) + note if note else b""
     return b"".join((fixed, crc.to_bytes(4, "big"), head, rows, noted))
-
-
-def _swapped(rows: bytes) -> array[int]:
-    """Converts 64-bit numbers between the machine's byte order and big-endian."""
-    found = array("Q", rows)
-    if sys.byteorder == "little":
-        found.byteswap()
-    return found
 
 
 def _replaced(new: bytes, old: bytes, before: Placed) -> tuple[list[Piece], list[Piece]]:

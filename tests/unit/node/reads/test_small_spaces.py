@@ -4,7 +4,7 @@ import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, RollbackSpacesOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.levels import THIS
-from lastgood_server.node.reads.pinned import SmallSpace, pin_live, pin_snapshot
+from lastgood_server.node.reads.pinned import SmallSpace, glance, pin_live, pin_snapshot
 from lastgood_server.node.reads.small_spaces import read_small, read_small_snapshot
 from tests.unit.node.rig import Rig
 
@@ -35,9 +35,12 @@ def test_it_has_what_a_pinned_version_has(packed):
     def those_read() -> list[str]:
         pack()
         found = {name: read_small(registry, name) for name in names}
+        seen = {name: (one := glance(registry, name), one.read(0, one.size)) for name in names}
         assert (registry.spaces.packed(registry.spaces.uids[kept]) is not None) == packed
         for name, small in found.items():
             pinned = pin_live(registry, name, for_long=True)
+            one, content = seen[name]
+            assert (content, one.epoch, one.lvc) == (pinned.read(0, pinned.size), pinned.epoch, pinned.lvc)
             assert small in (None, SmallSpace(pinned.read(0, pinned.size), pinned.uid, pinned.epoch, pinned.lvc))
         return [name for name in names if found[name] is not None]
 
@@ -52,3 +55,13 @@ def test_it_has_what_a_pinned_version_has(packed):
     assert snapshots_read("@good") == []
     assert those_read() == [empty, hole, kept]
     assert read_small(registry, kept).epoch > registry.spaces.uids[changed]
+
+
+def test_a_write_after_a_glance_copies_no_page():
+    rig = Rig()
+    rig.apply(CreateSpaceOp("large"), Tx("large", [(0, b"x" * 9_000)]))
+    registry = rig.machine.registry
+    slots = glance(registry, "large").leaves[0].slots.tolist()
+    rig.one(Tx("large", [(5_000, b"y")]))
+    assert glance(registry, "large").leaves[0].slots.tolist() == slots
+    assert glance(registry, "nobody").code == "not_found"
