@@ -137,7 +137,7 @@ class Health:
         if failed is None:
             self._failed_s = max(0.0, self._failed_s - (self._looked_at - since))
             return True
-        self._failed_s += self._looked_at - (since if self._failed_s else began)
+        self._failed_s += max(self._looked_at - (since if self._failed_s else began), 1e-9)  # uvloop's clock counts ms
         if self._failed_s >= self._patience_s:
             raise failed
         return False

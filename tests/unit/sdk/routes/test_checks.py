@@ -88,3 +88,18 @@ async def test_a_short_failure_passes_and_a_long_one_does_not() -> None:
         while not await health.goes_on():
             await asyncio.sleep(health.pause_s)
     assert next(answers) is False, "it was asked several times, and not to the end"
+
+
+async def test_a_check_that_fails_in_no_time_uses_up_its_patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As it seems to uvloop, whose clock counts milliseconds."""
+
+    async def no() -> bool:
+        return False
+
+    health, loop = Health(no, 5), asyncio.get_running_loop()
+    with monkeypatch.context() as patched:
+        patched.setattr(loop, "time", lambda: 100.0)
+        assert not await health.goes_on()
+        patched.setattr(loop, "time", lambda: 106.0)
+        with pytest.raises(CheckFailed):
+            await health.goes_on()
