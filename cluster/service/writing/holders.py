@@ -12,6 +12,7 @@ import asyncio
 import fcntl
 import termios
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from struct import Struct as Layout
 from typing import Any, Final, NamedTuple
@@ -205,16 +206,17 @@ class HolderConnection:
             # The kernel can't tell, so an open connection has to do; the update also has its deadline.
             if before is None:
                 return not transport.is_closing()
-            async with asyncio.timeout(PATIENCE_S):
-                # A process with free threads answers, and then its kernel acknowledges at once.
-                await self._socket.ping()
-                while not transport.is_closing():
-                    if (acknowledged_bytes(sock) or 0) > before:
-                        return True
-                    await asyncio.sleep(KERNEL_POLL_S)
-        except (OSError, RuntimeError, ValueError):  # the connection is closed, or nothing came in time
-            pass
-        return False
+            with suppress(TimeoutError):  # a last look follows, because it may be this node that stood still
+                async with asyncio.timeout(PATIENCE_S):
+                    # A process with free threads answers, and then its kernel acknowledges at once.
+                    await self._socket.ping()
+                    while not transport.is_closing():
+                        if (acknowledged_bytes(sock) or 0) > before:
+                            break
+                        await asyncio.sleep(KERNEL_POLL_S)
+            return not transport.is_closing() and (acknowledged_bytes(sock) or 0) > before
+        except (OSError, RuntimeError, ValueError):  # the connection is closed
+            return False
 
 
 def _given_bytes(sock: Any) -> int | None:

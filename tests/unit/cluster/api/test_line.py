@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+import time
 
 import pytest
 import uvloop
 from aiohttp import web
 
-from lastgood_server.cluster.service.writing.holders import HolderConnection
+from lastgood_server.cluster.service.writing.holders import PATIENCE_S, HolderConnection
 
 CLIENT = """
 import asyncio, sys, time, aiohttp
@@ -22,7 +23,7 @@ asyncio.run(main())
 """
 
 
-async def ask_before_and_after_a_kill() -> tuple[bool, bool]:
+async def ask_before_and_after_a_kill(stall_s: float) -> tuple[bool, bool]:
     came: asyncio.Future[HolderConnection] = asyncio.get_running_loop().create_future()
 
     async def stream(request: web.Request) -> web.StreamResponse:
@@ -41,6 +42,7 @@ async def ask_before_and_after_a_kill() -> tuple[bool, bool]:
     child = subprocess.Popen([sys.executable, "-c", CLIENT, f"http://127.0.0.1:{runner.addresses[0][1]}/"])
     try:
         line = await came
+        asyncio.get_running_loop().call_soon(time.sleep, stall_s)  # the node stands still right after its ping
         before = await line.is_alive()
         child.kill()
         child.wait()  # this loop has not heard of it when it asks
@@ -52,5 +54,6 @@ async def ask_before_and_after_a_kill() -> tuple[bool, bool]:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_a_busy_process_lives_and_a_dead_one_does_not(run) -> None:
-    assert run(ask_before_and_after_a_kill()) == (True, False)
+@pytest.mark.parametrize("stall_s", [0, 2 * PATIENCE_S])
+def test_a_busy_process_lives_and_a_dead_one_does_not(run, stall_s) -> None:
+    assert run(ask_before_and_after_a_kill(stall_s)) == (True, False)
