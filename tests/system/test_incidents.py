@@ -10,6 +10,7 @@ import pytest
 
 from benchmarks.incidents import INCIDENTS, playing
 from tests.system.users import User
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 ROOMS, PAUSE_S = 6, 0.2
@@ -31,7 +32,7 @@ async def test_five_incidents(started, tmp_path):
 
     async def kill_the_leader(store):
         async for _ in store.watch("repair."):  # the first save is announced
-            killed.append(await asyncio.to_thread(cluster.leader, timeout_s=30))
+            killed.append(await eventually(lambda: cluster.leader(timeout_s=30)))
             await asyncio.to_thread(cluster.kill, killed[0])
             return
 

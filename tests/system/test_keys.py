@@ -16,6 +16,7 @@ import lastgood
 from lastgood import KeyStep
 from lastgood_server.tools.local import LocalCluster
 from tests.system.users import User
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 NODES = 3
@@ -55,9 +56,7 @@ async def test_a_wait_ends_by_itself_and_goes_on_at_another_node(running: LocalC
         assert await store.kv.list("none/", index=known.index, wait=0.1) == known
         waiting = asyncio.create_task(store.kv.list("lost/", index=known.index, wait=60))
         await asyncio.sleep(0.5)
-        status = await store.cluster()
-        assert status.leader is not None
-        running.kill(status.leader)
+        running.kill(await eventually(running.leader))
         try:
             assert await other.kv.put("lost/a", b"1")  # an election may take more than 3 s
             assert [entry.key for entry in (await waiting).entries] == ["lost/a"]

@@ -7,6 +7,7 @@ import re
 import ssl
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from urllib.parse import urlencode
 
 import aiohttp
@@ -24,7 +25,7 @@ from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.localfiles import write_atomically
 from lastgood_server.tools.probe import fetch
 from tests.system.users import User
-from tests.waiting import eventually
+from tests.waiting import eventually, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 TOKEN, LIMITS = "the-token-of-the-game", ["spaces=room-,repair.game-", "keys=game/,route/game/"]
@@ -63,14 +64,13 @@ def cluster(tmp_path_factory):
         table = made.folder / "tokens"
         write_atomically(table, f"{table.read_text()}{token_line(TOKEN, 'write', 'game', LIMITS)}\n", mode=0o600)
         trust = replace(made.trust(), token=TOKEN)
-        asyncio.run(
-            eventually(lambda: all(fetch(url, "/v1/token", trust=trust).status == 200 for url in made.endpoints))
-        )
+        until(lambda: all(fetch(url, "/v1/token", trust=trust, timeout_s=60).status == 200 for url in made.endpoints))
         yield made
 
 
 def follower(cluster):
-    return next(node.http for node in cluster.nodes if node.id != cluster.leader())
+    leader = until(cluster.leader)
+    return next(node.http for node in cluster.nodes if node.id != leader)
 
 
 def connect(cluster, token=None):
@@ -280,12 +280,13 @@ async def test_the_game_does_all_of_its_work(cluster, ops, game, user, tmp_path)
     assert await room.load() == {"gold": 1}
     assert (await anext(game.watch("room-w"))).name == (await anext(room.rollbacks(since_epoch=0))).space == room.name
     await game.snapshot_many(prefix="room-w", label="fine")
+    since = datetime.now(UTC).isoformat()
     await room.save({"gold": -5})
     for choice in ([], ["--where", "gold < 0"], ["--only", "gold"]):
         said = await asyncio.to_thread(user.run, "rollback", "--prefix", "room-w", "@fine", *choice)
         await asyncio.to_thread(user.run, *said.partition("undo it: lastgood ")[2].splitlines()[0].split())
         assert await room.load() == {"gold": -5}
-    assert room.name in await asyncio.to_thread(user.run, "changed", "--prefix", "room-w", "--since", "1s ago")
+    assert room.name in await asyncio.to_thread(user.run, "changed", "--prefix", "room-w", "--since", since)
     how = {"prefix": "room-w", "since": "@fine", "rolled_back_too": True}
     with pytest.raises(lastgood.Forbidden, match=r"a prefix such as repair\.game-"):
         await game.repair("ticket-1", lambda line: line["before"], **how)

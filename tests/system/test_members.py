@@ -46,16 +46,26 @@ def roles(api: Client) -> dict[str, str]:
     return {node["id"]: node["role"] for node in api.good("GET", "/v1/cluster")["nodes"]}
 
 
-def patiently(api: Client, method: str, target: str, body: Any = None) -> Any:
+def patiently(api: Client, method: str, target: str, body: Any = None, statuses: list[int] | None = None) -> Any:
     """A change as a person makes it: again while there is no leader, another one goes on, or a successor is late."""
 
     def attempt() -> Any:
         reply = api.ask(method, target, body)
+        if statuses is not None:
+            statuses.append(reply.status)
         if reply.status in (503, 504) or (reply.status == 409 and NOT_NOW.search(reply.body["detail"])):
             return None
         return reply
 
     return until(attempt)
+
+
+def change(api: Client, method: str, target: str, body: Any = None) -> None:
+    """Adds or removes a member. Only after an unknown outcome may a repeat find that it is done already."""
+    statuses: list[int] = []
+    reply = patiently(api, method, target, body, statuses)
+    done, already = (201, 200) if method == "POST" else (204, 404)
+    assert reply.status == done or (reply.status == already and 504 in statuses), reply
 
 
 def lead(api: Client, node_id: str) -> None:
@@ -111,7 +121,7 @@ def _changes(cluster: LocalCluster) -> None:
     api = at(cluster, "n3")  # a member before, in between and afterwards
     join(cluster, api, "n4")
     # The leader dies with the change: it is made or it is not, and asking again is safe.
-    leader = api.good("GET", "/v1/cluster")["leader"]
+    leader = until(lambda: api.good("GET", "/v1/cluster")["leader"])
     if leader == "n3":
         lead(api, "n1")
         leader = "n1"
@@ -123,7 +133,7 @@ def _changes(cluster: LocalCluster) -> None:
     until(lambda: all(node["state"] == "ready" for node in api.good("GET", "/v1/cluster")["nodes"]))
     lead(api, "n2")
     for node_id in ("n2", "n1"):  # the leader itself, and another one
-        assert patiently(api, "DELETE", f"/v1/cluster/members/{node_id}").status == 204
+        change(api, "DELETE", f"/v1/cluster/members/{node_id}")
     until(lambda: checks(cluster, "n2").get("member", {}).get("ok") is False)
     assert "was removed" in checks(cluster, "n2")["member"]["detail"]
     until(lambda: set(roles(api)) == {"n3", "n4", "n5"})
@@ -143,7 +153,7 @@ def test_a_dead_machine_is_replaced_and_what_is_wrong_is_refused(three: LocalClu
     api.good("PUT", "/v1/spaces/room", {})
     blocks = [bytes([number]) * 60_000 for number in range(1, 21)]  # more than the journal keeps
     for number, block in enumerate(blocks):
-        api.good("PUT", f"/v1/spaces/room/data?offset={number * 60_000}", block)
+        assert patiently(api, "PUT", f"/v1/spaces/room/data?offset={number * 60_000}", block).status == 200
 
     # refused, and why
     for body in (
@@ -168,18 +178,18 @@ def test_a_dead_machine_is_replaced_and_what_is_wrong_is_refused(three: LocalClu
     shutil.rmtree(cluster.node("n2").data)
     cluster.start(["n2"])
     assert "members remove n2" in until(lambda: checks(cluster, "n2").get("disk"))["detail"]
-    assert patiently(api, "DELETE", "/v1/cluster/members/n2").status == 204
+    change(api, "DELETE", "/v1/cluster/members/n2")
     assert "is not a member yet" in until(lambda: checks(cluster, "n2").get("member"))["detail"]
 
     # two at once; then the new incarnation joins by itself, with all that there is
-    assert patiently(api, "POST", "/v1/cluster/members", addresses(cluster, "n2")).status == 201
+    change(api, "POST", "/v1/cluster/members", addresses(cluster, "n2"))
     second = api.ask("POST", "/v1/cluster/members", addresses(cluster, "n4"))
     assert second.status in (409, 201), second  # 201 if n2 was quicker
     if second.status == 409:
         assert "in progress" in second.body["detail"]
     else:
-        assert patiently(api, "DELETE", "/v1/cluster/members/n4").status == 204
-    until(lambda: roles(api).get("n2") == "follower")
+        change(api, "DELETE", "/v1/cluster/members/n4")
+    until(lambda: roles(api).get("n2") in ("follower", "leader"))
     there = at(cluster, "n2")
     until(lambda: there.ask("GET", "/readyz").status == 200)
     assert there.raw("GET", "/v1/spaces/room/data?consistency=stale").body == b"".join(blocks)
@@ -234,17 +244,17 @@ def test_a_node_keeps_what_the_others_have_lost_until_it_joins_them_anew(three: 
     three.start(["n2", "n3"])
     three.wait_ready(node_ids=["n2", "n3"])
     others = at(three, "n2", "n3")
-    assert others.raw("GET", "/v1/spaces/room/data").body == b"old"
+    assert others.good("GET", "/v1/spaces/room/data") == b"old"
     three.start(["n1"])
     assert "acknowledged writes are lost" in until(lambda: checks(three, "n1").get("disk"))["detail"]
     assert api.raw("GET", "/v1/spaces/room/data?consistency=stale").body == b"end", "it still has them"
     until(lambda: {node["id"]: node["state"] for node in api.good("GET", "/v1/cluster")["nodes"]}["n1"] == "down")
     assert others.ask("GET", "/v1/cluster/members/n2/safe-to-restart").status == 409
-    assert patiently(others, "DELETE", "/v1/cluster/members/n1").status == 204
+    change(others, "DELETE", "/v1/cluster/members/n1")
     three.stop(["n1"])
     shutil.rmtree(three.node("n1").data)
     join(three, others, "n1")
-    assert until(lambda: api.raw("GET", "/v1/spaces/room/data").body) == b"old"
+    assert patiently(api, "GET", "/v1/spaces/room/data").body == b"old"
 
 
 def test_one_becomes_two_and_one_again(started) -> None:
@@ -256,7 +266,7 @@ def test_one_becomes_two_and_one_again(started) -> None:
     assert refused.status == 409
     join(cluster, api, "n2")
     lead(api, "n2")
-    assert patiently(api, "DELETE", "/v1/cluster/members/n1").status == 204
+    change(api, "DELETE", "/v1/cluster/members/n1")
     two = at(cluster, "n2")
     assert set(roles(two)) == {"n2"}
     two.good("PUT", "/v1/spaces/alone", {})

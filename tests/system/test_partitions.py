@@ -108,6 +108,7 @@ class Net:
 async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_shows_nothing_stale(net):
     old = net.leader()
     before = await net.write_through(old)
+    await net.read_through(old)  # after an unplanned election it has only passed the write on
     net.fabric.isolate(old)
     value, reply = await net.write(old, timeout_s=1.5)
     assert reply.outcome != "ok"

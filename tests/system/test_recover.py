@@ -109,7 +109,7 @@ def test_a_survivor_becomes_a_cluster_of_its_own(started, tmp_path: Path) -> Non
     cluster.start([left.id, other.id])
     with connect(left.http) as store:
         store.add_member(other.id, raft=other.raft, bulk=other.bulk, http=other.http)
-        until(lambda: {one.id: one.role for one in store.cluster().nodes}.get(other.id) == "follower")
+        until(lambda: {one.id: one.role for one in store.cluster().nodes}.get(other.id) in ("follower", "leader"))
     assert user.json("update", "abort", "v2", "--endpoints", left.http)["state"] == "aborted"
     with connect(other.http) as store:
         assert store.space("room").read() == b"good" and store.space("held").load() == "good"

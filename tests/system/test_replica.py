@@ -127,7 +127,7 @@ async def test_commit_and_read_on_every_member(site: Site) -> None:
         assert replica.machine.commands()[-1] == b"hello" * 50_000
     follower = next(replica for replica in site.replicas.values() if replica.role == "follower")
     assert await propose(follower, b"no") == NotLeader(leader.config.node_id)
-    assert all(status.reachable and status.match_index for status in leader.peers())
+    await until(lambda: all(status.reachable and status.match_index for status in leader.peers()))
 
 
 async def test_many_commands_keep_their_order(site: Site) -> None:
