@@ -16,8 +16,8 @@ import pytest
 
 import lastgood.sync
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import WHEELS, change, downgrades, today
-from tests.system.contract_client import send
+from tests.compat.releases import WHEELS, change, downgrades, lead, today
+from tests.system.contract_client import get_json, send
 from tests.waiting import until
 
 RELEASE: Final = "0.5.0"  # the last one that sampled all states
@@ -56,11 +56,7 @@ class Game:
         self._spaces = {name: store.space(name, create=True) for name in SIZES}
         self.saves: dict[str, dict[int, Save]] = {name: {} for name in SIZES}
         for name in SIZES:
-            policy = b'{"policy": {"undo_bytes": 1}}'
-            done = send(
-                "PATCH", f"{self._urls['n1']}/v1/spaces/{name}", policy, {"Content-Type": "application/json"}, 60
-            )
-            assert done.status == 200, done
+            get_json(f"{self._urls['n1']}/v1/spaces/{name}", {"policy": {"undo_bytes": 1}}, "PATCH")
 
     def play(self, rounds: int, names: tuple[str, ...] = BUSY) -> None:
         for _ in range(rounds):
@@ -123,6 +119,24 @@ def check_kept(game: Game, before: Answers, after: Answers) -> None:
         assert after.get(moment, -1) <= moment.lvc, f"{moment} is still a later version"
 
 
+def fill(game: Game, old: LocalCluster) -> dict[str, Answers] | None:
+    """Adds saves and gaps to the archives of 0.5.0. Returns each node's answers once they have all kinds of moments:
+    the clock decides what that release samples."""
+    for node, rounds in (("n2", 4), ("n3", 8)):  # 0.5.0 answers the last second of a gap with a later state
+        game.play(5, tuple(SIZES))
+        old.pause(node)
+        game.play(rounds, tuple(SIZES))
+        old.resume(node)
+    game.play(5, tuple(SIZES))
+    found = {node: game.archived(game.read(node, later_s=LATER_S)) for node in old.ids}
+    has_later = any(lvc > moment.lvc for answers in found.values() for moment, lvc in answers.items())
+    fewest = min(
+        sum((one.space, one.by_time) == (name, by_time) for one in found[node])
+        for node, name, by_time in product(old.ids, SIZES, (False, True))
+    )
+    return found if has_later and fewest >= 3 else None
+
+
 @pytest.mark.cluster
 @pytest.mark.full
 def test_nothing_stored_is_lost(tmp_path: Path) -> None:
@@ -132,17 +146,8 @@ def test_nothing_stored_is_lost(tmp_path: Path) -> None:
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         game, level_max = Game(old, store), f"level_max = {downgrades()[RELEASE][0]}\n"
         files = {node: old.folder / node / "node.toml" for node in old.ids}
-        store.move_leader("n1")
-        for node, rounds in (("n2", 4), ("n3", 8)):  # 0.5.0 answers the last second of a gap with a later state
-            game.play(5, tuple(SIZES))
-            old.pause(node)
-            game.play(rounds, tuple(SIZES))
-            old.resume(node)
-        game.play(5, tuple(SIZES))
-        of_old = {node: game.archived(game.read(node, later_s=LATER_S)) for node in old.ids}
-        assert any(lvc > moment.lvc for answers in of_old.values() for moment, lvc in answers.items())
-        for node, name, by_time in product(old.ids, SIZES, (False, True)):
-            assert sum((one.space, one.by_time) == (name, by_time) for one in of_old[node]) >= 3, (node, name, by_time)
+        lead(old, "n1")
+        of_old = until(lambda: fill(game, old), "0.5.0 has sampled too little", timeout_s=120)
 
         for node in old.ids:
             files[node].write_text(level_max + files[node].read_text())
@@ -158,7 +163,7 @@ def test_nothing_stored_is_lost(tmp_path: Path) -> None:
             assert [of_new[node].get(one) for one in since] == [one.lvc for one in since], "each change is kept"
         told = store.cluster()
         assert 0 < told.archive_changes_s < told.archive_s <= told.archive_minutes_s, "0.5.0 kept no single changes"
-        metrics = send("GET", f"{old.node(told.leader).http}/metrics", None, None, 60).content.decode()
+        metrics = send("GET", f"{old.node(until(new.leader)).http}/metrics", None, None, 60).content.decode()
         gauges = dict(re.findall(r"^lastgood_archive_(\w*)seconds (.+)", metrics, re.M))
         assert 0 < float(gauges["changes_"]) < float(gauges[""]) <= float(gauges["minutes_"])
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import uuid
 import zipfile
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import change, today
-from tests.system.contract_client import Client
+from tests.system.contract_client import Client, with_a_leader
 from tests.waiting import until
 
 ROOM = "/v1/spaces/room"
@@ -35,5 +36,6 @@ def test_whichever_release_leads(tmp_path: Path) -> None:
             assert at_new.good("PUT", f"{ROOM}/state", 18, Idempotency_Key=leader) == keyed
             at_old.good("PUT", f"{ROOM}/state", {})
             for api in (at_new, at_old):
-                assert api.raw("DELETE", ROOM, None, {"If-Match": tag}).status in (400, 409)
+                delete = partial(api.raw, "DELETE", ROOM, None, {"If-Match": tag})
+                assert with_a_leader(delete, ROOM, 60).status in (400, 409)
             assert at_old.good("GET", f"{ROOM}/state") == {}

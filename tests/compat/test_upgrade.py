@@ -19,7 +19,7 @@ import lastgood
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.node.log.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import MANUAL, WHEELS, change, downgrades, today
+from tests.compat.releases import MANUAL, WHEELS, change, downgrades, lead, today
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
 from tests.waiting import until
@@ -60,8 +60,9 @@ def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
             found = api.good("GET", "/v1/cluster")
             return found["cluster_version"], {node["version"] for node in found["nodes"]}
 
-        level, versions = cluster()
-        assert level < LEVEL and versions == {release}
+        until(lambda: cluster()[1] == {release}, "not all nodes have told their release")
+        level = cluster()[0]
+        assert level < LEVEL
         command("snapshot", "create", "--prefix", "room-", "--label", "before", env=released)
         command("write", "room-1", "--offset", "0", "-", input="a bad change", env=released)
         program = [sys.executable, "-c", WRITER, endpoints]
@@ -99,7 +100,7 @@ def test_nodes_of_the_last_release_and_of_this_one_copy_each_other(tmp_path: Pat
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         rooms = [store.space(f"room-{number}", create=True) for number in range(4)]
         for sender, receiver, release in (("n1", "n3", new), ("n3", "n2", old)):
-            store.move_leader(sender)
+            lead(old, sender)
             old.stop([receiver])
             for _ in range(48):
                 lvc = rooms[0].write(0, content := os.urandom(64 << 10)).lvc
@@ -109,7 +110,7 @@ def test_nodes_of_the_last_release_and_of_this_one_copy_each_other(tmp_path: Pat
             with lastgood.sync.connect(old.node(receiver).http) as there:
                 assert [row.state for row in there.transfers() if row.direction == "in"][:1] == ["done"]
             api = Client({receiver: old.node(receiver).http})
-            assert api.raw("GET", f"/v1/spaces/room-0/data?at_lvc={lvc}", node=receiver).body == content
+            assert api.good("GET", f"/v1/spaces/room-0/data?at_lvc={lvc}") == content
 
 
 def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
@@ -147,7 +148,7 @@ def test_an_upgrade_a_downgrade_and_a_recovery_by_the_manual(release: str, tmp_p
                 room.write(8 * len(written), block := os.urandom(8))
                 written.append(block)
                 store.snapshot_many(prefix="room", label=f"after-{len(written)}")
-            assert Client({node_id: url}).raw("GET", "/v1/spaces/room/data", node=node_id).body == b"".join(written)
+            assert Client({node_id: url}).good("GET", "/v1/spaces/room/data") == b"".join(written)
 
         goes_on("n1", release)
         for node_id in old.ids:

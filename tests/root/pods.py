@@ -5,7 +5,6 @@ Runs inside namespaces of its own: `python -m tests.root.pods NAME`.
 
 from __future__ import annotations
 
-import http.client
 import json
 import os
 import re
@@ -24,6 +23,7 @@ from lastgood_server.chaos.machines.namespaces import furnish, sh
 from lastgood_server.chaos.machines.netns import NamespaceFabric
 from lastgood_server.tools.local import NODE_COMMAND
 from lastgood_server.tools.probe import leader_of, ready, ready_checks
+from tests.system.contract_client import send, with_a_leader
 from tests.waiting import until
 
 MANIFESTS = Path(__file__).parents[2] / "deploy/kubernetes"
@@ -108,12 +108,9 @@ class Pods:
 
     def request(self, node: str, method: str, path: str, host: str, body: object = None) -> int:
         """Status of a request that came by that name."""
-        connection = http.client.HTTPConnection(self.addresses[node], 7801, timeout=30)
         headers = {"Host": host, "Content-Type": "application/json"}
-        connection.request(method, path, None if body is None else json.dumps(body), headers)
-        status = connection.getresponse().status
-        connection.close()
-        return status
+        sent = None if body is None else json.dumps(body).encode()
+        return with_a_leader(lambda: send(method, self.url(node) + path, sent, headers, 30), path, 60).status
 
 
 @contextmanager

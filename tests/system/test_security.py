@@ -35,7 +35,7 @@ from lastgood_server.tools.localfiles import write_atomically
 from lastgood_server.tools.probe import ask, fetch
 from tests.system.forks import FROM_SCRATCH
 from tests.system.users import User, metric
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 pytestmark = pytest.mark.cluster
 SMALL = {"journal_bytes_max": 512 * 1024, "checkpoint_bytes": 128 * 1024, "checkpoint_interval_ms": 200}
@@ -46,7 +46,7 @@ REFUSALS: list[str] = []  # what was told to those who were turned away: looked 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("secured") / "c"
-    with LocalCluster.create(folder, secure=True, settings=SMALL, command=FROM_SCRATCH).up() as made:
+    with LocalCluster.create(folder, secure=True, settings=SMALL | PATIENT, command=FROM_SCRATCH).up() as made:
         yield made
 
 
@@ -178,7 +178,7 @@ async def test_who_changed_what_is_in_one_log_and_in_the_events(cluster):
 
 
 async def test_an_install_comes_over_tls(cluster):
-    leader = cluster.leader()
+    leader = await eventually(cluster.leader)
     victim = next(node_id for node_id in cluster.ids if node_id != leader)
     cluster.kill(victim)
     async with connect(cluster) as store:
@@ -234,7 +234,8 @@ async def test_the_sdk_says_what_was_wrong(cluster):
     async with connect(cluster, "read") as store:
         with pytest.raises(lastgood.Forbidden, match="needs the role write, this token has read"):
             await store.space("no", create=True)
-    async with lastgood.connect(cluster.endpoints, token="t", unreachable_s=0.3) as store:
+    timing = lastgood.Timing(unreachable_s=0.3, connect_s=20)  # or the last failure may be a slow handshake
+    async with lastgood.connect(cluster.endpoints, token="t", timing=timing) as store:
         with pytest.raises(lastgood.Unavailable, match="its certificate does not hold here"):
             await store.cluster()
     plain = [url.replace("https", "http") for url in cluster.endpoints]
@@ -448,9 +449,9 @@ async def test_a_broken_file_is_refused_and_what_was_there_stays(cluster):
     before = await counted(cluster, "security_reloads_refused_total")
     good = (cluster.folder / "tokens").read_text()
     secret = "this-is-no-digest"
-    (cluster.folder / "tokens").write_text(good + f"admin {secret} oops\n")
+    write_atomically(cluster.folder / "tokens", good + f"admin {secret} oops\n", mode=0o600)
     await counted_more(cluster, "security_reloads_refused_total", before)
-    (cluster.folder / "tokens").write_text(good)
+    write_atomically(cluster.folder / "tokens", good, mode=0o600)
     logged = (cluster.folder / "n1" / "node.log").read_text()
     assert "security.reload_refused" in logged and "not the SHA-256 of a token" in logged and secret not in logged
 

@@ -9,8 +9,8 @@ import sqlite3
 import sys
 import threading
 import time
-import urllib.request
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -20,6 +20,7 @@ from lastgood_server.cluster.service.rollback.changes import COMPARED_BYTES_MAX
 from lastgood_server.node.log.levels import SELECTIVE
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
+from tests.system.contract_client import get_json, send, with_a_leader
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -121,10 +122,11 @@ def test_by_every_door(lastgood_cluster, lastgood_store, tmp_path) -> None:
     assert "gold rolled back in 1 space," in ask("rollback", *only, "--names", str(tmp_path / "names")).output
     asked = json.dumps({"prefix": "door-", "where": "gold < 0", "only": "gold"}).encode()
     headers = {"Content-Type": "application/json", "Idempotency-Key": "door"}
+    term = lastgood_store.cluster().term
     for endpoint in lastgood_cluster.endpoints:
-        with urllib.request.urlopen(urllib.request.Request(f"{endpoint}/v1/rollbacks", asked, headers)) as answer:
-            done = json.load(answer)
-            assert done["changed"] == 2, "the second time it is the answer of the first"
+        done = with_a_leader(partial(send, "POST", f"{endpoint}/v1/rollbacks", asked, headers, 60), endpoint, 60).body
+        assert done["changed"] == 2, "the second time it is the answer of the first"
+        if "spaces" in done or get_json(f"{endpoint}/v1/cluster")["term"] == term:  # a new leader has only the counts
             assert [one["space"] for one in done["spaces"]] == names[1:3]
     states = [lastgood_store.space(name).load() for name in names]
     assert states == [{"gold": 17, "chat": ["hi"] if 1 <= number < 5 else []} for number in range(6)]
@@ -264,7 +266,8 @@ def test_what_a_rollback_deletes_is_named(lastgood_store) -> None:
     lastgood_store.space("agg-invoices", create=True).save({"paid": 17})
     assert lastgood_store.rollback_dry_run("agg-", to="@agg").deleted == ["agg-invoices"]
     assert lastgood_store.rollback("agg-", to="@agg").deleted == ["agg-invoices"]
-    assert "agg-invoices" in lastgood_store.history(limit=1)[0].what
+    newest = next(one.what for one in lastgood_store.history() if "agg" in one.what)  # the cluster is shared
+    assert "agg-invoices" in newest
 
 
 def test_while_nodes_are_upgraded_all_is_right_or_refused(tmp_path) -> None:

@@ -109,7 +109,7 @@ def day(started, tmp_path):
 def test_a_write_that_the_leader_acknowledged_is_not_skipped_but_copied(day) -> None:
     today = day()
     cluster, user = today.cluster, today.user
-    leader = cluster.leader()
+    leader = until(cluster.leader)
     faulty = [node_id for node_id in cluster.ids if node_id != leader]
     today.plant(*faulty)
     with today.connect(leader) as store:
@@ -138,7 +138,7 @@ def test_a_write_that_the_leader_acknowledged_is_not_skipped_but_copied(day) -> 
 def test_a_member_that_was_left_out_follows_the_skip(day) -> None:
     today = day()
     cluster = today.cluster
-    leader = cluster.leader()
+    leader = until(cluster.leader)
     faulty = [node_id for node_id in cluster.ids if node_id != leader]
     today.plant(*faulty)
     with today.connect(leader) as store:
@@ -264,7 +264,7 @@ def test_in_the_middle_of_an_upgrade(faulty_release: str, started, tmp_path: Pat
             old.stop([node_id])
             new.start([node_id])
             new.wait_ready(timeout_s=120)
-        today.user.run("leader", "move", "n1")
+        until(lambda: today.user.invoke("leader", "move", "n1").exit_code == 0, "n1 does not take over")
         today.plant("n2", "n3")
         with today.connect("n1") as store:
             store.space("poison").delete()

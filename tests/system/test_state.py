@@ -177,11 +177,11 @@ def test_who_copies_a_state_on_trial_is_told(api: Client, user: User, space: str
     ]
     for over in ([space], ["--prefix", space[:-1]]):
         assert not any("is open" in user.run(*copy) for copy in copies)
-        user.run("update", "open", *over, "--label", "v2", "--deadline", "60s")
+        update = user.json("update", "open", *over, "--label", "v2", "--deadline", "10m")["id"]
         api.good("PUT", f"/v1/spaces/{space}/state", BAD)
         assert all("update 'v2' is open" in user.run(*copy) for copy in copies)
         assert "is open" not in user.run("export", f"{space}@update:v2", "file")
-        user.run("update", "abort", "v2")
+        user.run("update", "abort", update)  # other tests of this cluster use that label too
 
 
 def test_values_that_a_field_has_had(api: Client, user: User, space: str) -> None:

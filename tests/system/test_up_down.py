@@ -79,6 +79,7 @@ def test_up_again_and_down(folder):
 
     os.kill(raw["nodes"][1]["pid"], signal.SIGKILL)
     cluster = LocalCluster(folder)
+    until(lambda: "n2" not in cluster.running())
     again = run("up", "--data", folder, "--detach", "--json", "--nodes", 3)
     assert again.returncode == 0, again.stderr
     told = json.loads(again.stdout)

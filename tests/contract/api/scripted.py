@@ -228,6 +228,8 @@ async def running(
     service, metrics = ScriptedService(), Metrics(env="test", cluster="c1")
     rest.setdefault("access", Access(metrics, tokens, NodePass("n1", SECRET)))
     options = options or ApiOptions()
+    if options.tick_wait_s == ApiOptions().tick_wait_s:  # a process that stalls would refuse requests as too busy
+        options = replace(options, tick_wait_s=60)
     # Nobody here sends the rest of a refused body.
     options = replace(options, connections=replace(options.connections, lingering_s=0.05))
     runner = await serve(service, listen=("127.0.0.1", 0), metrics=metrics, options=options, **rest)

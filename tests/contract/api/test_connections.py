@@ -182,7 +182,7 @@ async def test_a_client_that_takes_no_bytes_is_cut_off(monkeypatch):
 async def test_a_body_below_the_least_rate_is_given_up(pieces):
     async with running(ApiOptions(body_grace_s=0.1, body_bytes_per_s_min=1000, body_idle_s=5)) as door:
         reader, writer = await connect(door)
-        writer.write(SPACE + b"Content-Length: 50000\r\n\r\n")
+        writer.write(SPACE + b"Content-Length: 50000\r\n\r\n" + b" " * 20 * pieces)  # a lead, for a stall
 
         async def trickle():
             while True:

@@ -78,7 +78,7 @@ def counted(monkeypatch):
 @asynccontextmanager
 async def known(**options):
     """A connection that has loaded and saved once."""
-    async with running(ApiOptions(**{"tick_wait_s": 60, **options}), tokens=table()) as door:
+    async with running(ApiOptions(**options), tokens=table()) as door:
         line = Line(door, *await asyncio.open_connection(door.runner.host, door.runner.port))
         door.service.script = lambda op, args: SHOWN
         assert (await line.ask(get()))[0] == (await line.ask(put()))[0] == 200

@@ -293,13 +293,10 @@ async def test_a_client_that_does_not_read_is_not_read_either(door):
     async with stream(door) as socket:
         sender = asyncio.ensure_future(_send_all(socket, request, 40))
         seen = -1
-        for _ in range(400):  # until nothing moves for a while, though 640 reads were sent
-            await asyncio.sleep(0.01)
-            if len(door.service.asked) == seen and not sender.done():
-                break
-            if len(door.service.asked) == 640:
-                break
+        while seen < len(door.service.asked) or not seen:  # until nothing moves, though 640 reads were sent
             seen = len(door.service.asked)
+            for _ in range(400):  # turns of the loop, which is the server's too
+                await asyncio.sleep(0.001)
         assert len(door.service.asked) < 640
         count = 0
         while count < 640:
