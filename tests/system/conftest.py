@@ -11,11 +11,14 @@ from lastgood_server.tools.local import LocalCluster
 from tests.system import forks
 from tests.system.contract_client import Client
 from tests.system.users import User
+from tests.waiting import PATIENT
 
 SETTINGS = {
+    **PATIENT,
+    "leader_fallback_ms": 3000,  # one test waits for it
     "events_kept": 64,
     "undo_records_max": 12,
-    "request_timeout_ms": 1500,
+    "request_timeout_ms": 2400,  # longer than a busy machine stops a node; two tests wait for it
     "journal_bytes_max": 4 * 1024 * 1024,
 }
 NAMES = (f"room-{number}" for number in itertools.count(1))

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.system.contract_client import b64, snapshots
+from tests.system.contract_client import Client, b64, snapshots
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -183,6 +183,7 @@ def test_events_by_long_poll(api, contract_cluster, room):
         taken = api.good("POST", f"/v1/spaces/{room}/snapshots", {"label": "late"})
         found = waiting.result(15).body
     assert [entry["id"] for entry in found][-1:] == [taken["id"]]
+    api.catch_up(room)
     everywhere = [
         api.good("GET", f"/v1/events?index={event['seq']}&wait=5s&space={room}", node=node)
         for node in contract_cluster.ids
@@ -285,14 +286,18 @@ def test_metrics_of_a_node_that_works(api, contract_cluster, room):
     assert 'lastgood_requests_total{op="postRollback",status="200"}' in text
 
 
-def test_an_update_that_goes_back_is_one_rollback_in_the_metrics(api, contract_cluster, room):
+def test_an_update_that_goes_back_is_one_rollback_in_the_metrics(started):
+    """On a node of its own: on a shared cluster, updates that other tests left open expire and count too."""
+
     def counted() -> float:
-        text = api.raw("GET", "/metrics", node=leader).body.decode()
+        text = api.raw("GET", "/metrics").body.decode()
         samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
         return next(one.value for one in samples if one.name == "lastgood_rollback_latency_seconds_count")
 
-    leader, both = until(contract_cluster.leader), {"spaces": [room, f"{room}-b"], "label": "v2"}
-    api.good("PUT", f"/v1/spaces/{room}-b", {})
+    api, both = Client({"n1": started(nodes=1).endpoints[0]}), {"spaces": ["room-a", "room-b"], "label": "v2"}
+    for name in both["spaces"]:
+        api.good("PUT", f"/v1/spaces/{name}", {})
+    api.good("PUT", "/v1/spaces/room-a/data?offset=0", b"good")
     before = counted()
     for end in ("confirm", "abort"):
         opened = api.good("POST", "/v1/updates", {**both, "deadline_s": 60})

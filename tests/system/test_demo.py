@@ -14,6 +14,7 @@ import pytest
 
 from lastgood_server.chaos.demo.story import TRY
 from lastgood_server.tools.local import LocalCluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 DEMO = [sys.executable, "-m", "lastgood_server.tools.cli.main", "demo"]
@@ -42,7 +43,7 @@ def test_any_file_will_do_and_json_says_what_was_checked(scratch):
     # --keep: the cluster goes on without the demo's proxies.
     cluster = LocalCluster(Path(document["folder"]) / "cluster")
     assert cluster.running() == ["n1", "n2", "n3"]
-    assert cluster.leader() in cluster.ids
+    assert until(cluster.leader) in cluster.ids
     assert "".join(cluster.endpoints) == "".join(document["endpoints"])
 
 

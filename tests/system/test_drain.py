@@ -18,6 +18,7 @@ from lastgood_server.node.checkpoint.verify import verify
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.wal.disk import RealDisk
 from tests.system.users import Writer, metric
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 NODES = 3
@@ -55,8 +56,7 @@ def test_a_stopped_node_has_nothing_to_replay(started) -> None:
 
 
 async def test_while_it_drains_and_when_it_is_told_twice(running: LocalCluster) -> None:
-    leader = running.leader(timeout_s=60)
-    assert leader is not None
+    leader = until(running.leader, "nobody leads")
     where = urlsplit(running.node(leader).http)
     kept = http.client.HTTPConnection(where.hostname or "", where.port, timeout=60)
     assert ask(kept, "/readyz")[0] == 200

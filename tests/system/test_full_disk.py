@@ -229,7 +229,7 @@ async def test_each_combination_of_full_disks_under_load(small_disks: LocalClust
                     return
 
         load = asyncio.create_task(write())
-        leader = (await store.cluster()).leader
+        leader = await eventually(cluster.leader, "nobody leads")
         followers = [node for node in cluster.nodes if node.id != leader]
         victims = [node for node in cluster.nodes if node.id == leader] if full in ("leader", "all") else []
         one = followers[:1]
@@ -237,7 +237,7 @@ async def test_each_combination_of_full_disks_under_load(small_disks: LocalClust
             full, []
         )
         if full == "leader and follower":
-            victims = [cluster.node(leader or ""), followers[0]]
+            victims = [cluster.node(leader), followers[0]]
         for node in victims:
             await asyncio.to_thread(take_all, node.data)
 
