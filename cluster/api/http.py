@@ -163,6 +163,7 @@ class Api:
         self._downloads = Places(options.downloads_max, "long reads are under way, the most of this node")
         self._event_streams = Places(options.event_streams_max, "event streams are open, the most of this node")
         self._forwarded_streams = 0
+        self._describing = asyncio.Lock()
         self._waiting: set[asyncio.Task[None]] = set()  # requests of the shortcut, for a leader or their client
         self._sockets: dict[web.WebSocketResponse, StreamSession] = {}
         self._leaving = False
@@ -399,7 +400,9 @@ class Api:
             exposition, content_type = self._metrics.render(request.headers.get("Accept", ""))
             return web.Response(body=exposition, headers=ON_ALL | {"Content-Type": content_type})
         if operation.id == "getOpenapi":
-            return web.Response(body=openapi_json(), headers=ON_ALL | {"Content-Type": JSON_TYPE})
+            async with self._describing:  # the first time takes longer than an election waits
+                document = await asyncio.to_thread(openapi_json)
+            return web.Response(body=document, headers=ON_ALL | {"Content-Type": JSON_TYPE})
         if operation.id == "getToken":
             name = None if caller.token is None else caller.token.name
             return respond(Answer(200, TokenInfo(name, caller.role.name.lower(), *map(list, caller.prefixes or ()))))

@@ -139,8 +139,10 @@ def become(node: Callable[[list[str]], int], arguments: list[str], env: dict[str
 
 
 if __name__ == "__main__":
+    from lastgood_server.cluster.api.openapi import openapi_json
     from lastgood_server.cluster.node_main import main
 
+    openapi_json()  # most tests ask for it
     gc.collect()
     gc.freeze()
     serve(socket.socket(fileno=int(sys.argv[1])), main)

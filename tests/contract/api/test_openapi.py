@@ -1,7 +1,9 @@
 """The OpenAPI document is valid, and says what the table says: every operation, nothing else."""
 
+import asyncio
 import json
 import re
+import threading
 
 import jsonschema
 from openapi_spec_validator import OpenAPIV31SpecValidator
@@ -52,6 +54,21 @@ async def test_it_is_what_the_server_serves(door):
     status, headers, body = await door.ask("GET", "/openapi.json")
     assert (status, headers["Content-Type"]) == (200, "application/json")
     assert body == DOCUMENT
+
+
+async def test_others_are_served_while_it_is_made(door, monkeypatch):
+    begun, may_end = threading.Event(), threading.Event()
+
+    def slowly():
+        begun.set()
+        return json.dumps(may_end.wait(30)).encode()
+
+    monkeypatch.setattr("lastgood_server.cluster.api.http.openapi_json", slowly)
+    asked = asyncio.create_task(door.ask("GET", "/openapi.json"))
+    await asyncio.to_thread(begun.wait, 30)
+    assert (await door.ask("GET", "/metrics"))[0] == 200
+    may_end.set()
+    assert (await asked)[2] is True
 
 
 def test_every_operation_is_in_it_and_nothing_else():
