@@ -30,6 +30,8 @@ async def go_on(space: lastgood.Space, state: dict[str, Any], log: Path) -> None
         lines.seek(state["offset"])
         while True:
             batch = lines.readlines(1_000)
+            if batch and not batch[-1].endswith(b"\n"):  # it is still being written
+                lines.seek(-len(batch.pop()), 1)
             if not batch:
                 await asyncio.sleep(0.1)
                 continue

@@ -49,8 +49,10 @@ def test_each_event_is_counted_once(running, start, tmp_path) -> None:
         for name, log in logs.items():
             with log.open("a") as file:
                 for number in range(lines):
-                    word = f"w{(number * 7 + lines) % 11:02}"  # lines of 8 bytes: readers see a write page by page
-                    file.write(f"{word} all\n")
+                    word = f"w{(number * 7 + lines) % 11}"
+                    file.write(word[:1])
+                    file.flush()  # workers see half a line too
+                    file.write(f"{word[1:]} all\n")
                     written[name].update((word, "all"))
 
     with lastgood.sync.connect(running.endpoints) as store:
