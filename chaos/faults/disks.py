@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,19 +17,22 @@ DISKS: Final = frozenset({"namespaces", "disks"})
 SHIM: Final = frozenset({"namespaces", "shim"})
 LEFT_BYTES: Final = (0, 256 << 10)  # free on a full disk
 SLOW_S: Final = 0.05
-SLOW_BEFORE_S: Final = 0.4
+HELD_S: Final = 5.0
+HELD_BEFORE_S: Final = 0.4
 STOPS_WITHIN_S: Final = 5.0  # after the first sync that fails; generous, for a machine that is busy
 SYNCS_FAILED_MAX: Final = 8  # syncs in flight in other threads; retries would exceed this
 
 
 async def cut_power(arena: ArenaDrill, victims: list[str]) -> Undo:
     """Cuts the power of the disks and kills the processes right after, so that unsynced data is lost. Half of the time
-    it slows syncs down first, so that much is in flight."""
+    it holds syncs up first, so that a write that is acknowledged too early is lost for sure."""
     pages = [] if "shim" in arena.missing else [arena.machines.page(victim) for victim in victims]
     if pages and arena.rng.random() < 0.5:
         for page in pages:
-            page.slow_syncs(SLOW_S)
-        await asyncio.sleep(SLOW_BEFORE_S)
+            page.slow_syncs(HELD_S)
+        await asyncio.sleep(HELD_BEFORE_S)
+        with suppress(TimeoutError):  # none comes if a majority waits for its disks, as it has to
+            await asyncio.wait_for(arena.next_write(), HELD_BEFORE_S)
     arena.may_end.update(victims)
     arena.timeline.begin("power-cut", victims)
     await asyncio.gather(*(asyncio.to_thread(arena.machines.cut_power, victim) for victim in victims))

@@ -123,6 +123,10 @@ SHARED: Final = """
 """
 
 
+def is_done(db: apsw.Connection, writer: int, step: int) -> bool:
+    return db.execute("select 1 from history where (writer, step) = (?, ?)", (writer, step)).get is not None
+
+
 def take_part(db: apsw.Connection, seed: int, writer: int, step: int) -> None:
     """One transaction, whose result depends on those before it only. `history` has their order."""
     rng = Random(f"{seed}/{writer}/{step}")
@@ -134,7 +138,7 @@ def take_part(db: apsw.Connection, seed: int, writer: int, step: int) -> None:
     ]
     db.execute("begin immediate")
     try:
-        if db.execute("select 1 from history where (writer, step) = (?, ?)", (writer, step)).get:
+        if is_done(db, writer, step):
             return  # asked within the transaction, because a commit of unknown outcome may arrive late
         for sql, values in [*statements(rng), *orders]:
             with suppress(*REFUSED):
@@ -154,7 +158,8 @@ def write_beside_others(endpoints: list[str], name: str, seed: int, writer: int,
         for step in range(1, STEPS + 1):
             while True:
                 try:
-                    take_part(db, seed, writer, step)
+                    if not is_done(db, writer, step):
+                        take_part(db, seed, writer, step)
                     break
                 except LOST:
                     continue

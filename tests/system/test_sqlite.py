@@ -120,9 +120,10 @@ def check_writers(cluster: LocalCluster, seed: int, folder: Path) -> None:
         db.close()
 
     forks = multiprocessing.get_context("forkserver")
+    forks.set_forkserver_preload([sqlite_child.__name__])
     lives: dict[int, Any] = {}
     steps = dict.fromkeys((1, 2), 0)
-    killed_at = None  # the steps at the last kill of a node: a busy machine starts nodes slower than it kills them
+    killed_at = None  # the steps at the last kill: a busy machine starts processes slower than it kills them
     with ThreadPoolExecutor(2) as readers:
         reads = [readers.submit(read, reader) for reader in (0, 1)]
         try:
@@ -138,16 +139,19 @@ def check_writers(cluster: LocalCluster, seed: int, folder: Path) -> None:
                     life, ours = lives[writer]
                     try:
                         while ours.poll(0.05):
-                            steps[writer] = ours.recv()
+                            steps[writer] = max(steps[writer], ours.recv())
                     except EOFError:
                         life.join()
                         assert life.exitcode in (0, -9), f"seed {seed}, writer {writer} after step {steps[writer]}"
                         if steps[writer] < sqlite_child.STEPS:
                             del lives[writer]
-                if chance.random() < 0.05 and lives:
+                if steps == killed_at or chance.random() > 0.25:
+                    continue
+                killed_at = dict(steps)
+                if chance.random() < 0.5 and lives:
                     lives.get(chance.choice((1, 2)), next(iter(lives.values())))[0].kill()
-                elif chance.random() < 0.08 and steps != killed_at:
-                    victim, killed_at = chance.choice(cluster.ids), dict(steps)
+                else:
+                    victim = chance.choice(cluster.ids)
                     cluster.kill(victim)
                     cluster.start([victim])
         finally:
