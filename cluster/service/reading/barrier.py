@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, problem
@@ -28,6 +30,15 @@ log = get_log("cluster.service")
 Work = Callable[[], None]
 JOB_POLL_S: Final = 0.002  # interval at which reads check whether a long entry is completely applied
 INSTALL_POLL_S: Final = 0.1  # interval at which a ReadIndex round checks whether an install has begun
+
+
+@dataclass(slots=True)
+class _Round:
+    """Reads that wait for one ReadIndex round. `timer`: None when it has ended."""
+
+    reads: list[tuple[Work, Reply]]
+    until_s: float
+    timer: asyncio.TimerHandle | None = None
 
 
 class Barrier:
@@ -75,34 +86,34 @@ class Barrier:
 
     def _start_round(self) -> None:
         waiting, self._next_round = self._next_round, []
-        ended = False
+        timeout_s = self._config.request_timeout_ms / 1000
+        round_ = _Round(waiting, self._replica.now() + timeout_s)
+        self._check_later(round_, timeout_s)
+        self._replica.read_barrier(partial(self._end_round, round_))
 
-        def end(failure: Answer | None) -> None:
-            nonlocal ended
-            if ended:
-                return
-            ended = True
-            timer.cancel()
-            if failure is None:
-                self._add_ready(waiting)
-            else:
-                for _, reply in waiting:
-                    reply(failure)
+    def _check_later(self, round_: _Round, left_s: float) -> None:
+        round_.timer = asyncio.get_running_loop().call_later(min(INSTALL_POLL_S, left_s), self._check_round, round_)
 
-        loop, timeout_s = asyncio.get_running_loop(), self._config.request_timeout_ms / 1000
-        until_s = self._replica.now() + timeout_s
-        timer = loop.call_later(min(INSTALL_POLL_S, timeout_s), lambda: check())
+    def _check_round(self, round_: _Round) -> None:
+        """Ends the round if an install has begun meanwhile, or time is over."""
+        left_s = round_.until_s - self._replica.now()
+        if left_s <= 0 or self._replica.installing:
+            self._end_round(round_, None)
+        else:
+            self._check_later(round_, left_s)
 
-        def check() -> None:
-            """Ends the round if an install has begun meanwhile, or time is over."""
-            nonlocal timer
-            left_s = until_s - self._replica.now()
-            if left_s <= 0 or self._replica.installing:
-                end(self.unreadable())
-            else:
-                timer = loop.call_later(min(INSTALL_POLL_S, left_s), check)
-
-        self._replica.read_barrier(lambda index: end(self.unreadable() if index is None else None))
+    def _end_round(self, round_: _Round, index: int | None) -> None:
+        """Runs the reads, or refuses them if no `index` was confirmed."""
+        timer, round_.timer = round_.timer, None  # a cycle would keep all its requests until a full garbage collection
+        if timer is None:
+            return
+        timer.cancel()
+        if index is not None:
+            self._add_ready(round_.reads)
+            return
+        failure = self.unreadable()
+        for _, reply in round_.reads:
+            reply(failure)
 
     def unreadable(self) -> Answer:
         """Reason why this node can't answer reads now."""

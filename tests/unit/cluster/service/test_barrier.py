@@ -1,6 +1,7 @@
 """Reads that wait for a ReadIndex round: an answer comes, or the reason why none can come now."""
 
 import asyncio
+import weakref
 
 import pytest
 
@@ -76,3 +77,13 @@ async def test_a_node_without_a_cluster_answers_no_stale_read():
     replica.configuration = None
     barrier_over(replica, 60_000).run("stale", lambda: answers.append("read"), answers.append)
     assert [answer.body["code"] for answer in answers] == ["no_leader"]
+
+
+async def test_a_round_leaves_nothing_for_the_garbage_collector():
+    replica, reply = Replica(), lambda answer: None
+    barrier_over(replica, 60_000).run("linearizable", lambda: None, reply)
+    left = weakref.ref(reply)
+    del reply
+    await asked(replica)
+    replica.rounds.pop()(7)
+    assert left() is None
