@@ -289,14 +289,13 @@ class Applier:
         space = registry.spaces.find(tx.space)
         if space is None:
             return False
-        uid, is_behind = space.uid, space.seen != registry.bulk.seq
-        if is_behind:
+        if space.seen != registry.bulk.seq:
+            uid, space = space.uid, None
             self._follow(registry.by_uid[uid])
+            registry.let_rest(uid)  # before the write, which then copies no whole leaf
+            space = registry.spaces.find(tx.space) or registry.by_uid[uid]
         if (due := commit_small(registry, space, operations, outcomes, self.moment)) is not None:
             self._automatic_snapshot(due)
-        if is_behind:
-            del space, due
-            registry.let_rest(uid)
         return len(outcomes) > position
 
     def _take_over(self, asked: TakeOverOp, position: int) -> Result:

@@ -395,7 +395,7 @@ def pack(
     )  # fmt: skip
     rest = _encode(_Rest(roots if any(roots) else (), retained))
     packed = Packed(heap, b"".join((head, present, live, window.stored_entries(), lasting, taken, kept, rest)))
-    retain(heap, packed.slots)
+    retain(heap, live + taken + kept)
     return packed
 
 

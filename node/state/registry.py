@@ -7,10 +7,11 @@ import heapq
 import sys
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import Any, Final
+
+import msgspec
 
 from lastgood.files.hidden_spaces import PREFIX
 from lastgood_server.node.log.levels import FIRST, NAMES, PURGED, WHOLE_ENTRIES, Build
@@ -158,6 +159,20 @@ INTERVAL_MS_MIN: Final = 100  # shorter intervals of a policy count as this, so 
 Timer = tuple[int, int, int | str, int]  # due_ms, kind, uid, stage or bulk operation, snapshot id
 
 
+class _MadeBy(msgspec.Struct):
+    """Context of `Registry.made_by`. A class, because a generator is slower."""
+
+    name: Callable[[int | str | None], None]
+    by: int | str | None
+    before: int | str | None
+
+    def __enter__(self) -> None:
+        self.name(self.by)
+
+    def __exit__(self, *raised: object) -> None:
+        self.name(self.before)
+
+
 class Registry:
     """Spaces, books and counters. Changed only by apply."""
 
@@ -233,16 +248,10 @@ class Registry:
         self.stages.limits = self.updates.limits = limits
         self.events.events_max = limits.events_max
 
-    @contextmanager
-    def made_by(self, by: int | str | None) -> Iterator[None]:
+    def made_by(self, by: int | str | None) -> _MadeBy:
         """Context in which events and changes get the author of that number. Before level AUTHORS only events do, and
         `by` is the name of a token."""
-        before = self.events.by
-        self._name(by)
-        try:
-            yield
-        finally:
-            self._name(before)
+        return _MadeBy(self._name, by, self.events.by)
 
     def _name(self, by: int | str | None) -> None:
         self.events.by = by

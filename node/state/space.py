@@ -323,7 +323,8 @@ class SpaceState(Watchable):
             imports.append(identity)
             for older in imports[-2:-1]:
                 self._file(self.snapshots[older])
-        self._file(snapshot)
+        elif not (snapshot.dropped or snapshot.pins or snapshot.covered):
+            self.filed.setdefault(self._ring_of(snapshot), []).append(identity)
 
     def drop_snapshot(self, snapshot: SnapshotState) -> None:
         """Forgets a snapshot. Its leaves stay only as long as something else refers to them."""
