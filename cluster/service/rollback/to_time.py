@@ -36,6 +36,7 @@ from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 
 BYTES_MAX: Final = 1 << 30  # of pages that differ from now, in all spaces
+ATTEMPTS_MAX: Final = 3
 SPACES_AN_OPERATION: Final = 64  # spaces in one operation, which takes each node some ten milliseconds
 OPERATION_BYTES_MAX: Final = 256 << 10
 RECALLED_BYTES: Final = 64  # bytes of an operation for each space, besides its pages
@@ -77,9 +78,7 @@ class ToTime:
         """Raises ProblemError."""
         machine, reads, args = self._machine, self._reads, self._ask.args
         prefix, at_ms = args.prefix or "", self._states.at_ms
-        counter = await reads.sliced(partial(machine.of_rollbacks.counter_slices, at_ms))
-        if not args.dry_run:
-            self._snapshot_index = (await applied(self._pipeline, ops.BulkSnapshotOp(prefix, counter))).index
+        counter = await (self._counter() if args.dry_run else self._begin(prefix))
         or_none = (args.idempotency_key or "").startswith(FLEET_STEP)
         slices = partial(machine.of_rollbacks.since_slices, prefix, at_ms, counter, self._snapshot_index, or_none)
         since = await reads.found(slices)
@@ -102,6 +101,22 @@ class ToTime:
             await each(pieces, partial(self._prepare_some, submitter))
             await submitter.flush()
         return Prepared(switch, self._states.earlier, self._targets)
+
+    async def _counter(self) -> int:
+        """Finds the counter's value at that time, which tells which spaces existed."""
+        return await self._reads.sliced(partial(self._machine.of_rollbacks.counter_slices, self._states.at_ms))
+
+    async def _begin(self, prefix: str) -> int:
+        """Takes the bulk snapshot of the spaces of that time, and returns their counter. Entries of a recent time may
+        still be on their way: if they create or delete spaces, it is taken again."""
+        machine = self._machine
+        is_over = machine.of_versions.index_after(self._states.at_ms) < machine.applied_index
+        for _ in range(ATTEMPTS_MAX):
+            counter = await self._counter()
+            self._snapshot_index = (await applied(self._pipeline, ops.BulkSnapshotOp(prefix, counter))).index
+            if is_over or counter == await self._counter():
+                return counter
+        raise ProblemError("rate_limited", "by the leader's clock that time is not over yet: try it again")
 
     async def _find_target(self, name: str) -> None:
         lvc = await self._states.lvc(name)

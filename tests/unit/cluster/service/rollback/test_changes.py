@@ -100,3 +100,24 @@ async def test_a_moment_between_two_deletions_of_one_replicated_time(tmp_path, m
     assert (answers[0].body.deleted, (await leader.ask(at=at)).restored) == (1, 1)
     assert sorted(leader.spaces("a")) == ["a-old", "a-stays"] and leader.load("a-old") == {"gold": 1}
     leader.close()
+
+
+async def test_changes_of_that_time_that_are_still_on_their_way(tmp_path) -> None:
+    """They are applied after the request has come. All of them count, or the result would be of no moment."""
+    leader = Leader(tmp_path)
+    for name in ("a-left", "a-stays"):
+        leader.one(CreateSpaceOp(name))
+        leader.save(name, {"gold": 1})
+    leader.now_ms += 1_000
+
+    def arrive() -> None:
+        leader.between = lambda: None
+        leader.one(DeleteSpaceOp("a-left"))
+        leader.save("a-stays", {"gold": 2})
+        leader.now_ms += 5
+        leader.save("a-stays", {"gold": -1})
+
+    leader.between = arrive
+    await leader.ask(at=shown(leader.wall_ms))
+    assert sorted(leader.spaces("a")) == ["a-stays"] and leader.load("a-stays") == {"gold": 2}
+    leader.close()
