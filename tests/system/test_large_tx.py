@@ -23,7 +23,7 @@ def test_a_large_transaction_through_a_follower_is_one_transaction(api: Client, 
     target = f"/v1/spaces/{room}/tx"
 
     def post(sent: bytes, node: str) -> Reply:
-        """Repeats under the key while the outcome is open: this cluster gives a request only 1.5 s."""
+        """Repeats under the key while the outcome is open: this cluster gives a request little time."""
         undecided = ("no_leader", "unknown_outcome")
         return until(lambda: (reply := api.raw("POST", target, sent, headers, node)).code not in undecided and reply)
 

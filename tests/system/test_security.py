@@ -35,7 +35,7 @@ from lastgood_server.tools.localfiles import write_atomically
 from lastgood_server.tools.probe import ask, fetch
 from tests.system.forks import FROM_SCRATCH
 from tests.system.users import User, metric
-from tests.waiting import PATIENT, eventually
+from tests.waiting import PATIENT, eventually, until
 
 pytestmark = pytest.mark.cluster
 SMALL = {"journal_bytes_max": 512 * 1024, "checkpoint_bytes": 128 * 1024, "checkpoint_interval_ms": 200}
@@ -439,7 +439,7 @@ async def test_tokens_certificates_and_the_authority_change_without_a_failed_req
             await store.cluster()
     write_atomically(cluster.folder / "token.write", new + "\n", mode=0o600)
     # What the old authority has signed is worth nothing now: a restarted node comes back by the new one alone.
-    victim = next(node_id for node_id in cluster.ids if node_id != cluster.leader())
+    victim = min({*cluster.ids} - {until(cluster.leader)})
     cluster.kill(victim)
     cluster.restart(victim)
     cluster.wait_ready()

@@ -6,11 +6,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
+from functools import partial
 
 import pytest
 
 import lastgood
-from tests.system.contract_client import Client, get
+from tests.system.contract_client import Client
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
@@ -59,6 +60,14 @@ async def test_each_kind_of_change(running) -> None:
         assert (await after(store.space("watched", create=True))).uid > mine.uid
 
 
+async def has_moved(store) -> bool:
+    try:
+        await store.move_leader()
+    except lastgood.Conflict:  # a handover is given up after a second
+        return False
+    return True
+
+
 async def test_those_below_a_prefix_while_the_leader_changes(running) -> None:
     async with lastgood.connect(running.endpoints) as store, lastgood.connect(running.endpoints) as other:
         rooms = [await store.space(f"twin-{number}", create=True) for number in range(5)]
@@ -68,8 +77,7 @@ async def test_those_below_a_prefix_while_the_leader_changes(running) -> None:
             room.name for room in rooms
         }
         for lvc in range(1, 4):
-            # A handover is given up after a second.
-            await eventually(lambda: get(f"{running.endpoints[0]}/v1/cluster/leader", {})[0] == 200)
+            await eventually(partial(has_moved, store))
             for room in rooms:
                 await asyncio.gather(room.write(0, b"%d" % lvc), beside.write(0, b"x"))
             left = {room.name for room in rooms}
