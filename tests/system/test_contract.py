@@ -28,7 +28,8 @@ NOT_REACHABLE = {
 
 TX = {"writes": [{"offset": 1, "data": b64(b"ab")}, {"offset": 2, "data": b64(b"c")}], "if": {"lvc": 4}}
 NINTH = {"id": "n9", "raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}
-HOLDER = {"id": "h1", "lost_s": 60}
+LONG_S = 3_600  # updates that expire during a later test would push its events out of the 64 that are kept
+HOLDER = {"id": "h1", "lost_s": LONG_S}
 TOLD = {"purpose": "send", "direction": "out", "total_bytes": 9, "done_bytes": 4}
 # operation, method, target, body, status; every answer is also held against the OpenAPI document
 ROWS = [
@@ -96,9 +97,9 @@ ROWS = [
     ("postRollbacks", "POST", "/v1/rollbacks", {"prefix": "{room}", "to": "@v1", "reason": "test"}, 200),
     ("postRollbacks", "POST", "/v1/rollbacks", {"prefix": "{room}", "at": "@v1", "dry_run": True}, 200),
     ("postAdopt", "POST", "/v1/spaces/{room}-a/adopt", {"from": {"space": "{room}", "snapshot": "@v1"}}, 200),
-    ("openUpdate", "POST", "/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": 60}, 201),
+    ("openUpdate", "POST", "/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": LONG_S}, 201),
     ("openUpdates", "POST", "/v1/updates", {"prefix": "{room}", "label": "v3", "deadline_s": 0.5}, 201),
-    ("openUpdates", "POST", "/v1/updates", {"spaces": ["{room}"], "label": "v3", "deadline_s": 60}, 201),
+    ("openUpdates", "POST", "/v1/updates", {"spaces": ["{room}"], "label": "v3", "deadline_s": LONG_S}, 201),
     ("listUpdates", "GET", "/v1/updates?limit=1", None, 200),
     ("listSpaceUpdates", "GET", "/v1/spaces/{room}/updates", None, 200),
     ("getUpdate", "GET", "/v1/updates/{update}", None, 200),
@@ -106,8 +107,14 @@ ROWS = [
     ("getSpaceUpdate", "GET", "/v1/spaces/{room}/updates/{update}?consistency=stale", None, 200),
     ("holdUpdate", "POST", "/v1/updates/{update}/hold", None, 200),
     ("holdSpaceUpdate", "POST", "/v1/spaces/{room}/updates/{update}/hold", None, 200),
-    ("extendUpdate", "POST", "/v1/updates/{update}/extend", {"deadline_s": 90, "fence": True}, 200),
-    ("extendUpdate", "POST", "/v1/updates/{update}/extend", {"prefix": "-", "percent": 5, "deadline_s": 90}, 200),
+    ("extendUpdate", "POST", "/v1/updates/{update}/extend", {"deadline_s": 2 * LONG_S, "fence": True}, 200),
+    (
+        "extendUpdate",
+        "POST",
+        "/v1/updates/{update}/extend",
+        {"prefix": "-", "percent": 5, "deadline_s": 2 * LONG_S},
+        200,
+    ),
     ("confirmUpdate", "POST", "/v1/updates/{update}/confirm", None, 200),
     ("getRoute", "GET", "/v1/route/contract?user=ann&attr.group=beta", None, 200),
     ("confirmSpaceUpdate", "POST", "/v1/spaces/{room}/updates/{update}/confirm", {}, 200),
@@ -165,7 +172,7 @@ def prepared(api, room, row):
     if row[0] == "postAdopt":
         api.good("PUT", f"/v1/spaces/{room}-a")
     if row[0] in ("listUpdates", "listSpaceUpdates") or "{update}" in target:
-        asked = {"label": "v3", "deadline_s": 60, "holder": HOLDER}
+        asked = {"label": "v3", "deadline_s": LONG_S, "holder": HOLDER}
         opened = api.good("POST", f"/v1/spaces/{room}/updates", asked)
         target = target.replace("{update}", str(opened["id"]))
     if row[0] == "getSpace":  # a stale read of a space does not wait for it
@@ -287,14 +294,14 @@ def _pinned_space(api, room):
 
 def _updating(method, target, document=None):
     def provoke(api, room):
-        api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": 60})
+        api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": LONG_S})
         return api.ask(method, f"/v1/spaces/{room}{target}", document)
 
     return provoke
 
 
 def _ended(api, room):
-    opened = api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": 60})
+    opened = api.good("POST", f"/v1/spaces/{room}/updates", {"label": "v3", "deadline_s": LONG_S})
     api.good("POST", f"/v1/updates/{opened['id']}/abort")
     reply = api.ask("POST", f"/v1/spaces/{room}/updates/{opened['id']}/confirm")
     assert (reply.body["update"], reply.body["state"]) == (opened["id"], "aborted")
@@ -354,7 +361,7 @@ CODES_HERE = [
     ("conflict", _ended),
     ("not_found", lambda api, room: api.ask("POST", f"/v1/spaces/{room}/updates/999999/confirm")),
     ("not_found", lambda api, room: api.ask("GET", "/v1/updates/999999?consistency=stale")),
-    ("update_in_progress", _updating("POST", "/updates", {"label": "v4", "deadline_s": 60})),
+    ("update_in_progress", _updating("POST", "/updates", {"label": "v4", "deadline_s": LONG_S})),
     ("update_in_progress", _updating("POST", "/rollback", {"to": 1})),
     ("update_in_progress", _updating("POST", "/rollback", {"to": 1, "dry_run": True})),
     ("update_in_progress", _updating("DELETE", "/snapshots/3")),
