@@ -8,6 +8,7 @@ import lastgood.sync
 from lastgood_server.node.log.levels import CLOSING
 from tests.system.contract_client import Client
 from tests.system.users import User
+from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
 
@@ -65,7 +66,7 @@ def test_in_the_shell(api: Client, user: User) -> None:
 
 @pytest.mark.full
 def test_an_older_level_refuses_the_condition(started) -> None:
-    cluster = started(settings={"level_max": CLOSING - 1})
+    cluster = started(settings={**PATIENT, "level_max": CLOSING - 1})
     api = Client({node.id: node.http for node in cluster.nodes})
     api.good("PUT", "/v1/spaces/room", {})
     tag = api.ask("GET", "/v1/spaces/room/state").headers["etag"]

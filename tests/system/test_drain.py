@@ -18,14 +18,14 @@ from lastgood_server.node.checkpoint.verify import verify
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.wal.disk import RealDisk
 from tests.system.users import Writer, metric
-from tests.waiting import until
+from tests.waiting import PATIENT, until
 
 pytestmark = pytest.mark.cluster
 NODES = 3
 WRITERS = 6
 BLOCKED_DRAIN_MS = 60_000
-# A leader that hears nobody would step down after a second, and end the write that its drain is to wait for.
-NODE_SETTINGS = {"drain_ms": BLOCKED_DRAIN_MS, "leader_fallback_ms": BLOCKED_DRAIN_MS}
+# A leader that hears nobody would step down after some seconds, and end the write that its drain is to wait for.
+NODE_SETTINGS = {**PATIENT, "drain_ms": BLOCKED_DRAIN_MS, "leader_fallback_ms": BLOCKED_DRAIN_MS}
 
 
 def test_a_rolling_restart_fails_no_request_and_loses_no_write(running: LocalCluster) -> None:

@@ -14,10 +14,10 @@ import pytest
 
 import lastgood
 from lastgood_server.chaos.network.proxied import Fabric
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 pytestmark = pytest.mark.cluster
-PATIENT = lastgood.Timing(timeout_s=600, heartbeat_s=120, connect_s=120, stall_s=120, unreachable_s=120)
+TIMING = lastgood.Timing(timeout_s=600, heartbeat_s=120, connect_s=120, stall_s=120, unreachable_s=120)
 SETTINGS = {"election_ms_max": 1500, "leader_fallback_ms": 60_000, "request_timeout_ms": 60_000}
 SOON_S = 30
 names = (f"room-{number}" for number in itertools.count())
@@ -47,12 +47,12 @@ async def net(world):
 @pytest.mark.parametrize("frozen", [False, True], ids=["cut off", "frozen"])
 async def test_calls_leave_a_silent_leader_and_are_applied_once(net, frozen):
     cluster, fabric, leader, urls = net
-    async with lastgood.connect(urls, timing=PATIENT) as store, lastgood.connect(urls[1], timing=PATIENT) as beside:
+    async with lastgood.connect(urls, timing=TIMING) as store, lastgood.connect(urls[1], timing=TIMING) as beside:
         room = await store.space(next(names), create=True)
         same_room = await beside.space(room.name)
         await asyncio.gather(room.write(0, b"x"), same_room.write(0, b"x"))
         (cluster.pause if frozen else fabric.isolate)(leader)
-        async with asyncio.timeout(SOON_S), lastgood.connect(urls, timing=PATIENT) as newcomer:
+        async with asyncio.timeout(SOON_S), lastgood.connect(urls, timing=TIMING) as newcomer:
             writes = room.write(0, b"y"), same_room.write(0, b"y"), room.write(0, bytes(5 << 20))  # the last by HTTP
             *done, _ = await asyncio.gather(*writes, newcomer.space(room.name))
         assert sorted(one.lvc for one in done) == [3, 4, 5]
@@ -61,7 +61,7 @@ async def test_calls_leave_a_silent_leader_and_are_applied_once(net, frozen):
 
 async def test_a_slow_leader_is_not_left(net):
     _, fabric, leader, urls = net
-    async with lastgood.connect(urls, timing=PATIENT) as store:
+    async with lastgood.connect(urls, timing=TIMING) as store:
         room = await store.space(next(names), create=True)
         term, link = (await store.cluster()).term, store.stream._link
         for src, dst in fabric.pairs():
@@ -73,8 +73,9 @@ async def test_a_slow_leader_is_not_left(net):
         assert store.stream._link is link or (await store.cluster()).term > term  # a busy machine may cause an election
 
 
-async def test_plain_http_notices_no_handover(net):
-    cluster, _, _, urls = net
+async def test_plain_http_notices_no_handover(started):
+    cluster = started(settings=SETTINGS | PATIENT)  # it would notice an election
+    urls = cluster.endpoints
     async with lastgood.connect(urls) as store, aiohttp.ClientSession() as http:
         room = await store.space(next(names), create=True)
         statuses: list[int] = []

@@ -20,6 +20,7 @@ from lastgood_server.tools.cli.edge import Job, Link
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import Client, Reply, b64
+from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
 HOME = new_map({"a": "7801", "b": "7802"}).home
@@ -85,8 +86,8 @@ def fleet(tmp_path_factory):
     root = tmp_path_factory.mktemp("fleet")
     with ExitStack() as stack:  # one after the other: ports count as free until their node runs
         clusters = {
-            name: stack.enter_context(LocalCluster.create(root / name, nodes=nodes).up())
-            for name, nodes in (("a", 1), ("b", 2))
+            name: stack.enter_context(LocalCluster.create(root / name, nodes=nodes, settings=settings).up())
+            for name, nodes, settings in (("a", 1, None), ("b", 2, PATIENT))
         }
         run("fleet", "create", *(f"{name}={cluster.endpoints[-1]}" for name, cluster in clusters.items()))
         yield Fleet(clusters)

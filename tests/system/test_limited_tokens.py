@@ -25,7 +25,7 @@ from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.localfiles import write_atomically
 from lastgood_server.tools.probe import fetch
 from tests.system.users import User
-from tests.waiting import eventually, until
+from tests.waiting import PATIENT, eventually, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 TOKEN, LIMITS = "the-token-of-the-game", ["spaces=room-,repair.game-", "keys=game/,route/game/"]
@@ -60,7 +60,7 @@ ALSO |= {"postRollbacks": {"prefix": "room-", "to": "@good"}, "takeOver": {"leav
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with LocalCluster.create(tmp_path_factory.mktemp("shared") / "c", secure=True).up() as made:
+    with LocalCluster.create(tmp_path_factory.mktemp("shared") / "c", secure=True, settings=PATIENT).up() as made:
         table = made.folder / "tokens"
         write_atomically(table, f"{table.read_text()}{token_line(TOKEN, 'write', 'game', LIMITS)}\n", mode=0o600)
         trust = replace(made.trust(), token=TOKEN)
