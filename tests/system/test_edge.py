@@ -17,7 +17,9 @@ from click.testing import CliRunner
 
 from lastgood_server.tools.cli.main import cli
 from tests.system.contract_client import Client
+from tests.system.users import extending
 from tests.unit.cluster.transfer.conftest import Proxy
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -53,9 +55,12 @@ class Edge:
         assert self.process.stdout is not None
         return self.process.stdout.readline()
 
-    def next(self) -> bytes:
+    def next(self, *, after_failures: bool = False) -> bytes:
         """The next state that the command had."""
-        mark, mode, content = json.loads(self.line())
+        line = self.line()
+        while after_failures and "exit status 3" in line:
+            line = self.line()
+        mark, mode, content = json.loads(line)
         assert (mark, mode) == ("$HOME;*", "-rw-------")
         assert ": done" in self.line()
         return bytes.fromhex(content)
@@ -113,8 +118,9 @@ def test_a_state_is_tried_before_it_is_confirmed(api: Client, start: Start, end:
     edge = start(list(api.endpoints.values()), place.rpartition("/")[2], "--unconfirmed")
     assert json.loads(edge.next()) == {"fw": 1}
     update = api.good("POST", f"{place}/updates", {"label": "fw-2", "deadline_s": 4 if end == "deadline" else 600})
-    api.good("PUT", f"{place}/state", {"fw": 2})
-    assert json.loads(edge.next()) == {"fw": 2}
+    with extending(api, update["id"], 4):
+        api.good("PUT", f"{place}/state", {"fw": 2})
+        assert json.loads(edge.next()) == {"fw": 2}
     if end != "deadline":
         api.good("POST", f"{place}/updates/{update['id']}/{end}", {})
     if end == "confirm":
@@ -129,15 +135,14 @@ def test_a_command_that_fails_gets_the_state_again(api: Client, start: Start, tm
     edge = start(list(api.endpoints.values()), "edge-red")
     assert "exit status 3" in edge.line()
     (tmp_path / "red").unlink()
-    assert edge.next() == b"first"
+    assert edge.next(after_failures=True) == b"first"
     (tmp_path / "red").touch()
     write(api, "edge-red", b"worse")
     assert "exit status 3" in edge.line()
     write(api, "edge-red", b"first")
+    until(lambda: "lvc 3," in edge.line())  # before that it may try the other again
     (tmp_path / "red").unlink()
-    while "exit status 3" in (line := edge.line()):
-        pass
-    assert bytes.fromhex(json.loads(line)[2]) == b"first"  # once more: the command may have done half of the other
+    assert edge.next(after_failures=True) == b"first"  # once more: the command may have done half of the other
 
 
 def test_a_bad_link(api: Client, start: Start, tmp_path: Path) -> None:
@@ -155,15 +160,15 @@ def test_a_bad_link(api: Client, start: Start, tmp_path: Path) -> None:
     # The second piece comes with a wrong byte, then its answer breaks off, then it comes whole.
     link = Proxy((node.hostname, node.port), [("flip", 1_500_000), 500_000])
     try:
-        edge = start(["http://{}:{}".format(*link.address), "127.0.0.1:1"], "edge-link", "--timeout", "1")
+        edge = start(["http://{}:{}".format(*link.address), "127.0.0.1:1"], "edge-link", "--timeout", "3")
         assert edge.next() == content
         assert len(link.passed) == 3 and link.passed[2] < 1_600_000  # the first piece came once
         before = complaints()
         link.open.clear()
         write(api, "edge-link", b"missed")
         write(api, "edge-link", b"newest")
-        while complaints() < before + 1:
-            assert edge.process.poll() is None
+        until(lambda: complaints() > before or edge.process.poll() is not None, "it never complained")
+        assert edge.process.poll() is None
         link.reset()
         assert edge.next() == b"newest" + content[6:]
     finally:

@@ -17,7 +17,8 @@ from lastgood.files import in_parallel
 from lastgood_server.tools.backups.cut import Cutter
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
-from tests.system.users import User
+from tests.system.users import SOON_DOWN, User, metric
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 ROOMS = [f"room-{number}" for number in range(30)]
@@ -414,7 +415,7 @@ async def test_changes_are_told_by_all_clusters(fleet):
             await anext(watching)
         events = store.events(types=["snapshot.created"])
         coming = asyncio.ensure_future(anext(events))
-        await asyncio.sleep(0.5)
+        await eventually(lambda: all(metric(one.endpoints[0], "event_streams") for one in fleet.values()))
         for name in ROOMS[:5]:
             room = await store.space(name)
             done = await room.write(0, b"seen")
@@ -539,7 +540,7 @@ async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path, caplog):
     """A rollback reaches it when it comes back, or is set aside. Snapshots and updates name it and change nothing."""
     monkeypatch.setattr("lastgood.fleet.steps.ABANDONED_S", 0.7)  # the lock is held for longer
     monkeypatch.setattr("lastgood.fleet.steps.KEEP_S", 0.1)
-    async with lastgood.connect(fleet["a"].endpoints, unreachable_s=1) as store:
+    async with lastgood.connect(fleet["a"].endpoints, timing=SOON_DOWN) as store:
         await written(store, b"good")
         await store.snapshot_many(prefix="room-", label="cut")
         await written(store, b"baad")
@@ -562,7 +563,7 @@ async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path, caplog):
         asked = store.rollback(away, where="gold < 0"), store.rollback(to="@cut", names=[away])
         for error in await asyncio.gather(*asked, store.changed(away, since="1m ago"), return_exceptions=True):
             assert isinstance(error, lastgood.Unavailable) and "cluster c is down" in str(error)
-        quick = "--timeout", "2", "--endpoints", fleet["a"].endpoints[0]
+        quick = "--timeout", "5", "--endpoints", fleet["a"].endpoints[0]
         for words, shown in ((("space", "list"), there[0]), (("history",), "b: "), (("status",), "ready")):
             told = await asyncio.to_thread(run, *words, *quick)
             assert "cluster c gave no answer" in told and shown in told

@@ -21,6 +21,8 @@ import lastgood.sqlite
 from lastgood import hotswap
 from lastgood.arena import SyncArena
 from lastgood.space import SyncSpace
+from tests.system.contract_client import Client
+from tests.system.users import extending
 
 pytestmark = pytest.mark.cluster
 GOOD = 1_000
@@ -161,8 +163,10 @@ def operator(store, writer, worsen, folder) -> None:
 
 
 def deadline(store, writer, worsen, folder) -> None:
+    api = Client({"n1": writer.url})
     opened = json.loads(ask(writer.url, f"/v1/spaces/{writer.name}/updates", {"label": "v2", "deadline_s": 3}))
-    worsen()
+    with extending(api, opened["id"], 3):
+        worsen()
     while json.loads(ask(writer.url, f"/v1/updates/{opened['id']}"))["state"] == "open":
         time.sleep(0.02)
 

@@ -18,7 +18,7 @@ import pytest
 import lastgood
 from lastgood.repair import run
 from lastgood.repair.menders import of_script
-from tests.system.users import User
+from tests.system.users import SOON_DOWN, User
 
 pytestmark = pytest.mark.cluster
 NUMBERS = itertools.count()
@@ -441,7 +441,7 @@ async def test_in_a_fleet(started, tmp_path):
     await asyncio.to_thread(
         user.run, "fleet", "create", *(f"{name}={one.endpoints[0]}" for name, one in clusters.items())
     )
-    async with lastgood.connect(user.endpoints, unreachable_s=1) as store:
+    async with lastgood.connect(user.endpoints, timing=SOON_DOWN) as store:
         scene = await Scene(store).begin(12)
         assert len({(await store.home(name)).name for name in scene.names}) == 2
         told = await asyncio.to_thread(user.run, *scene.words, "--steps", "--run", COUNTING)

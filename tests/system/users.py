@@ -9,7 +9,9 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -19,9 +21,12 @@ import lastgood
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import NO_TRUST, fetch
+from tests.system.contract_client import Client
 from tests.waiting import until
 
 COMMAND: Final = (sys.executable, "-P", "-m", "lastgood_server.tools.cli.main")
+# A cluster that refuses connections soon counts as down, and one that is only slow does not.
+SOON_DOWN = lastgood.Timing(unreachable_s=1, connect_s=30, heartbeat_s=30, stall_s=30)
 PATIENCE_S: Final = 60.0
 
 
@@ -68,6 +73,24 @@ def metric(url: str, name: str, trust: Any = NO_TRUST) -> float:
     assert answer is not None, f"{url} does not answer"
     samples = dict(line.rsplit(" ", 1) for line in answer.body.decode().splitlines() if line[0] != "#")
     return float(samples[f"lastgood_{name}"])
+
+
+@contextmanager
+def extending(api: Client, update: int, deadline_s: float) -> Iterator[None]:
+    """Moves the deadline of an update for as long as the block takes."""
+    over = threading.Event()
+
+    def extend() -> None:
+        while not over.wait(0.2):
+            api.good("POST", f"/v1/updates/{update}/extend", {"deadline_s": deadline_s})
+
+    with ThreadPoolExecutor(1) as thread:
+        extended = thread.submit(extend)
+        try:
+            yield
+        finally:
+            over.set()
+        extended.result()
 
 
 def resident_bytes(cluster: LocalCluster, node_id: str) -> int:
