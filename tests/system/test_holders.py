@@ -21,7 +21,7 @@ import lastgood
 from lastgood_server.tools.local import LocalCluster
 from tests.system import guarded_child
 from tests.system.contract_client import Client
-from tests.waiting import until
+from tests.waiting import PATIENT, until
 
 pytestmark = pytest.mark.cluster
 NODES = 3
@@ -231,22 +231,23 @@ async def test_a_busy_process_keeps_its_guard(whole: LocalCluster) -> None:
         assert update.state == "confirmed" and await room.load() == GOOD
 
 
-def test_by_http(whole: LocalCluster, room: lastgood.SyncSpace) -> None:
+def test_by_http(started) -> None:
     """Another language: a holder that says by itself that it lives, until it does not any more."""
-    api = Client({node.id: node.http for node in whole.nodes})
-    place = f"/v1/spaces/{room.name}"
-    room.load(default=None)  # a rollback of another test is news to this program
-    room.save(GOOD)
-    asked = {"label": "v2", "deadline_s": LONG_S, "holder": {"id": "go-1", "lost_s": 2.5}}
+    cluster = started(settings={**PATIENT, "request_timeout_ms": 30_000})
+    api = Client({node.id: node.http for node in cluster.nodes})
+    place = "/v1/spaces/room"
+    api.good("PUT", place, {})
+    api.good("PUT", f"{place}/state", GOOD)
+    asked = {"label": "v2", "deadline_s": LONG_S, "holder": {"id": "go-1", "lost_s": 4.5}}
     opened = api.good("POST", f"{place}/updates", asked)
     assert opened["holder"] == asked["holder"]
-    ends = time.monotonic() + 3
+    ends = time.monotonic() + 5
     while time.monotonic() < ends:  # each answer takes up to 0.1 s
         assert api.good("POST", f"{place}/updates/{opened['id']}/hold")["state"] == "open"
     assert api.good("GET", f"{place}?holder=go-2")["state"] == "active", "answered while the dead one held it"
     assert api.ask("POST", f"/v1/updates/{opened['id']}/hold").code == "conflict"
     found = api.good("GET", f"/v1/updates/{opened['id']}")
-    assert (found["state"], found["reason"]) == ("aborted", "its holder go-1 was not heard of for 2.5 s")
+    assert (found["state"], found["reason"]) == ("aborted", "its holder go-1 was not heard of for 4.5 s")
 
 
 @pytest.mark.full

@@ -51,14 +51,14 @@ async def test_whoever_waits_hears_of_a_change_below_on_every_node(running: Loca
 
 
 async def test_a_wait_ends_by_itself_and_goes_on_at_another_node(running: LocalCluster) -> None:
-    async with lastgood.connect(running.endpoints, timeout_s=3) as store, lastgood.connect(running.endpoints) as other:
+    async with lastgood.connect(running.endpoints) as store, lastgood.connect(running.endpoints) as other:
         known = await store.kv.list("none/")
         assert await store.kv.list("none/", index=known.index, wait=0.1) == known
         waiting = asyncio.create_task(store.kv.list("lost/", index=known.index, wait=60))
         await asyncio.sleep(0.5)
         running.kill(await eventually(running.leader))
         try:
-            assert await other.kv.put("lost/a", b"1")  # an election may take more than 3 s
+            assert await other.kv.put("lost/a", b"1")
             assert [entry.key for entry in (await waiting).entries] == ["lost/a"]
         finally:
             running.start()

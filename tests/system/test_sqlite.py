@@ -28,6 +28,7 @@ from tests.effort import effort
 from tests.system import sqlite_child
 from tests.system.contract_client import Client
 from tests.system.users import User
+from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
 NODES = 3
@@ -176,9 +177,20 @@ def test_writers_together_for_longer(running: LocalCluster, tmp_path: Path) -> N
         check_writers(running, seed, tmp_path)
 
 
-def test_a_long_transaction_beside_many_short_ones(running: LocalCluster) -> None:
+# A node whose write leases outlast the time for which a busy machine stops a client.
+LONG_LEASES = """
+import sys
+from lastgood_server.cluster.node_main import main
+from lastgood_server.cluster.service.writing import write_leases
+write_leases.LOST_S *= 4
+sys.exit(main())
+"""
+
+
+def test_a_long_transaction_beside_many_short_ones(started) -> None:
     """Each succeeds: who writes waits for his turn, and the turn of who dies is over."""
-    with lastgood.sync.connect(running.endpoints) as store:
+    cluster = started(command=(sys.executable, "-c", LONG_LEASES), settings=PATIENT)
+    with lastgood.sync.connect(cluster.endpoints) as store:
         db, other = (lastgood.sqlite.connect(store, "busy", timeout=60) for _ in range(2))
         db.execute("create table a(x)")
         over = threading.Event()
@@ -190,7 +202,8 @@ def test_a_long_transaction_beside_many_short_ones(running: LocalCluster) -> Non
                 count += 1
             return count
 
-        with ThreadPoolExecutor(1) as thread:
+        with ThreadPoolExecutor(1) as thread, contextlib.ExitStack() as ending:
+            ending.callback(over.set)  # or a failure would wait for the thread for ever
             inserted = thread.submit(insert)
             for _ in range(4):
                 with db:
@@ -202,7 +215,7 @@ def test_a_long_transaction_beside_many_short_ones(running: LocalCluster) -> Non
             assert db.execute("select count(*) from a").get == count
         forks = multiprocessing.get_context("forkserver")
         ours, theirs = forks.Pipe()
-        life = forks.Process(target=sqlite_child.hold, args=(running.endpoints, "busy", theirs))
+        life = forks.Process(target=sqlite_child.hold, args=(cluster.endpoints, "busy", theirs))
         life.start()
         assert ours.recv() == "its turn"
         life.kill()
