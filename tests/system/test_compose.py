@@ -128,7 +128,9 @@ def roots() -> set[str]:
     assert status == 201, made
     seen = []
     for url in URLS:
-        status, body = decided("GET", f"{url}/v1/spaces/box/snapshots/{made['id']}?consistency=stale")
+        target = f"{url}/v1/spaces/box/snapshots/{made['id']}?consistency=stale"
+        until(lambda target=target: decided("GET", target)[0] != 404, f"{url} never got the snapshot")
+        status, body = decided("GET", target)
         assert status == 200, body
         seen.append(body["root"])
     return set(seen)
