@@ -8,7 +8,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,8 @@ import pytest
 from lastgood_server.chaos.run import run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.tools.local import LocalCluster
+from tests.system.users import metric
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 SLOW_DISK = Path(__file__).with_name("slow_disk")
@@ -53,18 +54,22 @@ def test_a_leader_that_reads_without_asking_is_found(tmp_path):
 
 
 @pytest.mark.full
-def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path):
+def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path, monkeypatch):
     """The disks hang before the first client writes, and all are killed after an acknowledgement."""
+    # A planted node may never come back. These waits follow the first write after the restart.
+    monkeypatch.setattr("lastgood_server.chaos.run.RECOVERY_S_MAX", 5)
+    monkeypatch.setattr("lastgood_server.chaos.verdict.judge.SETTLE_S", 2)
     sign = tmp_path / "hangs"
 
     def hear(line):
         if "seed 3" in line:
-            time.sleep(2)  # for the empty spaces to reach the disks
+            urls = LocalCluster(tmp_path / "cluster").endpoints
+            made = max(metric(url, "commit_index") for url in urls)
+            until(lambda: all(metric(url, "checkpoint_index") >= made for url in urls), "the spaces are on no disk")
             sign.touch()
 
-    _, broken, told = hurt(
-        "kill-all", 4, tmp_path, plant="no-barrier", hear=hear, SLOW_DISK_HANGS=str(sign), **slow_disk()
-    )
+    env = {**slow_disk(), "SLOW_DISK_HANGS": str(sign), "LASTGOOD_CHECKPOINT_INTERVAL_MS": "1s"}
+    _, broken, told = hurt("kill-all", 4, tmp_path, plant="no-barrier", hear=hear, **env)
     assert broken & {"linearizable", "acknowledged writes are there"}, told
 
 
