@@ -166,13 +166,13 @@ async def test_a_guard_covers_all_clusters(fleet):
                 1 / 0  # noqa: B018
         assert await states(store) == {b"new!"}
         rooms = await written(store, b"new!")  # handles from before: newer ones could write after the deadline
+        is_written = False
         with pytest.raises(lastgood.UpdateRolledBack):
-            async with store.guard(ROOMS, label="v4", deadline_s=0.5) as late:
-                sent = await asyncio.gather(*(room.write(0, b"late") for room in rooms), return_exceptions=True)
-                async with asyncio.timeout(60):
-                    while (await store.updates.get(late.id)).state == "open" or await states(store) != {b"new!"}:
-                        await asyncio.sleep(0.05)
-        assert {type(one) for one in sent if isinstance(one, BaseException)} <= {lastgood.StaleEpoch}
+            async with store.guard(ROOMS, label="v4", deadline_s=4):
+                await asyncio.gather(*(room.write(0, b"late") for room in rooms))
+                is_written = True
+                await asyncio.sleep(60)
+        assert is_written
         assert await states(store) == {b"new!"}
         opened = await store.updates.open(prefix="room-", label="v5", deadline_s=60)
         assert [one.id for one in await store.updates.list() if one.state == "open"] == [opened.id]

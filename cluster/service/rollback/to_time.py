@@ -104,7 +104,8 @@ class ToTime:
 
     async def _counter(self) -> int:
         """Finds the counter's value at that time, which tells which spaces existed."""
-        return await self._reads.sliced(partial(self._machine.of_rollbacks.counter_slices, self._states.at_ms))
+        found: int = await self._reads.sliced(partial(self._machine.of_rollbacks.counter_slices, self._states.at_ms))
+        return found
 
     async def _begin(self, prefix: str) -> int:
         """Takes the bulk snapshot of the spaces of that time, and returns their counter. Entries of a recent time may
