@@ -36,6 +36,7 @@ def domain(context: str) -> Callable[[Iterable[Buffer]], bytes]:
 
 
 _PAGE: Final = blake3(derive_key_context="lastgood v1 page")
+_CHUNKS: Final = [slice(at, at + 1024) for at in range(0, 4096, 1024)]
 _leaf = domain("lastgood v1 leaf")
 _root = domain("lastgood v1 root")
 _zero_pages: dict[int, bytes] = {}
@@ -46,7 +47,12 @@ _absent: dict[int, bytes] = {}
 def page_digest(page: Buffer) -> bytes:
     """Digest of one page's bytes."""
     hasher = _PAGE.copy()
-    hasher.update(page)
+    if len(page) == 4096:
+        # Chunk by chunk, because BLAKE3 takes AVX-512 for several. After that a Skylake runs all code a third slower.
+        for chunk in _CHUNKS:
+            hasher.update(page[chunk])
+    else:
+        hasher.update(page)
     return hasher.digest(length=DIGEST_BYTES)
 
 
@@ -57,8 +63,7 @@ def page_digests(pages: Buffer, page_size: int) -> bytes:
 
 
 def digests_of(pages: Iterable[Buffer]) -> bytes:
-    """Returns the digests of pages, one after the other. Reuses one hasher, which saves a fifth of the time of
-    `page_digest`."""
+    """Returns the digests of pages, one after the other. For many, this is faster than `page_digest`."""
     hasher, found = _PAGE.copy(), []
     for page in pages:
         hasher.reset()

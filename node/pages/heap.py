@@ -393,7 +393,7 @@ class Heap:
     def check(self, slot: int) -> None:
         """Compares the bytes with their digest, if known, at each call: a disk may lose what it once returned.
 
-        Takes two microseconds. Without it, wrong bytes would be copied, get a digest of their own, and stay wrong for
+        Takes a few microseconds. Without it, wrong bytes would be copied, get a digest of their own, and stay wrong for
         ever. Raises RottenSlot.
         """
         flags = self.flag_of[slot]
