@@ -279,6 +279,8 @@ class StreamSession:
                 self._refuse(request, "unknown", problem("not_found", f"there is no stream operation {op[:80]!r}"))
                 continue
             if caller.role < entrance.role and (refusal := self._access.refuse(caller, op, entrance.role)) is not None:
+                if caller.revoked:
+                    break  # the goodbye is on its way; then the client asks again, with the token that it has now
                 self._refuse(request, op, refusal)
                 continue
             if self._draining:

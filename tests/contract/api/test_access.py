@@ -18,6 +18,7 @@ from lastgood.api import OPERATIONS
 from lastgood.api.operation import Author, Role, operation
 from lastgood_server.cluster.answer import Answer, problem
 from lastgood_server.cluster.api import access
+from lastgood_server.cluster.api import stream as streams
 from lastgood_server.cluster.security.tokens import parse_tokens
 from tests.contract.api.scripted import from_node, running
 from tests.contract.api.tokens import GAME, bearer, table
@@ -195,6 +196,23 @@ async def test_a_role_that_changes_holds_for_open_streams_at_once(door):
         answers = await talk(socket, READ_ASK, WRITE_ASK)
         assert (answers[1][0], answers[2][0]) == (404, 403)
         assert (await door.ask("DELETE", "/v1/spaces/a", headers=bearer("write")))[0] == 403
+
+
+async def test_a_request_that_meets_the_end_of_its_token_is_left_for_the_next_stream(door, monkeypatch):
+    """Its client may have a new token by now, so a 401 would fail a request for nothing."""
+    take, write = streams.StreamSession._take_message, streams.StreamSession._write
+
+    def in_the_same_turn(session, message):
+        door.access.replace_tokens(table("read", "admin"))
+        taken = take(session, message)
+        write(session)  # as if earlier answers were due
+        return taken
+
+    monkeypatch.setattr(streams.StreamSession, "_take_message", in_the_same_turn)
+    async with stream(door, "write") as socket:
+        await socket.send_bytes(msgspec.msgpack.encode([WRITE_ASK]))
+        assert (await asyncio.wait_for(socket.receive(), 60)).data == 1008
+    assert door.service.asked == []
 
 
 async def test_a_token_that_is_taken_out_ends_its_streams_and_no_others(door):
