@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import resource
 import subprocess
 import sys
@@ -126,7 +127,8 @@ class Sandbox:
         """Starts a process and waits until it is ready. On a busy node its imports take seconds, which must not count
         for the task."""
         command = (sys.executable, "-P", "-m", self._module, str(self._memory_bytes_max))
-        self._process = process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        env = os.environ | {"SSL_CERT_FILE": os.devnull}  # to read certificates would take a fifth of its start
+        self._process = process = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         if process.stdout is not None:
             await asyncio.to_thread(_receive, process.stdout)
         return process

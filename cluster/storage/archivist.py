@@ -371,21 +371,26 @@ class Archivist:
         await self._catch_up(uid, lvc)
         return await self._thread.do(partial(self._archive.origin, uid, lvc))
 
-    async def authors(self, spans: Sequence[tuple[int, int, int]]) -> list[dict[int, Authored]]:
+    async def authors(
+        self, spans: Sequence[tuple[int, int, int]], *, catches_up: bool = True
+    ) -> list[dict[int, Authored]]:
         """Counts by author, for each (uid, version, later version), the changes after the first version up to the
-        second. Leaves out those of unknown authors."""
+        second. Leaves out those of unknown authors, and without `catches_up` those of the present period."""
         found: list[dict[int, Authored]] = []
         for start in range(0, len(spans), ASKED_AT_ONCE):
             some = spans[start : start + ASKED_AT_ONCE]
-            await self._recorder.catch_up({uid: upto for uid, _, upto in some})
+            if catches_up:
+                await self._recorder.catch_up({uid: upto for uid, _, upto in some})
             found += await self._thread.do(partial(list, starmap(self._archive.authors, some)))
         return found
 
-    async def sole_authors(self, lvcs: Mapping[int, int], at_ms: int) -> dict[int, int]:
-        """See `run_lookup.sole_authors`."""
-        await self._recorder.catch_up(lvcs)
-        then = self._machine.registry.clock.when(at_ms)
-        return await self._of_changes(partial(run_lookup.sole_authors, lvcs=lvcs, then=then), {})
+    async def sole_authors(self, lvcs: Sequence[tuple[int, int]], at_ms: int) -> dict[int, int]:
+        """See `run_lookup.sole_authors`. `lvcs`: (uid, version)."""
+        unwritten, found = await self._recorder.unwritten(), dict[int, int]()
+        look = partial(run_lookup.sole_authors, then=self._machine.registry.clock.when(at_ms), unwritten=unwritten)
+        for start in range(0, len(lvcs), ASKED_AT_ONCE):
+            found |= await self._of_changes(partial(look, lvcs=dict(lvcs[start : start + ASKED_AT_ONCE])), {})
+        return found
 
     async def versions(self, uid: int, lvcs: range) -> list[VersionRow]:
         """Lists the changes that made these descending versions, as far as the archive has each."""

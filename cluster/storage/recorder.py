@@ -7,14 +7,15 @@ checkpoint are still there, and the replay of the journal makes the others again
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, TypeVar
 
 from lastgood_server.cluster.storage.archive_thread import ArchiveThread, Changed
 from lastgood_server.node.archive.records import Gatherer
-from lastgood_server.node.archive.runs import Copied, Gap, Recorded, Runs
+from lastgood_server.node.archive.run_lookup import newest_in
+from lastgood_server.node.archive.runs import Copied, Gap, Newest, Recorded, Runs
 from lastgood_server.node.archive.sampling import Room
 from lastgood_server.node.archive.shelves import FOREVER_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import Archive
@@ -153,15 +154,30 @@ class Recorder:
         """Ends the period for a read, unless the file has the changes of these spaces up to these versions."""
         if not await self._lacks_any(versions):
             return
+        async with self._for_reader():
+            if not await self._lacks_any(versions):  # another read has ended it meanwhile
+                return
+            now_ms = self._wall_ms()
+            self._asked_ms = min(now_ms, max(self._asked_ms, now_ms - ASKED_AT_ONCE * ASKED_MS)) + ASKED_MS
+            await asyncio.sleep(max(0, self._asked_ms - now_ms) / 1000)
+            await self._end_period()
+
+    async def unwritten(self) -> dict[int, Newest]:
+        """Returns by uid the newest versions of the present period. To end it would take several times as long."""
+        async with self._for_reader():
+            await self._thread.quiet()
+            if self._follower is None or self._registry is not self._machine.registry or self._distrusted is not None:
+                return {}
+            await self._read(gatherer := Gatherer(), self._follower.position)
+            return await self._do(lambda: newest_in(gatherer.heads()))
+
+    @asynccontextmanager
+    async def _for_reader(self) -> AsyncIterator[None]:
+        """Takes the lock. A period that has it goes on without pauses."""
         self._readers += 1
         try:
             async with self._lock:
-                if not await self._lacks_any(versions):  # another read has ended it meanwhile
-                    return
-                now_ms = self._wall_ms()
-                self._asked_ms = min(now_ms, max(self._asked_ms, now_ms - ASKED_AT_ONCE * ASKED_MS)) + ASKED_MS
-                await asyncio.sleep(max(0, self._asked_ms - now_ms) / 1000)
-                await self._end_period()
+                yield
         finally:
             self._readers -= 1
 

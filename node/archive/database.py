@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import Any, Final
 
 PAGE_BYTES: Final = 4096
@@ -26,6 +26,7 @@ class Database:
         ask("PRAGMA auto_vacuum=INCREMENTAL")
         ask("PRAGMA journal_mode=WAL")
         ask("PRAGMA synchronous=NORMAL")
+        ask("PRAGMA temp_store=MEMORY")  # for the journal of a statement with several rows
         ask(f"PRAGMA journal_size_limit={WAL_BYTES}")
         (found,) = ask("PRAGMA user_version").fetchone()
         if found not in (0, version):
@@ -38,6 +39,17 @@ class Database:
         left = iter(values)
         while some := [*islice(left, VALUES_AT_ONCE)]:
             yield from self.ask(f"{asked} IN ({','.join('?' * len(some))})", some).fetchall()
+
+    def insert(self, statement: str, rows: Iterable[Sequence[Any]]) -> None:
+        """Executes a statement with these rows in the place of `{}`. `executemany` would hand the GIL to the event loop
+        and back for each row."""
+        left = iter(rows)
+        while some := [*islice(left, VALUES_AT_ONCE)]:
+            while some:
+                many = 1 << (len(some).bit_length() - 1)  # so that there are few statements to compile
+                values = ",".join([f"({','.join('?' * len(some[0]))})"] * many)
+                self.ask(statement.format(values), [*chain(*some[:many])])
+                del some[:many]
 
     def commit(self) -> None:
         """Commits all writes, so that they survive a crash. Called seldom, because each commit writes whole pages."""

@@ -264,6 +264,11 @@ class Gatherer:
         found: list[int] = np.unique(self._uids).tolist()
         return found
 
+    def heads(self) -> I64:
+        """Returns the heads of all records so far, in order."""
+        heads = np.concatenate([one.heads for one in (self._records, *self._later)])
+        return heads[_order(heads)]
+
     def of(self, first_uid: int, last_uid: int) -> Records:
         """Returns the records of these spaces, in order."""
         start, stop = self._uids.searchsorted([first_uid, last_uid + 1]).tolist()

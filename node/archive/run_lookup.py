@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping
 from itertools import pairwise, takewhile
 from typing import Final, NamedTuple
 
+import numpy as np
+
 from lastgood_server.node.archive.deltas import I64, StateRef
 from lastgood_server.node.archive.records import (
     AT_MS,
@@ -14,11 +16,13 @@ from lastgood_server.node.archive.records import (
     EPOCH,
     FLAGS,
     INDEX,
+    LVC,
     ROLLBACK,
     SIZE,
     SIZE_BEFORE,
     SNAPSHOT,
     TO_LVC,
+    UID,
     UNDOES_ALL,
     UNDOES_SMALL,
     WRITTEN,
@@ -233,13 +237,24 @@ def authors(runs: Runs, uid: int, after: int, upto: int) -> dict[int, Authored]:
     return found
 
 
-def sole_authors(runs: Runs, lvcs: Mapping[int, int], then: LogTime) -> dict[int, int]:
+def newest_in(heads: I64) -> dict[int, Newest]:
+    """Returns by uid the newest version among changes that are in order."""
+    steps = np.diff(heads[:, [UID, AUTHOR, LVC]], axis=0, append=[[-1, -1, -1]])
+    ends = np.flatnonzero((steps != (0, 0, 1)).any(axis=1))
+    streaks = np.column_stack((heads[ends][:, [UID, LVC, AT_MS, AUTHOR]], np.diff(ends, prepend=-1)))
+    return {uid: Newest(*facts) for uid, *facts in streaks[steps[ends, 0] != 0].tolist()}
+
+
+def sole_authors(runs: Runs, lvcs: Mapping[int, int], then: LogTime, unwritten: Mapping[int, Newest]) -> dict[int, int]:
     """Returns by uid the author who has made all changes since that time, up to these versions. Reads no block, and
-    leaves out spaces for which that is not certain, and unchanged ones."""
+    leaves out spaces for which that is not certain, and unchanged ones. `unwritten`: what the next period will add."""
     found = {}
-    for uid, newest in runs.newest_of(lvcs).items():
+    for uid, stored in runs.newest_of(lvcs).items():
+        newest = unwritten.get(uid, stored)
+        if newest.author != stored.author or not 0 < newest.lvc - stored.lvc <= newest.streak:
+            newest = stored
         if newest.lvc >= lvcs[uid] and newest.made_ms > then.at_ms:
-            start = newest.lvc - newest.streak
+            start = stored.lvc - stored.streak
             run = runs.run(uid, "lvc >= ? ORDER BY lvc", start)
             if run is not None and (not start or then.had(run.first_index, run.first_ms)):
                 found[uid] = newest.author

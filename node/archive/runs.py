@@ -410,8 +410,8 @@ class Runs(Database):
         return [_Draft(last, epoch, state)]
 
     def _set_newest(self, newest: Mapping[int, Newest]) -> None:
-        self._sql.executemany(
-            "INSERT INTO space(uid, lvc, made_ms, author, streak, crc) VALUES(?, ?, ?, ?, ?, ?) "
+        self.insert(
+            "INSERT INTO space(uid, lvc, made_ms, author, streak, crc) VALUES {} "
             "ON CONFLICT(uid) DO UPDATE SET (lvc, made_ms, author, streak, crc) = "
             "(excluded.lvc, excluded.made_ms, excluded.author, excluded.streak, excluded.crc)",
             [(uid, *one, _crc((uid, *one))) for uid, one in newest.items()],
@@ -442,11 +442,17 @@ class Runs(Database):
         self._count(level, [(draft.run.nbytes, draft.run.uid) for draft in drafts])
 
     def _put(self, runs: Iterable[Run]) -> None:
-        self._sql.executemany("INSERT OR REPLACE INTO run VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", map(Run.row, runs))
+        self.insert("INSERT OR REPLACE INTO run VALUES {}", map(Run.row, runs))
 
     def _count(self, level: int, added: Iterable[tuple[int, int]]) -> None:
         """Adds to the shares of spaces: (bytes, uid)."""
-        self._sql.executemany(f"UPDATE space SET {SHARE_OF[level]} = {SHARE_OF[level]} + ? WHERE uid = ?", added)
+        share = SHARE_OF[level]
+        self.insert(
+            f"INSERT INTO space(uid, lvc, made_ms, author, streak, crc, {share}) "
+            "SELECT uid, 0, 0, 0, 0, 0, column1 FROM (VALUES {}) CROSS JOIN space WHERE uid = column2 "
+            f"ON CONFLICT(uid) DO UPDATE SET {share} = {share} + excluded.{share}",
+            added,
+        )
 
     def record(self, recorded: Recorded) -> None:
         """Makes all runs durable."""

@@ -42,6 +42,7 @@ Versioned: TypeAlias = tuple[Found | Refusal, About | None]  # a result, and the
 Author: TypeAlias = tuple[str | None, str | None]  # token and program
 UNDONE_CHANGES_FEW: Final = 32  # of a small state; the archive reads more of them faster than the undo log
 LISTED_CHANGES_MAX: Final = 1_024  # for the authors of more, the archive is faster than the undo log
+UNWRITTEN_CHANGES_MAX: Final = 2_048  # the same, if it has to end its period for them
 READ_WHOLE_BYTES_MAX: Final = 1024 * 1024  # longer answers are read in pieces from a pinned version
 CONTENTS_A_TICK: Final = 64
 PIECE_BYTES: Final = 256 * 1024
@@ -258,13 +259,17 @@ class Reads:
         to the second. An unknown author is (None, None)."""
         archivist, uid_of = self._archivist, self._machine.of_versions.uid_of
         archived: list[dict[int, Authored]] = [{} for _ in spans]
-        if archivist is not None and sum(upto - after for _, after, upto in spans) > LISTED_CHANGES_MAX:
-            archived = await archivist.authors([(uid_of(name) or 0, after, upto) for name, after, upto in spans])
+        for catches_up, listed_max in ((False, LISTED_CHANGES_MAX), (True, UNWRITTEN_CHANGES_MAX)):
+            left = sum(unknown_changes(known, *span[1:]) for span, known in zip(spans, archived, strict=True))
+            if archivist is not None and left > listed_max:
+                by_uid = [(uid_of(name) or 0, after, upto) for name, after, upto in spans]
+                archived = await archivist.authors(by_uid, catches_up=catches_up)
         found: list[dict[Author, Authored]] = []
         for (name, after, upto), known in zip(spans, archived, strict=True):
-            numbers = (
-                known if unknown_changes(known, after, upto) == 0 else await self._listed_authors(name, after, upto)
-            )
+            newest = max((one.newest for one in known.values()), default=after)
+            numbers, newest = ({}, after) if unknown_changes(known, after, newest) else (known, newest)
+            if unknown_changes(numbers, after, upto):
+                add_authors(numbers, (await self._listed_authors(name, newest, upto)).items())
             found.append({})
             add_authors(
                 found[-1], ((self._machine.of_versions.author(number)[:2], one) for number, one in numbers.items())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from functools import cache, partial, reduce
 from math import inf
@@ -139,17 +140,16 @@ class ChangeReads:
 
     async def _of_others(self, period: Period, keys: list[str], since_ms: int, named: str) -> dict[str, Author]:
         """Finds among many spaces those that only one author has changed since then, known and not the named one."""
-        found: dict[str, Author] = {}
         if self._archivist is None or len(keys) <= AUTHORED_AT_ONCE:
-            return found
-        versions = [*(await self._reads.found(partial(period.version_slices, keys))).items()]
-        for start in range(0, len(versions), AUTHORED_AT_ONCE):
-            some = dict(versions[start : start + AUTHORED_AT_ONCE])
-            numbers = await self._archivist.sole_authors(dict(some.values()), since_ms)
-            authors = {number: self._machine.of_versions.author(number)[:2] for number in {*numbers.values()}}
-            others = {number: one for number, one in authors.items() if one != UNKNOWN_AUTHOR and not is_by(named, one)}
-            found |= {key: others[numbers[uid]] for key, (uid, _) in some.items() if numbers.get(uid) in others}
-        return found
+            return {}
+        versions = await self._reads.found(partial(period.version_slices, keys))
+        # Meanwhile the process starts that will compare the states.
+        numbers, _ = await asyncio.gather(
+            self._archivist.sole_authors([*versions.values()], since_ms), self._compare([], 0)
+        )
+        authors = {number: self._machine.of_versions.author(number)[:2] for number in {*numbers.values()}}
+        others = {number: one for number, one in authors.items() if one != UNKNOWN_AUTHOR and not is_by(named, one)}
+        return {key: others[numbers[uid]] for key, (uid, _) in versions.items() if numbers.get(uid) in others}
 
     async def _answer(
         self, changed: list[_Changed], seen: int, named: str | None, limit: int, met: set[Author]

@@ -8,6 +8,7 @@ from datetime import datetime
 import pytest
 
 from lastgood import requests
+from lastgood_server.cluster.service.reading import reads
 from lastgood_server.cluster.service.rollback import changes
 from lastgood_server.node.archive import run_lookup
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, encode_command
@@ -75,6 +76,34 @@ async def test_passing_over_the_spaces_of_others_changes_no_answer(tmp_path, mon
                 await leader.changes.get_changes(asked, answers.append)
             assert answers[0].body == answers[1].body
     assert sum(map(len, passed)) > 50
+    leader.close()
+
+
+async def test_a_search_by_author_sees_the_present_period_without_ending_it(tmp_path, monkeypatch) -> None:
+    leader, answers = Leader(tmp_path), []
+    monkeypatch.setattr(changes, "AUTHORED_AT_ONCE", 2)
+    monkeypatch.setattr(reads, "LISTED_CHANGES_MAX", 0)
+    game, script = "game 1", "script 1"
+    unwritten = {"a0": [], "a1": [game, game], "a2": [script], "a3": [script, game], "a4": [game, script, game]}
+    for name in unwritten:
+        leader.one(CreateSpaceOp(name))
+    since_ms = leader.wall_ms
+    for gold in range(2):
+        leader.now_ms += 70_000
+        for name in unwritten:
+            leader.save(name, {"gold": gold}, game)
+        await leader.archivist.tick()
+    for name, authors in unwritten.items():
+        for gold, by in enumerate(authors, 2):
+            leader.save(name, {"gold": gold}, by)
+    spaces = [leader.archivist._machine.space(name) for name in unwritten]
+    sole = await leader.archivist.sole_authors([(one.uid, one.lvc) for one in spaces], since_ms)
+    assert [one.name for one in spaces if one.uid in sole] == ["a0", "a1"]
+    await leader.changes.get_changes(
+        requests.GetChanges(prefix="a", since=shown(since_ms), changed_by="script"), answers.append
+    )
+    assert (answers[0].body.count, answers[0].body.changed, answers[0].body.other_authors) == (3, 3, [game])
+    assert [await leader.archivist.newest_lvc(one.uid) for one in spaces] == [2] * 5
     leader.close()
 
 
