@@ -4,6 +4,7 @@ a transfer sends them."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from struct import Struct as Layout
 from typing import Final, NamedTuple
 
@@ -81,6 +82,11 @@ def chunk_row(raw: bytes, purpose: int) -> bytes:
     return _CHUNK_ROW.pack(chunk_digest(raw), len(raw), purpose)
 
 
+def chunk_rows(chunks: np.ndarray) -> Iterator[tuple[bytes, int, int]]:
+    """Yields digest, size and purpose of each chunk."""
+    return _CHUNK_ROW.iter_unpack(chunks.tobytes())
+
+
 class Manifest(msgspec.Struct, frozen=True, eq=False):
     """List of the parts of one checkpoint. `leaves` (LEAF_ROW) has each distinct leaf once, and its position is the
     leaf's id; `chunks` are CHUNK_ROW.
@@ -103,10 +109,6 @@ class Manifest(msgspec.Struct, frozen=True, eq=False):
     def leaf_rows(self) -> Iterator[tuple[bytes, bytes, int, int, int, int]]:
         """Yields digest, metadata digest, uid, leaf number, log2 of the page size and pages of each leaf."""
         return _LEAF_ROW.iter_unpack(self.leaves.tobytes())
-
-    def chunk_rows(self) -> Iterator[tuple[bytes, int, int]]:
-        """Yields digest, size and purpose of each chunk."""
-        return _CHUNK_ROW.iter_unpack(self.chunks.tobytes())
 
 
 def build_manifest(
@@ -175,6 +177,7 @@ ENTRIES_LZ4: Final = 1
 WIDTHS: Final = (1, 8, 4, DIGEST_BYTES)  # of one entry in each column
 POSITIONS: Final = bytes(range(ENTRIES))
 _FLAGS: Final = bytes([0] + [1] * 255)
+_DIGITS: Final = b"0" + b"1" * 255
 
 
 class LeafEntries(NamedTuple):
@@ -195,8 +198,7 @@ class LeafEntries(NamedTuple):
 
     def meta_digest(self) -> bytes:
         """Digest of all columns but the page digests, which the leaf digest covers."""
-        present, versions, marks, _ = self.padded()
-        return _meta((np.packbits(np.frombuffer(present, np.uint8)).tobytes() + versions + marks,))
+        return _meta_digest(self.present, self.versions, self.marks)
 
     def present_digests(self) -> bytes:
         """Digests of the pages that are present."""
@@ -213,6 +215,12 @@ class LeafEntries(NamedTuple):
 
 
 EMPTY: Final = LeafEntries(b"", b"", b"", b"")
+
+
+@lru_cache(256)  # small spaces have few different ones
+def _meta_digest(present: bytes, versions: bytes, marks: bytes) -> bytes:
+    bits = int(present.translate(_DIGITS).ljust(ENTRIES, b"0"), 2).to_bytes(ENTRIES // 8)
+    return _meta((bits + versions.ljust(8 * ENTRIES, b"\0") + marks.ljust(4 * ENTRIES, b"\0"),))
 
 
 def _rows(column: bytes, width: int) -> np.ndarray:
@@ -317,6 +325,9 @@ def entries_of(leaf: Leaf) -> LeafEntries:
     """Entries of a frozen leaf whose pages are hashed."""
     if isinstance(leaf, Small):
         numbers, facts = leaf.numbers, leaf.facts
+        if all(few := memoryview(numbers).cast("I").tolist()):
+            split = 8 * len(few)
+            return LeafEntries(b"\1" * len(few), facts[:split], facts[split:], page_digests_in(leaf.heap, few))
     else:
         block = bytes(leaf.block)
         numbers, facts = block[SLOTS_AT:MARKS_AT], block[:SLOTS_AT] + block[MARKS_AT:]

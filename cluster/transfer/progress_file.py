@@ -198,26 +198,27 @@ class ProgressFile:
         return found
 
     def append(self, kind: ProgressRecord, *parts: bytes) -> int:
-        """Writes one record and returns the offset of its payload. It is durable after the next `sync`.
+        """Writes one record, as `append_all` does, and returns the offset of its payload."""
+        return self.append_all(kind, [b"".join(parts)])[0]
+
+    def append_all(self, kind: ProgressRecord, payloads: Iterable[bytes]) -> list[int]:
+        """Writes records and returns the offsets of their payloads. They are durable after the next `sync`.
 
         Raises NoRoom on a full disk, where a partly written record does not count, and OSError.
         """
-        file = self._opened()
-        payload_bytes, crc = 0, 0
-        for part in parts:
-            payload_bytes += len(part)
-            crc = crc32(part, crc)
-        head = pack_head(kind, payload_bytes, self._frames + 1, 0, crc, self._salt & 0xFFFFFFFF)
-        offset = self.nbytes
+        file, parts, offsets, stop = self._opened(), list[bytes](), [], self.nbytes
+        for number, payload in enumerate(payloads, self._frames + 1):
+            parts += pack_head(kind, len(payload), number, 0, crc32(payload), self._salt & 0xFFFFFFFF), payload
+            offsets.append(stop + HEAD_BYTES)
+            stop += HEAD_BYTES + len(payload)
         try:
-            file.pwritev((head, *parts), offset)
+            file.pwritev(parts, self.nbytes)
         except OSError as error:
             if is_disk_full(error):
                 raise NoRoom(str(error)) from error
             raise
-        self._frames += 1
-        self.nbytes = offset + HEAD_BYTES + payload_bytes
-        return offset + HEAD_BYTES
+        self._frames, self.nbytes = self._frames + len(offsets), stop
+        return offsets
 
     def rewrite(self, records: Iterable[tuple[ProgressRecord, tuple[bytes, ...]]]) -> list[int]:
         """Replaces the file by one with these records. Returns the offsets of their payloads.

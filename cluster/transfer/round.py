@@ -23,6 +23,7 @@ from lastgood_server.cluster.transfer.manifest import (
     UNDO,
     LeafEntries,
     Manifest,
+    chunk_rows,
     decode_leaf,
 )
 from lastgood_server.cluster.transfer.progress_file import (
@@ -81,7 +82,7 @@ class Round:
         """Returns requests for all chunks and leaves that this node lacks. `chunks`: digests of those already
         received."""
         missing: dict[int, list[int]] = {META: [], UNDO: []}
-        for number, (digest, _, purpose) in enumerate(self.manifest.chunk_rows()):
+        for number, (digest, _, purpose) in enumerate(chunk_rows(self.manifest.chunks)):
             if digest not in chunks and not (purpose == UNDO and self.local.has_undo(digest)):
                 missing[purpose].append(number)
         leaves = []

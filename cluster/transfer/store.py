@@ -9,8 +9,9 @@ Threads of the transfer call it. Only changes to the free slots of heaps run on 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import Any, Final
 
 import numpy as np
@@ -27,6 +28,7 @@ from lastgood_server.cluster.transfer.manifest import (
     LeafEntries,
     Manifest,
     chunk_digest,
+    chunk_rows,
     decode_leaf,
     decode_leaves,
     decode_manifest,
@@ -406,7 +408,7 @@ class TransferStore:
         asked = current.wanted_leaves[ask.start : ask.stop]
         if [leaf_id for leaf_id, _, _, _ in decoded] != [wanted.leaf_id for wanted in asked]:
             raise Damaged("leaves that were not asked for")
-        whole: list[WantedLeaf] = []
+        whole, kept = list[WantedLeaf](), dict[bytes, bytes]()
         for (leaf_id, at, entries, sent), (_, since) in zip(decoded, asked, strict=True):
             complete = merge(current.older[leaf_id], at, entries) if since else entries
             key = current.key(leaf_id)
@@ -415,21 +417,18 @@ class TransferStore:
                     raise Damaged(f"leaf {leaf_id} is not what its digests say")
                 whole.append(WantedLeaf(leaf_id, 0))
                 continue
-            kept = encode_leaf(leaf_id, complete) if since else sent
-            with self._lock:
-                self._progress.append(ProgressRecord.LEAF, key, kept)
-                self._leaves[key] = kept
+            kept[key] = encode_leaf(leaf_id, complete) if since else sent
         with self._lock:
+            self._progress.append_all(ProgressRecord.LEAF, map(b"".join, kept.items()))
+            self._leaves |= kept
             return tuple(current.request_leaves(whole))
 
     def take_chunks(self, ask: FetchRequest, body: bytes, codec: PageCodec) -> None:
         """Verifies and keeps chunks. Raises Damaged."""
         rows = self._current_round().chunk_rows(ask)
-        raw, at = frames.unpack(body, codec, ask.nbytes), 0
-        for row in rows:
-            nbytes = int(row["raw_bytes"])
-            self._keep_chunk(row, raw[at : at + nbytes], nbytes)
-            at += nbytes
+        raw, stops = frames.unpack(body, codec, ask.nbytes), rows["raw_bytes"].cumsum().tolist()
+        if self._keep_chunks(rows, [raw[start:stop] for start, stop in pairwise([0, *stops])], 1.0):
+            raise Damaged("a chunk is not what its digest says")
 
     def take_refs(self, ask: FetchRequest, body: bytes, codec: PageCodec) -> tuple[FetchRequest, ...]:
         """Verifies and keeps chunks, whose pages it fills in from local data. Returns requests for chunks with pages
@@ -437,29 +436,30 @@ class TransferStore:
         current = self._current_round()
         raw_bytes, packed = frames.decode_refs_body(body)
         rows, raw = current.chunk_rows(ask), frames.unpack(packed, codec, raw_bytes)
-        sizes = rows["raw_bytes"].tolist()
-        whole = []
-        numbers = current.wanted_chunks[ask.start : ask.stop]
-        chunks = decode_refs(memoryview(raw), sizes, self._find_pages)
-        for number, row, chunk in zip(numbers, rows, chunks, strict=True):
-            if chunk is None or chunk_digest(chunk) != row["digest"].tobytes():
-                whole.append(number)
-            else:
-                self._keep_chunk(row, chunk, len(raw) * len(chunk) // max(ask.nbytes, 1))
+        chunks = decode_refs(memoryview(raw), rows["raw_bytes"].tolist(), self._find_pages)
+        left = self._keep_chunks(rows, chunks, len(raw) / max(ask.nbytes, 1))
+        whole = [current.wanted_chunks[ask.start + at] for at in left]
         with self._lock:
             return tuple(current.request_chunks(FrameKind.GET_CHUNKS, whole))
 
-    def _keep_chunk(self, row: np.void, raw: bytes, came_bytes: int) -> None:
-        digest = row["digest"].tobytes()
-        if chunk_digest(raw) != digest:
-            raise Damaged("a chunk is not what its digest says")
+    def _keep_chunks(self, rows: np.ndarray, chunks: Iterable[bytes | None], came_share: float) -> list[int]:
+        """Keeps the chunks that have the digests of their rows, and returns the positions of the others. `came_share`:
+        of their bytes came over the wire."""
+        kept, left, undo_bytes = dict[bytes, bytes](), [], 0
+        for at, ((digest, _, purpose), chunk) in enumerate(zip(chunk_rows(rows), chunks, strict=True)):
+            if chunk is None or chunk_digest(chunk) != digest:
+                left.append(at)
+            else:
+                kept[digest] = chunk
+                undo_bytes += len(chunk) * (purpose == UNDO)
         with self._lock:
-            offset = self._progress.append(ProgressRecord.CHUNK, digest, raw)
-            self._chunks[digest] = (offset + DIGEST_BYTES, len(raw))
-            if row["purpose"] == UNDO:
-                self._undo_left -= len(raw)
-                self._undo_done += came_bytes
-                self.done_bytes += came_bytes
+            offsets = self._progress.append_all(ProgressRecord.CHUNK, map(b"".join, kept.items()))
+            for (digest, chunk), offset in zip(kept.items(), offsets, strict=True):
+                self._chunks[digest] = offset + DIGEST_BYTES, len(chunk)
+            self._undo_left -= undo_bytes
+            self._undo_done += int(undo_bytes * came_share)
+            self.done_bytes += int(undo_bytes * came_share)
+        return left
 
     def _find_pages(self, page_size: int, digests: np.ndarray) -> list[memoryview] | None:
         heap = self._heaps.heaps.get(page_size)

@@ -7,6 +7,7 @@ written makes no difference, nor does the history.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from struct import Struct as Layout
 from typing import Final
 
@@ -18,25 +19,31 @@ Buffer = bytes | bytearray | memoryview
 
 DIGEST_BYTES: Final = 16
 LEAF_PAGES: Final = 256
+CHUNK_BYTES: Final = 1024  # of BLAKE3
+BY_CHUNKS_BYTES_MAX: Final = 8 << 10
 _ROOT_HEAD: Final = Layout(">QQ")  # page_size, size
 _ROOT_LEAF: Final = Layout(">Q16s")  # leaf_no, leaf digest
 
 
 def domain(context: str) -> Callable[[Iterable[Buffer]], bytes]:
     """Returns a digest function of a domain: equal bytes in two domains have unrelated digests."""
-    base = blake3(derive_key_context=context)
+    return partial(_digest, blake3(derive_key_context=context))
 
-    def digest(parts: Iterable[Buffer]) -> bytes:
-        hasher = base.copy()
-        for part in parts:
+
+def _digest(base: blake3, parts: Iterable[Buffer]) -> bytes:
+    hasher = base.copy()
+    for part in parts:
+        # Given several chunks, BLAKE3 releases the GIL, and a thread then waits for it far longer than it has hashed.
+        # It also takes AVX-512, after which a Skylake runs all code a third slower.
+        if 2 * CHUNK_BYTES <= len(part) <= BY_CHUNKS_BYTES_MAX:
+            for at in range(0, len(part), CHUNK_BYTES):
+                hasher.update(part[at : at + CHUNK_BYTES])
+        else:
             hasher.update(part)
-        return hasher.digest(length=DIGEST_BYTES)
-
-    return digest
+    return hasher.digest(length=DIGEST_BYTES)
 
 
 _PAGE: Final = blake3(derive_key_context="lastgood v1 page")
-_CHUNKS: Final = [slice(at, at + 1024) for at in range(0, 4096, 1024)]
 _leaf = domain("lastgood v1 leaf")
 _root = domain("lastgood v1 root")
 _zero_pages: dict[int, bytes] = {}
@@ -46,14 +53,7 @@ _absent: dict[int, bytes] = {}
 
 def page_digest(page: Buffer) -> bytes:
     """Digest of one page's bytes."""
-    hasher = _PAGE.copy()
-    if len(page) == 4096:
-        # Chunk by chunk, because BLAKE3 takes AVX-512 for several. After that a Skylake runs all code a third slower.
-        for chunk in _CHUNKS:
-            hasher.update(page[chunk])
-    else:
-        hasher.update(page)
-    return hasher.digest(length=DIGEST_BYTES)
+    return _digest(_PAGE, (page,))
 
 
 def page_digests(pages: Buffer, page_size: int) -> bytes:
