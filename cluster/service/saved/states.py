@@ -48,6 +48,7 @@ AT_ONCE_BYTES_MAX: Final = 1 << 20  # of a content that is JSON, and is read on 
 PLACED_BYTES_MAX: Final = 512 << 10  # the same, if it is replaced
 CUT_BYTES_MAX: Final = 160 << 10  # the same, if only a field of it is wanted
 RANGE_BYTES: Final = 128 << 10  # nodes write a range, and undo it, without a pause
+FREE_S: Final = 0.02  # between the large buffers of a save
 ATTEMPTS_MAX: Final = 5
 REFUSES_REPEATS: Final = (400, 412, 415, 507)  # by a later state or a disk that is full now, though the first was saved
 LOG_S: Final = 1.0  # time for one answer about the past; the next request continues from there
@@ -251,6 +252,8 @@ class States:
     ) -> None:
         task = partial(sandbox.Replace, json=args.data, page_size=old.heap.page_size, whole=whole)
         size, writes = _change_in(await self._decode([old], task, len(args.data)))
+        if size > AT_ONCE_BYTES_MAX:
+            reply = partial(_free_in_turns, [args.data, writes], reply)
         self._write(args, reply, attempt, None if whole else old, size, writes)
 
     def _writes_whole(self, args: requests.PutState, attempt: int, uid: int) -> bool:
@@ -424,6 +427,13 @@ async def _answered(task: Awaitable[bytes]) -> bytes:
         return await task
     except StateRefusal as refusal:
         raise ProblemError(refusal.code, str(refusal)) from None
+
+
+def _free_in_turns(buffers: list[object], reply: Reply, answer: Answer) -> None:
+    """Replies, and keeps each of these a little longer: to free 30 MB holds the loop for milliseconds."""
+    for number in range(1, len(buffers) + 1):
+        asyncio.get_running_loop().call_later(number * FREE_S, buffers.pop)
+    reply(answer)
 
 
 def _check_size(pinned: PinnedVersion) -> None:

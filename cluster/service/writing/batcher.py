@@ -15,7 +15,14 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final
 
-from lastgood_server.node.log.commands import BACKUP_LABEL, BulkSnapshotOp, LogOperation, TakeSnapshotsOp, takes_room
+from lastgood_server.node.log.commands import (
+    BACKUP_LABEL,
+    BulkSnapshotOp,
+    LogOperation,
+    StagePart,
+    TakeSnapshotsOp,
+    takes_room,
+)
 
 Reply = Callable[[Any], None]
 BUSY_OPERATIONS: Final = 8  # with fewer in a batch, latency counts more than the cost of an entry
@@ -164,6 +171,8 @@ class Batcher:
             replies.append(reply)
             total += size
             if alone or (type(operation) is TakeSnapshotsOp and operation.label == BACKUP_LABEL):
+                break
+            if type(operation) is StagePart:  # each node copies an entry several times without a pause
                 break
         self.queued_bytes -= total
         self._last_operations, self._last_bytes = len(operations), total
