@@ -16,9 +16,11 @@ from hypothesis import HealthCheck, settings
 from tests.by_chance import LISTED, ByChance
 from tests.effort import FULL
 
-# Of all processes that tests start. No certificates of the system are read: nobody outside is talked to, and each of
-# hundreds of nodes would take a tenth of a second for them.
-os.environ.setdefault("SSL_CERT_FILE", os.devnull)
+# Of all processes that tests start. No certificates of the system are read: only pip talks to the outside, and each
+# of thousands of nodes and commands would take a tenth of a second for them.
+if os.path.isfile(os.environ.get("SSL_CERT_FILE", "")):
+    os.environ.setdefault("PIP_CERT", os.environ["SSL_CERT_FILE"])
+os.environ["SSL_CERT_FILE"] = os.devnull
 # Nor is a machine asked for credentials of its own, at the address where clouds give them out.
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
