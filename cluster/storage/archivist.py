@@ -236,7 +236,7 @@ class Archivist:
         `lastgood recover` or an older release would not."""
         try:
             if not self._machine.busy:
-                await self._recorder.end_period()
+                await self._recorder.end_period(hurries=True)
         except Exception as error:
             log.error("archive.failed", error=error)
 

@@ -77,7 +77,7 @@ class Recorder:
         self._meeting: list[int] = []  # those that are compared next
         self._ended_ms = self._asked_ms = 0  # by this node's clock
         self._is_behind = False
-        self._readers = 0  # that wait for a period
+        self._waiting = 0  # reads, or a stop, that wait for a period
 
     # ------------------------------------------------------------ when
 
@@ -137,9 +137,9 @@ class Recorder:
         """Tells whether no change since that time was missed."""
         return self.watched_ms <= at_ms and self._registry is self._machine.registry
 
-    async def end_period(self) -> None:
-        """Writes all changes so far."""
-        async with self._lock:
+    async def end_period(self, *, hurries: bool = False) -> None:
+        """Writes all changes so far. `hurries`: without pauses for the event loop."""
+        async with self._hurrying() if hurries else self._lock:
             await self._end_period()
 
     async def _lacks_any(self, versions: Mapping[int, int]) -> bool:
@@ -154,7 +154,7 @@ class Recorder:
         """Ends the period for a read, unless the file has the changes of these spaces up to these versions."""
         if not await self._lacks_any(versions):
             return
-        async with self._for_reader():
+        async with self._hurrying():
             if not await self._lacks_any(versions):  # another read has ended it meanwhile
                 return
             now_ms = self._wall_ms()
@@ -164,7 +164,7 @@ class Recorder:
 
     async def unwritten(self) -> dict[int, Newest]:
         """Returns by uid the newest versions of the present period. To end it would take several times as long."""
-        async with self._for_reader():
+        async with self._hurrying():
             await self._thread.quiet()
             if self._follower is None or self._registry is not self._machine.registry or self._distrusted is not None:
                 return {}
@@ -172,17 +172,17 @@ class Recorder:
             return await self._do(lambda: newest_in(gatherer.heads()))
 
     @asynccontextmanager
-    async def _for_reader(self) -> AsyncIterator[None]:
+    async def _hurrying(self) -> AsyncIterator[None]:
         """Takes the lock. A period that has it goes on without pauses."""
-        self._readers += 1
+        self._waiting += 1
         try:
             async with self._lock:
                 yield
         finally:
-            self._readers -= 1
+            self._waiting -= 1
 
     async def _do(self, work: Callable[[], T]) -> T:
-        return await (self._thread.do if self._readers else self._thread.do_gently)(work)
+        return await (self._thread.do if self._waiting else self._thread.do_gently)(work)
 
     # ------------------------------------------------------------ a period
 
