@@ -281,7 +281,11 @@ class Api:
             return Taking.DECLINED
         self._open += 1
         connection.begin()
-        self._dispatch_in_turn(_Taken(connection, asked, sender, len(data), perf_counter()))
+        taken = _Taken(connection, asked, sender, len(data), perf_counter())
+        if type(asked) is PutState:  # after all connections were read, because each system call cools the caches
+            self._loop.call_soon(self._dispatch_in_turn, taken)
+        else:
+            self._dispatch_in_turn(taken)
         return Taking.BEGUN
 
     def _is_usual(self, asked: GetState | PutState, sender: Sender) -> bool:
