@@ -386,7 +386,7 @@ class Archivist:
 
     async def sole_authors(self, lvcs: Sequence[tuple[int, int]], at_ms: int) -> dict[int, int]:
         """See `run_lookup.sole_authors`. `lvcs`: (uid, version)."""
-        unwritten, found = await self._recorder.unwritten(), dict[int, int]()
+        unwritten, found = await self._recorder.unwritten(uid for uid, _ in lvcs), dict[int, int]()
         look = partial(run_lookup.sole_authors, then=self._machine.registry.clock.when(at_ms), unwritten=unwritten)
         for start in range(0, len(lvcs), ASKED_AT_ONCE):
             found |= await self._of_changes(partial(look, lvcs=dict(lvcs[start : start + ASKED_AT_ONCE])), {})

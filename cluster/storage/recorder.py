@@ -7,7 +7,7 @@ checkpoint are still there, and the replay of the journal makes the others again
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, TypeVar
@@ -162,9 +162,14 @@ class Recorder:
             await asyncio.sleep(max(0, self._asked_ms - now_ms) / 1000)
             await self._end_period()
 
-    async def unwritten(self) -> dict[int, Newest]:
-        """Returns by uid the newest versions of the present period. To end it would take several times as long."""
+    async def unwritten(self, uids: Iterable[int]) -> dict[int, Newest]:
+        """Returns by uid the newest versions of the present period, if it has any of these spaces. To end it would
+        take several times as long."""
+        if self._runs is None or not any(map(self.lacks, uids)):
+            return {}
         async with self._hurrying():
+            if self._follower is not None and self._undo.bytes_since(self._follower.position) > PERIOD_BYTES_MAX:
+                await self._end_period()
             await self._thread.quiet()
             if self._follower is None or self._registry is not self._machine.registry or self._distrusted is not None:
                 return {}

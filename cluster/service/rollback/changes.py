@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from functools import cache, partial, reduce
 from math import inf
@@ -143,10 +142,7 @@ class ChangeReads:
         if self._archivist is None or len(keys) <= AUTHORED_AT_ONCE:
             return {}
         versions = await self._reads.found(partial(period.version_slices, keys))
-        # Meanwhile the process starts that will compare the states.
-        numbers, _ = await asyncio.gather(
-            self._archivist.sole_authors([*versions.values()], since_ms), self._compare([], 0)
-        )
+        numbers = await self._archivist.sole_authors([*versions.values()], since_ms)
         authors = {number: self._machine.of_versions.author(number)[:2] for number in {*numbers.values()}}
         others = {number: one for number, one in authors.items() if one != UNKNOWN_AUTHOR and not is_by(named, one)}
         return {key: others[numbers[uid]] for key, (uid, _) in versions.items() if numbers.get(uid) in others}
