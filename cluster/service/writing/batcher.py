@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from lastgood_server.node.log.commands import (
     BACKUP_LABEL,
+    Audit,
     BulkSnapshotOp,
     LogOperation,
     StagePart,
@@ -28,6 +29,9 @@ Reply = Callable[[Any], None]
 BUSY_OPERATIONS: Final = 8  # with fewer in a batch, latency counts more than the cost of an entry
 PACE_WEIGHT: Final = 0.25  # weight of the newest batch in the average duration
 OPERATION_BYTES: Final = 160  # upper estimate of the bytes that msgpack and names add to the data of one operation
+# A part, because each node copies an entry several times without a pause. An audit, because it does not see what
+# follows it, and its whole entry counts as audited.
+LAST_OF_A_BATCH: Final = (StagePart, Audit)
 
 
 class Overloaded(Exception):
@@ -172,7 +176,7 @@ class Batcher:
             total += size
             if alone or (type(operation) is TakeSnapshotsOp and operation.label == BACKUP_LABEL):
                 break
-            if type(operation) is StagePart:  # each node copies an entry several times without a pause
+            if type(operation) in LAST_OF_A_BATCH:
                 break
         self.queued_bytes -= total
         self._last_operations, self._last_bytes = len(operations), total

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.service.writing.batcher import OPERATION_BYTES, Batcher, BatchLimits, Overloaded, Stamper
-from lastgood_server.node.log.commands import BulkSnapshotOp, OpenUpdateOp, RollbackOp, Tick, Tx
+from lastgood_server.node.log.commands import Audit, BulkSnapshotOp, OpenUpdateOp, RollbackOp, StagePart, Tick, Tx
 
 SMALL = BatchLimits(
     batch_bytes_max=1000 + 3 * OPERATION_BYTES,
@@ -282,3 +282,12 @@ def test_ticks_without_an_operation_are_not_kept() -> None:
     for number in range(1000):
         batcher.begin_tick(51 + number)
     assert len(batcher._ticks) < 10
+
+
+@pytest.mark.parametrize("last", [Audit(), StagePart("stage", 0, [])])
+def test_nothing_follows_an_audit_or_a_part_in_its_entry(last):
+    """A write behind an audit would never be compared, if it is the last one."""
+    queue, write = Batcher(BatchLimits(1 << 20, 100, 1 << 20, 100, 2)), Tx("room", [])
+    for operation in (write, last, write):
+        queue.add(operation, 0, print)
+    assert [queue.take(0).operations for _ in range(2)] == [[write, last], [write]]
