@@ -19,8 +19,9 @@ def test_the_made_client(venv: Callable[..., Venv], lastgood_cluster: TestCluste
     made.install("openapi-python-client==0.29.1")
     generate = (made.folder / "bin" / "openapi-python-client", "generate", "--meta", "none")
     package = tmp_path / "program" / "made_client"
+    usual = {name: one for name, one in os.environ.items() if name != "SSL_CERT_FILE"}  # httpx refuses an empty one
     bin_first = f"{made.folder / 'bin'}{os.pathsep}{os.environ['PATH']}"  # it runs the ruff that came with it
-    made.run(*generate, "--url", f"{url}/openapi.json", "--output-path", package, env={**os.environ, "PATH": bin_first})
-    environ = {**os.environ, "PYTHONPATH": str(package.parent)}
+    made.run(*generate, "--url", f"{url}/openapi.json", "--output-path", package, env={**usual, "PATH": bin_first})
+    environ = {**usual, "PYTHONPATH": str(package.parent)}
     script = Path(__file__).with_name("openapi_client.py")
     assert made.run(made.python, script, url, env=environ).stdout == "saved, loaded, gone back\n"
