@@ -156,6 +156,8 @@ def test_nothing_stored_is_lost(tmp_path: Path) -> None:
             game.play(1)
         upgraded = len(game.saves["small"])
         game.play(8)
+        # After a gap, a node knows only up to the last entry before it that a state has lasted.
+        store.space("later", create=True)
         of_new = {node: game.read(node, later_s=0) for node in old.ids}
         for node in old.ids:
             check_kept(game, of_old[node], of_new[node])
