@@ -4,14 +4,13 @@ of time and memory. Stored bytes may be malicious, and a few megabytes may becom
 The node uses `Sandbox`, which starts the process when there is a task, and ends it when it was idle for a while. The
 process runs `main`, gets tasks on stdin and answers on stdout, each message after its length:
 
-    python -m lastgood_server.cluster.sandbox.MODULE MEMORY_BYTES_MAX
+    python -m lastgood_server.cluster.sandbox MODULE MEMORY_BYTES_MAX
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import resource
 import subprocess
 import sys
@@ -126,9 +125,8 @@ class Sandbox:
     async def _started(self) -> subprocess.Popen[bytes]:
         """Starts a process and waits until it is ready. On a busy node its imports take seconds, which must not count
         for the task."""
-        command = (sys.executable, "-P", "-m", self._module, str(self._memory_bytes_max))
-        env = os.environ | {"SSL_CERT_FILE": os.devnull}  # to read certificates would take a fifth of its start
-        self._process = process = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        command = (sys.executable, "-P", "-m", __package__, self._module, str(self._memory_bytes_max))
+        self._process = process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         if process.stdout is not None:
             await asyncio.to_thread(_receive, process.stdout)
         return process

@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
 from datetime import datetime, timedelta
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from lastgood.answers import Event, Snapshot, SpaceInfo, Then, Written
-from lastgood.connection.http_client import HttpClient
-from lastgood.connection.stream import Timing
 from lastgood.requests import Request
+
+if TYPE_CHECKING:  # sandboxed processes of nodes import this module, and start faster without aiohttp
+    from lastgood.connection.http_client import HttpClient
+    from lastgood.connection.stream import Timing
 
 SnapshotLike = Snapshot | int | str
 MomentLike = SnapshotLike | datetime | timedelta
