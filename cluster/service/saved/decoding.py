@@ -86,19 +86,22 @@ class MemoryBudget:
 
 
 class Decoders:
-    """One process for long tasks, and one for short ones. That one gets all waiting tasks in one message: one by one
-    they would take three times as long, and their writes would share no log entry."""
+    """One process for long tasks, and two for short ones. These get many waiting tasks in one message: one by one they
+    would take three times as long, and their writes would share no log entry. The second one works only when a full
+    batch waits."""
 
     def __init__(self) -> None:
-        self._short, self._long = Sandbox(), Sandbox()
+        self._long = Sandbox()
+        self._short = Sandbox(), Sandbox()
+        self._senders: dict[Sandbox, asyncio.Task[None]] = {}
         self._waiting: deque[tuple[Task, int, asyncio.Future[Answered]]] = deque()
-        self._sender: asyncio.Task[None] | None = None
+        self._waiting_bytes = 0
 
     def close(self) -> None:
-        if self._sender is not None:
-            self._sender.cancel()
-        self._short.close()
-        self._long.close()
+        for sender in self._senders.values():
+            sender.cancel()
+        for process in (*self._short, self._long):
+            process.close()
 
     async def do(self, task: Task, nbytes: int) -> bytes:
         """Executes a task on states of `nbytes`. Raises StateRefusal."""
@@ -106,11 +109,13 @@ class Decoders:
             return await self._long.do(task)
         done: asyncio.Future[Answered] = asyncio.get_running_loop().create_future()
         self._waiting.append((task, nbytes, done))
-        if self._sender is None or self._sender.done():
-            self._sender = asyncio.create_task(self._send_all())
+        self._waiting_bytes += nbytes
+        for process in self._short[: 1 + self._waiting_bytes // BATCH_BYTES_MAX]:
+            if process not in self._senders or self._senders[process].done():
+                self._senders[process] = asyncio.create_task(self._send_all(process))
         return (await done).result()
 
-    async def _send_all(self) -> None:
+    async def _send_all(self, process: Sandbox) -> None:
         while self._waiting:
             tasks, futures, total = [], [], 0
             while self._waiting and total < BATCH_BYTES_MAX:
@@ -118,15 +123,17 @@ class Decoders:
                 tasks.append(task)
                 futures.append(done)
                 total += nbytes
-            for done, answered in zip(futures, await self._send(tasks), strict=True):
+            self._waiting_bytes -= total
+            for done, answered in zip(futures, await _send(process, tasks), strict=True):
                 if not done.cancelled():
                     done.set_result(answered)
 
-    async def _send(self, tasks: list[Task]) -> list[Answered]:
-        try:
-            return _answers(await self._short.do(Many(tasks)))
-        except StateRefusal as refusal:
-            if len(tasks) == 1:
-                return [Answered(refusal.code, str(refusal).encode())]
-        # One task has ended the process, and the others must not be refused with it.
-        return [(await self._send([task]))[0] for task in tasks]
+
+async def _send(process: Sandbox, tasks: list[Task]) -> list[Answered]:
+    try:
+        return _answers(await process.do(Many(tasks)))
+    except StateRefusal as refusal:
+        if len(tasks) == 1:
+            return [Answered(refusal.code, str(refusal).encode())]
+    # One task has ended the process, and the others must not be refused with it.
+    return [(await _send(process, [task]))[0] for task in tasks]

@@ -1,6 +1,7 @@
 """The budget of memory for decoding, and the two lines of tasks."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
 
@@ -83,3 +84,32 @@ async def test_short_tasks_share_a_message_and_one_that_ends_the_process_fails_a
     assert await show("/gold", "/lead", "") == [b"17", "not_found", b'{"gold":17}']
     assert await show("/gold", "/bomb") == [b"17", "unsupported_media_type"]
     assert sizes == [3, 2, 1, 1]
+
+
+@pytest.mark.parametrize(("nbytes", "wanted"), [(1_000, 1), (100_000, 2)])
+async def test_a_second_process_helps_only_if_a_full_batch_waits(monkeypatch, nbytes, wanted):
+    used = set()
+
+    async def in_this_process(self, many):
+        used.add(self)
+        for _ in range(20):  # so many tasks come meanwhile
+            await asyncio.sleep(0)
+        return do(many)
+
+    monkeypatch.setattr(Sandbox, "do", in_this_process)
+    decoders, tasks = Decoders(), []
+    for gold in range(600):
+        tasks.append(asyncio.create_task(decoders.do(Show(small.content_of({"gold": gold}), "/gold"), nbytes)))
+        await asyncio.sleep(0)
+    assert await asyncio.gather(*tasks) == [b"%d" % gold for gold in range(600)]
+    assert len(used) == wanted
+
+
+@pytest.mark.parametrize("module", ["states", "last_good", "sql"])
+async def test_a_process_starts_without_the_client(monkeypatch, capfd, module):
+    monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
+    with closing(Sandbox(module=f"lastgood_server.cluster.sandbox.{module}")) as process:
+        await process._started()
+    imported = capfd.readouterr().err.split()
+    assert "msgspec" in imported
+    assert "aiohttp" not in imported
