@@ -1,7 +1,7 @@
 """Finds the last good values in the past of a state, and puts them back into it. Runs in a sandboxed process
 (cluster/sandbox/process.py).
 
-python -m lastgood_server.cluster.sandbox.last_good MEMORY_BYTES_MAX
+python -m lastgood_server.cluster.sandbox lastgood_server.cluster.sandbox.last_good MEMORY_BYTES_MAX
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ class MemoryBudget:
 
 class Decoders:
     """One process for long tasks, and two for short ones. These get many waiting tasks in one message: one by one they
-    would take three times as long, and their writes would share no log entry. The second one works only when a full
+    would take three times as long, and their writes would share no log entry. The second one joins only when a full
     batch waits."""
 
     def __init__(self) -> None:
