@@ -247,6 +247,15 @@ CHECK_S: Final = 0.05
 NO_ROOM_RETRY_S: Final = 1.0
 # Spaces that changed since the last checkpoint. Each adds 0.1 ms to the recovery from a crash.
 CHANGED_MAX: Final = 32_768
+# To store a changed space costs as much as several saves. So `checkpoint_bytes` counts once for each so many of them,
+SPACES_A_STEP: Final = 1_024
+STEPS_MAX: Final = 3  # but at most so often
+
+
+def due_bytes(config: NodeConfig, spaces: int) -> float:
+    """Returns the growth of the journal after which a checkpoint of so many changed spaces is due."""
+    room = config.journal_bytes_max - config.journal_segment_bytes()  # that the journal takes anyway
+    return max(config.checkpoint_bytes, min(config.checkpoint_bytes * min(spaces / SPACES_A_STEP, STEPS_MAX), room))
 
 
 class CheckpointKeeper:
@@ -344,5 +353,5 @@ class CheckpointKeeper:
             return False
         grown = machine.applied_bytes - self._last_bytes  # bytes
         late = (now_s - self._last_s) * 1000 >= self._config.checkpoint_interval_ms
-        much = grown >= self._config.checkpoint_bytes or machine.unsaved >= CHANGED_MAX
+        much = grown >= due_bytes(self._config, machine.unsaved) or machine.unsaved >= CHANGED_MAX
         return self.wanted or late or much

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -9,13 +10,15 @@ import pytest
 
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
-from lastgood_server.cluster.storage.node_storage import CHANGED_MAX, CheckpointKeeper
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.storage.node_storage import CHANGED_MAX, CheckpointKeeper, due_bytes
 from lastgood_server.node.checkpoint.scrub import ScrubReport, row_steps
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.log.commands import CreateSpaceOp, Tick, Tx
 from tests.unit.node.durable import DurableNode
 
 SPACES = 400
+CONFIG = NodeConfig(id="n1", data="/n1")
 
 
 async def test_the_whole_state_after_a_full_disk_is_imaged_ahead_too(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -50,12 +53,27 @@ def test_a_checkpoint_is_due_when_many_spaces_have_changed() -> None:
     """However few bytes that were: after a crash each of them is looked up again."""
     machine = SimpleNamespace(unsaved=CHANGED_MAX - 1, busy=False, applied_index=9, applied_bytes=9)
     replica = SimpleNamespace(installing=False, is_open=True)
-    config = SimpleNamespace(checkpoint_bytes=1 << 20, checkpoint_interval_ms=30_000)
-    keeper = CheckpointKeeper(config, machine, replica, SimpleNamespace(), lambda: 0.0)
+    keeper = CheckpointKeeper(CONFIG, machine, replica, SimpleNamespace(), lambda: 0.0)
     keeper.checkpointer = SimpleNamespace(running=False, base=None, anew=False)
     assert not keeper._is_due()
     machine.unsaved += 1
     assert keeper._is_due()
+
+
+@pytest.mark.parametrize(
+    ("spaces", "journal_mib", "due_mib"),
+    [
+        (1, 64, 16),
+        (1_024, 64, 16),
+        (2_048, 64, 32),
+        (5_000, 64, 48),
+        (30_000, 1_024, 48),
+        (5_000, 32, 24),
+        (5_000, 8, 16),
+    ],
+)
+def test_a_checkpoint_of_many_spaces_waits_longer_within_the_room_of_the_journal(spaces, journal_mib, due_mib) -> None:
+    assert due_bytes(replace(CONFIG, journal_bytes_max=journal_mib << 20), spaces) == due_mib << 20
 
 
 def test_a_checkpoint_can_begin_while_the_scrub_pauses(tmp_path) -> None:
