@@ -289,7 +289,9 @@ class Applier:
         space = registry.spaces.find(tx.space)
         if space is None:
             return False
-        if space.seen != registry.bulk.seq:
+        if space.seen != registry.bulk.seq and self._catch_up.follow_packed(space, tx.space):
+            registry.changed.add(space.uid)
+        elif space.seen != registry.bulk.seq:
             uid, space = space.uid, None
             self._follow(registry.by_uid[uid])
             registry.let_rest(uid)  # before the write, which then copies no whole leaf

@@ -18,6 +18,7 @@ from lastgood_server.node.snapshots.take import (
     take_snapshot,
     trim_rings,
 )
+from lastgood_server.node.state.freeze import cover_taken
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.state.space_cache import SpaceFacts
@@ -56,6 +57,22 @@ class CatchUp:
             with self._registry.made_by(operation.by):
                 self._follow(space, operation, key, ends)
         space.forget_taken(bulk.operations)
+
+    def follow_packed(self, space: SpaceState, name: str) -> bool:
+        """Does what `follow` does, for a space from `Spaces.find` that only has to take snapshots. Returns whether it
+        did. To unpack a room and pack it again would take three times as long."""
+        registry = self._registry
+        pending = registry.bulk.since(space.seen)
+        if space.uid in registry.bulk.replacements or registry.updates.is_over(space.uid, name):
+            return False
+        if not all(type(one) is BulkSnapshot or (type(one) is BulkEnd and not one.back) for one in pending):
+            return False
+
+        def change(space: SpaceState) -> None:
+            cover_taken(registry, space)
+            self.follow(space)
+
+        return registry.spaces.change_snapshots(space, len(pending), change)
 
     def _follow(self, space: SpaceState, operation: BulkOperation, key: int, ends: list[BulkEnd]) -> None:
         moment = EntryTime(operation.index, operation.now_ms, operation.wall_ms, self._registry.level)

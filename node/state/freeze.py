@@ -70,6 +70,7 @@ class Freezer:
         self._unrecorded: set[int] | None = None  # changed since the archivist last asked; None without one
         self._known: DigestTable | None = DigestTable()  # set: the next audit begins anew, from these digests
         self._next = self._changes()
+        self._large: set[int] = set()  # spaces whose image for the next freeze may be no packed one
         self._whole: Preparation | None = None  # images for a whole state, while one is being prepared
         self._tried: int | None = None  # objects that are still to be packed before the next freeze; None: not counted
         spaces, book = registry.spaces, registry.book
@@ -151,10 +152,12 @@ class Freezer:
         if registry.level >= PACKED:
             packed = self._packed(space, RECORDS_FEW)
             if packed is not None:
+                registry.spaces.replace(uid, packed)  # now, because a freeze would take long for thousands
                 if registry.is_room(space):
                     del space
                     registry.spaces.put_away(uid, packed)
                 return packed
+        self._large.add(uid)
         return _space_image(space, before.window.first_lvc + before.window.count if type(before) is SpaceImage else 0)
 
     def _whole_space(self, uid: int) -> AnyImage | None:
@@ -205,7 +208,8 @@ class Freezer:
         else:
             ahead = self._next
             ahead.finish()
-            registry.spaces.freeze(ahead.spaces.made)
+            made, large, self._large = ahead.spaces.made, self._large, set()
+            registry.spaces.freeze({uid: made[uid] for uid in large if uid in made})
             self._tried = None
             self._next = self._changes()
         return FrozenState(
@@ -496,6 +500,11 @@ def _follow_updates(registry: Registry, space: SpaceState) -> None:
             taken = next(part.snapshot for part in info.parts if part.uid == space.uid)
             space.set_covered(space.snapshots[taken], covered=True)
     space.cover_before()
+    cover_taken(registry, space)
+
+
+def cover_taken(registry: Registry, space: SpaceState) -> None:
+    """Marks the snapshots that updates over a prefix still need."""
     for take, identity in space.taken:
         if registry.bulk.covers(take, space.seen, registry.updates.open) and identity in space.snapshots:
             space.set_covered(space.snapshots[identity], covered=True)

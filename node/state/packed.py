@@ -7,9 +7,9 @@ than a few pages, snapshots or undo records are not packed: they are as large as
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import islice
+from itertools import islice, zip_longest
 from struct import Struct as Layout
 from struct import error as layout_error
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -39,7 +39,7 @@ from lastgood_server.node.state.image import (
     extended,
 )
 from lastgood_server.node.state.roots import page_digests_in
-from lastgood_server.node.state.space import SpaceState
+from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.tables.bulk import Absences
 from lastgood_server.node.tables.log_clock import Stamp
 from lastgood_server.node.undo.record import Context
@@ -383,11 +383,7 @@ def pack(
             return None
     roots = tuple(snapshot.meta.root for snapshot in snapshots)
     policy = meta.policy
-    is_special = (
-        meta.interval_due_ms is not None
-        or any(snapshot.meta.due_ms is not None for snapshot in snapshots)
-        or bool(policy.gone or policy.away)
-    )
+    is_special = _is_special(meta.interval_due_ms, (one.meta for one in snapshots), policy.gone or policy.away)
     live, taken, kept = (b"".join(part) for part in (slots[: len(leaves)], slots[len(leaves) : shared], slots[shared:]))
     head = HEAD.pack(
         STAMPED if changed else PLAIN, is_special, bool(retained), len(roots), len(live) // SLOT_BYTES,
@@ -397,6 +393,10 @@ def pack(
     packed = Packed(heap, b"".join((head, present, live, window.stored_entries(), lasting, taken, kept, rest)))
     retain(heap, live + taken + kept)
     return packed
+
+
+def _is_special(interval_due_ms: int | None, snapshots: Iterable[SnapshotMeta], deletions: object) -> bool:
+    return interval_due_ms is not None or bool(deletions) or any(meta.due_ms is not None for meta in snapshots)
 
 
 def _say(
@@ -692,6 +692,57 @@ class SpaceImages(Mapping[int, SpaceImage]):
 def stored_images(spaces: Mapping[int, SpaceImage]) -> Mapping[int, AnyImage]:
     """Returns the same images, but packed ones as they are."""
     return spaces.images if isinstance(spaces, SpaceImages) else spaces
+
+
+# ---------------------------------------------------------------- snapshots that stay packed
+
+
+class PackedSnapshots:
+    """The immutable fields of a row, so that snapshots can be taken and dropped while their tables stay packed. No undo
+    record of the row retains pages. `tail`: its bytes from these fields on."""
+
+    def __init__(self, row: Row, tail: bytes) -> None:
+        self._tail, self._stop = tail, LASTING.size + tail[0] + tail[1]
+        self._lasting = lasting = _lasting(tail[self._stop : stamp_at(row)])
+        at, roots = row.lasting_bytes, _rest(tail[row.lasting_bytes + SLOT_BYTES * row.taken :]).roots
+        self._kept: dict[int, tuple[SnapshotMeta, Table, bytes, bytes | None]] = {}  # with slots and root
+        self.leaves = 0  # as LEAVES_MAX counts them, at most
+        for meta, table, root in zip_longest(lasting.snapshots, lasting.tables, roots):
+            start = at
+            for _, said in table:
+                at += len(said) // FACTS_A_SLOT
+            self._kept[meta.facts.id] = meta, table, tail[start:at], root
+            self.leaves += len(table) or 1
+
+    def fill(self, space: SpaceState) -> None:
+        """Gives a partly unpacked space these fields, and its snapshots without their leaves."""
+        lasting = self._lasting
+        space.name, space.before = self._tail[LASTING.size : LASTING.size + self._tail[0]].decode(), None
+        space.snapshot_seq, space.snapshot_lvc = lasting.snapshot_seq, lasting.snapshot_lvc
+        space.removed, space.taken, space.gone, space.away = lasting.removed, lasting.taken, lasting.gone, lasting.away
+        space.snapshots, space.labels, space.filed, space.pinned = {}, {}, {}, 0
+        for meta in lasting.snapshots:
+            space.add_snapshot(SnapshotState(meta.facts, {}, meta.after, meta.due_ms))
+
+    def packed(self, space: SpaceState, live: Packed) -> tuple[Row, bytes]:
+        """Returns row and tail with the snapshots that the space has now. New ones have the pages of `live`."""
+        row, old = live.row, self._lasting
+        pages = _live_of(live.raw, row), live.raw[slots_at(row) : slots_at(row) + SLOT_BYTES * row.live], None
+        snapshots = [
+            self._kept.get(identity) or (SnapshotMeta(one.facts, one.after, one.due_ms, None), *pages)
+            for identity, one in space.snapshots.items()
+        ]
+        metas, tables, slots, roots = zip(*snapshots, strict=True) if snapshots else ((),) * 4
+        fields = (
+            old.created_ms, old.forked_from, old.interval_due_ms, space.snapshot_seq, space.snapshot_lvc,
+            space.removed, space.taken, old.gone, old.away, tables, metas,
+        )  # fmt: skip
+        said = _encode(_WithRollbacks(*fields, old.rollbacks) if old.rollbacks else _Lasting(*fields))
+        taken = b"".join(slots)
+        row.version, row.lasting_bytes = PLAIN, self._stop + len(said)
+        row.is_special = _is_special(old.interval_due_ms, metas, old.gone or old.away)
+        row.snapshots, row.taken = len(metas), len(taken) // SLOT_BYTES
+        return row, b"".join((self._tail[: self._stop], said, taken, _encode(_Rest(roots if any(roots) else (), ()))))
 
 
 # ---------------------------------------------------------------- as a row of the checkpoint

@@ -4,6 +4,7 @@ packed: they are neither read nor made anew."""
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Callable
 from struct import Struct as Layout
 from typing import Final
 
@@ -11,12 +12,14 @@ from lastgood_server.node.pages.page_table import FEW, SLOTS, Few, Table
 from lastgood_server.node.state.packed import (
     FACTS_BYTES,
     LEAF,
+    LEAVES_MAX,
     PLAIN,
     ROW,
     SLOT_BYTES,
     STAMP,
     STAMPED,
     Packed,
+    PackedSnapshots,
     Row,
     policy_at,
     retain,
@@ -81,12 +84,29 @@ def unpack_partly(packed: Packed) -> SpaceState:
     return space
 
 
+def change_snapshots(space: SpaceState, left: Left, taken_max: int, change: Callable[[SpaceState], object]) -> bool:
+    """Lets `change` take up to so many snapshots of a partly unpacked space, and drop others. It must not read their
+    pages. Returns False, with nothing changed, if the space might be too large for a row then."""
+    snapshots, table = PackedSnapshots(*left[1:]), space.table
+    if snapshots.leaves + (1 + taken_max) * max(1, len(table.leaves)) > LEAVES_MAX:
+        return False
+    live, generation = repack(space, left), table.generation
+    snapshots.fill(space)
+    change(space)
+    table.generation = generation  # the row gets references of its own to the slots, so the leaves stay writable
+    _pack(space, *snapshots.packed(space, live))
+    del space.snapshots, space.labels, space.filed
+    return True
+
+
 def repack(space: SpaceState, left: Left) -> Packed:
     """Returns the present row of a partly unpacked space. `left`: the parts that stayed packed."""
     packed, row, lasting = left
+    return packed if row.lvc == space.lvc and row.first_lvc == space.window.first_lvc else _pack(space, row, lasting)
+
+
+def _pack(space: SpaceState, row: Row, lasting: bytes) -> Packed:
     heap, window = space.heap, space.window
-    if row.lvc == space.lvc and row.first_lvc == window.first_lvc:
-        return packed
     row.lvc, row.first_lvc = space.lvc, window.first_lvc
     ref_of = heap.ref_of
     leaves: dict[int, Few] = space.table.leaves  # type: ignore[assignment]

@@ -24,7 +24,7 @@ from lastgood_server.node.pages.heap import U32, Heap
 from lastgood_server.node.pages.page_table import Leaves, slot_of
 from lastgood_server.node.state.image import SpaceMeta
 from lastgood_server.node.state.packed import AnyImage, Brief, Packed, Row, Summary, lasting_at, policy_at, unpack
-from lastgood_server.node.state.partly_unpacked import repack
+from lastgood_server.node.state.partly_unpacked import change_snapshots, repack
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.window import Entry, Weight
 from lastgood_server.wal.checks import invariant
@@ -125,7 +125,7 @@ class Spaces:
             del self.images[uid]
 
     def freeze(self, made: dict[int, AnyImage]) -> None:
-        """Takes the images of all spaces that changed since the last freeze."""
+        """Takes the images of changed spaces that `replace` has not got, and notes that a freeze has seen all."""
         self.replaced += filter(None, map(self.images.get, made))
         self.images.update(made)
         self._newer.clear()
@@ -337,6 +337,14 @@ class Spaces:
             if leaf is None or page & 255 >= len(leaf.slot_of):
                 self.whole_one(space.uid)
                 return
+
+    def change_snapshots(self, space: SpaceState, taken_max: int, change: Callable[[SpaceState], object]) -> bool:
+        """Takes and drops snapshots of a living space from `find` without unpacking more of it, if that is possible:
+        see node/state/partly_unpacked.py."""
+        if (left := space.left) is None or not change_snapshots(space, left, taken_max, change):
+            return False
+        self.packed_snapshots += (space.left or left)[1].snapshots - left[1].snapshots
+        return True
 
     @property
     def has_many_whole(self) -> bool:
