@@ -217,6 +217,7 @@ JOINED_BYTES: Final = 4 << 20  # of records that are read together
 TRIM_RECORDS: Final = 64  # evicted entries that may stay in a window, or one for 7 others
 EVICTED_MAX: Final = 8_192  # records of other spaces that one transaction evicts at once
 SLICE_RECORDS: Final = 1_024  # dropped between two looks at the clock
+SPACE_RECORDS: Final = 32  # to find and unpack the space that loses some takes as long as to drop so many
 RANKED_MIN: Final = 64  # spaces whose ranks are looked up together when the common bound is near
 RANKED_AHEAD: Final = 4  # the same for pages that records retain, with each such record
 SPARE_SHARE: Final = 4_096  # one part in so many of the common bound is freed too, so that most entries evict nothing
@@ -552,7 +553,7 @@ class UndoBook:
                 self._evict(window, records)
             else:
                 self._drop_oldest(window)
-            records_max -= records
+            records_max = max(0, records_max - max(records, SPACE_RECORDS if self._level >= ENTRY_END else 0))
             self._cut_uids.add(uid)
         self._queue.outdated.update(skipped)
         return more
