@@ -117,11 +117,16 @@ def root_digest(page_size: int, size: int, leaves: Iterable[tuple[int, bytes]]) 
     return _root((_ROOT_HEAD.pack(page_size, size), body))
 
 
+def root_of_digests(digests: bytes, page_size: int, size: int) -> bytes:
+    """Returns the root of a state of at most 256 pages, given their digests."""
+    return root_digest(page_size, size, [(0, leaf_digest(digests + absent_digests(page_size)[len(digests) :]))])
+
+
 def root_of_data(data: bytes, page_size: int) -> bytes:
     """Computes the root of a state of at most 256 pages."""
-    digests = page_digests(data + bytes(-len(data) % page_size), page_size)
-    leaf = leaf_digest(digests + absent_digests(page_size)[len(digests) :])
-    return root_digest(page_size, len(data), [(0, leaf)])
+    pages = data + bytes(-len(data) % page_size)
+    digests = page_digest(pages) if len(pages) == page_size else page_digests(pages, page_size)
+    return root_of_digests(digests, page_size, len(data))
 
 
 # ------------------------------------------------------------------

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from lastgood.memento.small import BYTES_MAX
-from lastgood_server.node.pages.digest import (
-    root_of_data,
-)
+from lastgood_server.node.pages.digest import root_of_data, root_of_digests
 from lastgood_server.node.pages.heap import Heap, RottenSlot
 from lastgood_server.node.reads.pinned import SmallSpace
 from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.state.roots import page_digests_in
 from lastgood_server.node.tables.bulk import BulkOperation, BulkSnapshot
 
 
@@ -36,17 +35,20 @@ def read_small_snapshot(registry: Registry, name: str, ref: str) -> tuple[SmallS
     """Reads a snapshot, given by id or `@label`, and returns it with its root. Returns None as `read_small` does."""
     spaces, bulk = registry.spaces, registry.bulk
     uid = spaces.uids.get(name, 0)
-    space, found, root = spaces.numbers(uid), None, None
+    space = spaces.numbers(uid)
     known = None if space is not None and space.seen == bulk.seq else registry.look_up(uid)
     pending = known and [one for one in bulk.since(known.seen) if one.covers(known)]
     if pending:  # the space has not changed since the newest of them
-        if _takes(pending[-1], ref) and uid not in bulk.replacements:
-            found = read_small(registry, name)
-    elif (snapshot := spaces.first_page_at(uid, ref)) is not None and snapshot.facts.size <= BYTES_MAX:
-        heap, facts, slot, root = snapshot
-        if (content := _content(heap, slot, facts.size)) is not None:
-            found = SmallSpace(content, uid, facts.epoch, facts.lvc)
-    return None if found is None else (found, root or root_of_data(found.content, spaces.page_size(uid)))
+        if not _takes(pending[-1], ref) or uid in bulk.replacements or (found := read_small(registry, name)) is None:
+            return None
+        return found, root_of_data(found.content, spaces.page_size(uid))
+    if (snapshot := spaces.first_page_at(uid, ref)) is None or snapshot.facts.size > BYTES_MAX:
+        return None
+    heap, facts, slot, root = snapshot
+    if (kept := _content(heap, slot, facts.size)) is None:
+        return None
+    root = root or root_of_digests(page_digests_in(heap, [slot]), heap.page_size, facts.size)
+    return SmallSpace(kept, uid, facts.epoch, facts.lvc), root
 
 
 def _takes(operation: BulkOperation, ref: str) -> bool:
