@@ -217,6 +217,16 @@ class Calls:
         """Whether any call has no outcome yet."""
         return bool(self._open or self.queue or self._later or self._seatless)
 
+    @property
+    def has_retries(self) -> bool:
+        return bool(self._later)
+
+    def calm_until(self, late_s: float) -> float:
+        """Returns the time until which no call ends, is repeated, or has taken `late_s`."""
+        if self.queue or self._later or self._seatless:
+            return -math.inf
+        return min((call.deadline - max(0, call.timeout_s - late_s) for call in self._open.values()), default=math.inf)
+
     def open_on(self, link: int) -> int:
         """Returns how many calls were sent over `link` and are not answered."""
         return self._open_on.get(link, 0)

@@ -181,6 +181,7 @@ class Stream:
         self._link_number = 0
         self._busy = False  # sending is scheduled, or waits for a link
         self._ticker: asyncio.TimerHandle | None = None
+        self._ticker_at = 0.0
         self._closed = ""  # why no more calls are accepted
         self._tasks: set[asyncio.Task[Any]] = set()
         self._attempts: set[asyncio.Task[Socket]] = set()  # attempts to connect, within connect_s
@@ -219,8 +220,8 @@ class Stream:
         call = Call(op, args, decode, future, size, self._now() + timeout, changing, timeout_s=timeout)
         self._calls.submit(call)
         call.trace = traced(op, future)  # only after the call was accepted
-        if self._ticker is None:  # here, so that the call ends in time even if sending hangs
-            self._ticker = self._loop.call_later(self._timing.tick_s, self._tick)
+        if self._ticker is None or timeout < LATE_S:  # here, so that the call ends in time even if sending hangs
+            self._tick_within(min(timeout, LATE_S))
         if (
             len(self._calls.queue) == EARLY_CALLS
             and op != "putData"
@@ -488,6 +489,8 @@ class Stream:
             answered(number, status, body, at)
         if self._calls.queue:
             self._wake()
+        if self._calls.has_retries:
+            self._tick_within(0)
         if link is not self._link:
             self._close_if_left(link)
         return True
@@ -548,6 +551,14 @@ class Stream:
 
     # ------------------------------------------------------------ time
 
+    def _tick_within(self, seconds: float) -> None:
+        """Schedules a tick, unless one comes by then. Waits at least `tick_s`."""
+        seconds = max(seconds, self._timing.tick_s)
+        if (at := self._now() + seconds) < self._ticker_at or self._ticker is None:
+            if self._ticker is not None:
+                self._ticker.cancel()
+            self._ticker, self._ticker_at = self._loop.call_later(seconds, self._tick), at
+
     def _tick(self) -> None:
         self._ticker = None
         now = self._now()
@@ -566,8 +577,8 @@ class Stream:
             self._look_out()
         if self._calls.queue:
             self._wake()
-        if (self._calls.busy or self._beside) and self._ticker is None:  # asking for the leader may have set it
-            self._ticker = self._loop.call_later(self._timing.tick_s, self._tick)
+        if self._calls.busy or self._beside:
+            self._tick_within(0 if self._beside else min(LATE_S, self._calls.calm_until(LATE_S) - now))
 
     # ------------------------------------------------------------ the leader is another one
 
@@ -578,7 +589,7 @@ class Stream:
         self._tell_beside()
         if self._link is not None and not self._closed:
             self._ask_leader()  # the link's term may be old
-            self._ticker = self._ticker or self._loop.call_later(self._timing.tick_s, self._tick)
+            self._tick_within(0)
         try:
             yield
         finally:

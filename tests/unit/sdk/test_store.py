@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 import lastgood
+from lastgood.connection.lookout import LATE_S
 from lastgood.files import stream_out
 from lastgood.files.hidden_spaces import held_snapshot
+from lastgood.requests import GetCluster
 from tests.unit.sdk.fake_cluster import FakeCluster
 
 
@@ -75,6 +77,15 @@ async def test_a_deadline_without_a_connection_says_why_there_is_none() -> None:
     async with lastgood.connect("http://127.0.0.1:9", timeout_s=1.5) as store:
         with pytest.raises(lastgood.Unavailable, match=r"deadline \(http://127\.0\.0\.1:9: "):
             await store.cluster()
+
+
+async def test_a_short_deadline_holds_beside_a_long_one(store: lastgood.Store, cluster: FakeCluster) -> None:
+    await store.cluster()
+    cluster.mute = set(range(len(cluster.urls)))
+    long, short = (store.ask(GetCluster(), timeout_s=timeout_s) for timeout_s in (30, 0.03))
+    await asyncio.sleep(LATE_S / 2)  # timers keep their order, however busy the machine is
+    assert isinstance(short.exception(), lastgood.NoAnswer) and not long.done()
+    long.cancel()
 
 
 async def test_a_handle_is_bound_to_its_epoch(store: lastgood.Store, room: lastgood.Space) -> None:
