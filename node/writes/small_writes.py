@@ -31,7 +31,6 @@ from lastgood_server.node.undo.record import (
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.node.writes.transact import (
     TX_ID_CHARS_MAX,
-    Writes,
     check_pages,
     cuts_tail,
     lacks_condition,
@@ -111,8 +110,11 @@ def commit_small(
             name = tx.space
             if not is_small(space, tx, limits, level):
                 break
-            spaces.make_writable(space, tx.writes)  # not the plain way: below level ALIKE that makes other events
-            done = _commit(space, tx, authors[position] if authors else 0, book, at_moment, position)
+            # Most states have one page, for which any leaf has an entry.
+            has_more = space.size > space.page_size or tx.size is None or tx.size > space.page_size
+            if has_more or 0 not in space.table.leaves:
+                spaces.make_writable(space, tx.writes)  # not the plain way: below level ALIKE that makes other events
+            done = _commit(space, tx, authors[position] if authors else 0, book, at_moment, position, has_more)
             if not key:
                 registry.changed.add(space.uid)
             key = at_moment.index << 12 | position
@@ -129,8 +131,11 @@ def commit_small(
             book.keep_bounds(space.window, key, space.policy.undo_bytes)
 
 
-def _commit(space: SpaceState, tx: Tx, author: int, book: UndoBook, at_moment: EntryTime, position: int) -> TxDone:
-    """Writes the ranges of one small transaction, and adds its undo record. Raises RottenSlot before any effect."""
+def _commit(
+    space: SpaceState, tx: Tx, author: int, book: UndoBook, at_moment: EntryTime, position: int, has_more: bool
+) -> TxDone:
+    """Writes the ranges of one small transaction, and adds its undo record. `has_more`: they may lie beyond the first
+    page. Raises RottenSlot before any effect."""
     table, heap, page_size, interval = space.table, space.heap, space.page_size, space.interval
     size = size_before = space.size
     writes, new_size, flags = tx.writes, tx.size, 0
@@ -140,7 +145,7 @@ def _commit(space: SpaceState, tx: Tx, author: int, book: UndoBook, at_moment: E
         flags, log_seq = SETS_SIZE, log_seq + 1
         if new_size < size:  # the last write has zeros for the bytes that are cut off
             writes, flags = [*writes, (new_size, tail_of(space, new_size))], SETS_SIZE | KEEPS_TAIL
-    checked = len(writes) > 1 and not _is_first_page_only(writes, page_size)
+    checked = has_more and len(writes) > 1
     if checked:  # a single page is checked by the first write to it
         for _ in check_pages(space, tx, writes):
             pass
@@ -204,10 +209,3 @@ def _commit(space: SpaceState, tx: Tx, author: int, book: UndoBook, at_moment: E
     space.transactions += 1
     book.add(space.window, index << 12 | position, record, len(record) + counted, seq, pages)
     return TxDone(lvc, space.epoch, log_seq, tx_id)
-
-
-def _is_first_page_only(writes: Writes, page_size: int) -> bool:
-    for offset, _ in writes:  # noqa: SIM110 (a generator takes three times as long)
-        if offset >= page_size:
-            return False
-    return True

@@ -39,6 +39,7 @@ class Gate:
         self._succession = succession
         self._barrier = barrier
         self._open_term = 0  # in which this node has led with everything applied
+        self._clear_tick = 0  # of the pipeline, in which `is_clear` held
         self._waiting: list[tuple[Callable[[], object], Reply]] = []
 
     def holds(self, op: str, args: Any) -> bool:
@@ -51,13 +52,15 @@ class Gate:
     def is_clear(self) -> bool:
         """Tells whether a write may go straight into this node's pipeline: none of the reasons applies for which the
         service holds one back, passes it on, refuses it, or removes its author."""
+        pipeline = self._pipeline
+        if 0 < pipeline.tick == self._clear_tick:  # if the leadership has ended since, the batch is refused
+            return True
         if self._open_term != self._replica.term or not self._replica.accepting_writes:
             return False
-        return (
-            self._succession.halts_for is None
-            and self._machine.of_cluster.level >= AUTHORS
-            and not self._pipeline.overloaded
-        )
+        if self._succession.halts_for is not None or self._machine.of_cluster.level < AUTHORS or pipeline.overloaded:
+            return False
+        self._clear_tick = pipeline.tick
+        return True
 
     def wait(self, again: Callable[[], object], reply: Reply) -> None:
         """Calls `again` when the state is current, or replies with the reason why it is not."""

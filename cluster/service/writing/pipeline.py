@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
+from itertools import count
 from time import monotonic, perf_counter
 from typing import Any, Final, Protocol
 
@@ -138,7 +139,8 @@ class WritePipeline:
         self._on_answering, self._on_answered = on_answering, on_answered
         self._number_of = number_of
         self._screen = screen
-        self._scheduled = False
+        self.tick = 0  # number of the tick whose operations will share a batch; 0 if none is scheduled
+        self._ticks = count(1)
         self._last_had_one = False  # the last batch had only one operation
         self._deferred_spaces: Container[str] = ()
         self._deferred: list[tuple[LogOperation, int, Reply]] = []  # changes of these spaces
@@ -157,13 +159,13 @@ class WritePipeline:
         # A known author is stored as a number, and only a new one by its names.
         if type(ident) is ops.Authored and (number := self._number_of(ident.author)) is not None:  # type: ignore[arg-type]
             operation.ident = ops.Authored(number, ident.ident)  # type: ignore[union-attr]
-        if not self._scheduled:
+        if not self.tick:
             self._begin_tick()
         try:
             self.batcher.add(operation, data_bytes, reply)
         except Overloaded as full:
             reply(Refusal("rate_limited", str(full)))
-        if not self._scheduled:
+        if not self.tick:
             self._pump()
 
     @contextmanager
@@ -187,8 +189,11 @@ class WritePipeline:
         """Lets the operations of this tick share a batch, unless they seem to come one by one."""
         self.batcher.begin_tick(self._now_ms())
         if not self._last_had_one or self.batcher.in_flight:
-            self._scheduled = True
-            self._call_soon(self._pump)
+            self._schedule()
+
+    def _schedule(self) -> None:
+        self.tick = next(self._ticks)
+        self._call_soon(self._pump)
 
     @property
     def overloaded(self) -> bool:
@@ -196,7 +201,7 @@ class WritePipeline:
         done for it."""
         if not self.batcher.queued_bytes:
             return False
-        if not self._scheduled:
+        if not self.tick:
             self._begin_tick()
         return self.batcher.refuses()
 
@@ -207,7 +212,7 @@ class WritePipeline:
             reply(NOT_LEADER)
 
     def _pump(self) -> None:
-        self._scheduled = False
+        self.tick = 0
         now_ms = self._now_ms()
         waited_ms = self.batcher.oldest_ms(now_ms)
         while self.batcher.queued_bytes and (batch := self.batcher.take(now_ms)) is not None:
@@ -285,9 +290,8 @@ class WritePipeline:
         self.batcher.finished()
         for reply in batch.replies:
             reply(refusal)
-        if len(self.batcher) and not self._scheduled:
-            self._scheduled = True
-            self._call_soon(self._pump)
+        if len(self.batcher) and not self.tick:
+            self._schedule()
 
 
 def _checked(operation: LogOperation, replayed: Replayed) -> Outcome:

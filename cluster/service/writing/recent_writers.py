@@ -48,13 +48,13 @@ class Writers:
     def wrote(self, space: str, client: Client) -> None:
         """Records that a client of this node has written. Called for each write."""
         now_s, clients = self._now(), self._spaces.get(space)
-        if clients is None or client not in clients or now_s - clients[client][0] >= AGAIN_S:
-            self._record(space, client, now_s, self._node_id)
+        if clients is None or (at := clients.get(client)) is None or now_s - at[0] >= AGAIN_S:
+            self._record(space, client, (now_s, self._wall_ms()), self._node_id)
             self._unreported[space, client] = None
 
-    def _record(self, space: str, client: Client, at_s: float, node: str) -> None:
+    def _record(self, space: str, client: Client, at: tuple[float, int], node: str) -> None:
         clients = self._spaces.setdefault(space, {})
-        clients[client] = at_s, self._wall_ms() - round((self._now() - at_s) * 1000)
+        clients[client] = at
         self._spaces.move_to_end(space)
         if client.port:
             self._streams[client] = node
@@ -96,9 +96,9 @@ class Writers:
 
     def hear(self, report: ReportWriters) -> None:
         """Handles the report of another node, on the leader."""
-        now_s = self._now()
+        now_s, wall_ms = self._now(), self._wall_ms()
         for space, client, ago_s in report.wrote:
-            self._record(space, client, now_s - ago_s, report.node)
+            self._record(space, client, (now_s - ago_s, wall_ms - round(ago_s * 1000)), report.node)
         for client in report.left:
             self._streams.pop(client, None)
 

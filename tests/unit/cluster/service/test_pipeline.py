@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from types import SimpleNamespace as Namespace
 from typing import Any, get_args
 
 import pytest
 
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, NotSubmitted, Unknown
 from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits, Stamper
+from lastgood_server.cluster.service.writing.gate import Gate
 from lastgood_server.cluster.service.writing.pipeline import RESULTS, WritePipeline
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
@@ -22,6 +24,7 @@ from lastgood_server.node.log.commands import (
     Tx,
     decode_command,
 )
+from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.results import NoResult, Refusal, Replayed, TxDone
 
 
@@ -78,6 +81,25 @@ def make(
         on_answered=on_answered,
     )
     return pipeline, consensus, room, ticks
+
+
+def test_the_gate_checks_the_leadership_once_in_each_tick() -> None:
+    pipeline, consensus, _, ticks = make()
+    replica, machine = Namespace(term=0, accepting_writes=True), Namespace(of_cluster=Namespace(level=LEVEL))
+    gate = Gate(None, machine=machine, pipeline=pipeline, replica=replica, succession=Namespace(halts_for=None))
+    replies: list[Any] = []
+    for _ in range(2):
+        assert gate.is_clear()
+        pipeline.submit(Tick(), 0, replies.append)
+    replica.accepting_writes = False
+    assert gate.is_clear()
+    pipeline.submit(Tick(), 0, replies.append)
+    ticks.run()
+    assert not gate.is_clear()
+    consensus.proposed[0][1](NotLeader(None))
+    assert [reply.code for reply in replies] == ["no_leader"] * 3
+    pipeline.submit(Tick(), 0, replies.append)
+    assert pipeline.tick and not gate.is_clear()
 
 
 def test_what_came_in_one_tick_is_one_command() -> None:
