@@ -15,6 +15,7 @@ import resource
 import subprocess
 import sys
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from struct import Struct
 from typing import IO, Any, Final, Literal
 
@@ -77,6 +78,7 @@ class Sandbox:
         self._seconds_max = seconds_max
         self._memory_bytes_max = memory_bytes_max
         self._process: subprocess.Popen[bytes] | None = None
+        self._is_ready = False  # it has said so
         self._lock = asyncio.Lock()
         self.waiting = 0  # tasks, including the one that is being done
         self._end: asyncio.TimerHandle | None = None
@@ -104,7 +106,7 @@ class Sandbox:
                 self._end.cancel()
             late: asyncio.TimerHandle | None = None
             try:
-                process = self._process or await self._started()
+                process = await self._ready()
                 late = loop.call_later(self._seconds_max, process.kill)
                 answered = await asyncio.to_thread(_ask, process, task, fetch)
             except BaseException as error:  # also if cancelled: the answer would be taken for that of the next task
@@ -122,13 +124,27 @@ class Sandbox:
             self._end = loop.call_later(IDLE_S, self.close)
         return answered.result()
 
-    async def _started(self) -> subprocess.Popen[bytes]:
-        """Starts a process and waits until it is ready. On a busy node its imports take seconds, which must not count
-        for the task."""
+    def start(self) -> None:
+        """Starts the process ahead of its first task, unless it runs. That task reports a failure."""
+        if self._process is None and not self.waiting:
+            with suppress(OSError):
+                self._spawn()
+            if self._end is not None:
+                self._end.cancel()
+            self._end = asyncio.get_running_loop().call_later(IDLE_S, self.close)
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
         command = (sys.executable, "-P", "-m", __package__, self._module, str(self._memory_bytes_max))
-        self._process = process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        if process.stdout is not None:
+        self._process, self._is_ready = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE), False
+        return self._process
+
+    async def _ready(self) -> subprocess.Popen[bytes]:
+        """Returns the process when it is ready. On a busy node its imports take seconds, which must not count for the
+        task."""
+        process = self._process or self._spawn()
+        if not self._is_ready and process.stdout is not None:
             await asyncio.to_thread(_receive, process.stdout)
+            self._is_ready = True
         return process
 
     def close(self) -> None:

@@ -255,8 +255,8 @@ def sole_authors(runs: Runs, lvcs: Mapping[int, int], then: LogTime, unwritten: 
             newest = stored
         if newest.lvc >= lvcs[uid] and newest.made_ms > then.at_ms:
             start = stored.lvc - stored.streak
-            run = runs.run(uid, "lvc >= ? ORDER BY lvc", start)
-            if run is not None and (not start or then.had(run.first_index, run.first_ms)):
+            run = runs.run(uid, "lvc >= ? ORDER BY lvc", start) if start else None
+            if not start or (run is not None and then.had(run.first_index, run.first_ms)):
                 found[uid] = newest.author
     return found
 

@@ -38,6 +38,9 @@ class InProcess:
     async def do(self, task: Task) -> bytes:
         return attempt(last_good.do, task).result()
 
+    def start(self) -> None:
+        return None
+
     def close(self) -> None:
         return None
 

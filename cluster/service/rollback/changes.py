@@ -112,6 +112,8 @@ class ChangeReads:
             await self._reads.caught_up()
         period = Period(self._machine, since_ms, until_ms)
         names = await in_turns(period.key_slices(args.prefix))
+        if len(names) > AUTHORED_AT_ONCE:  # to find the changed ones takes as long
+            self._searches.start_one()
         named, seen = None if args.changed_by is msgspec.UNSET else args.changed_by, len(names)
         of_others = {} if named is None else await self._of_others(period, names, since_ms, named)
         names = [key for key in names if key not in of_others]

@@ -29,6 +29,7 @@ class SearchSandbox(Protocol):
     """Executes the tasks of searches: see `Sandbox`."""
 
     async def do(self, task: Task) -> bytes: ...
+    def start(self) -> None: ...
     def close(self) -> None: ...
 
 
@@ -66,6 +67,11 @@ class Searches:
     def close(self) -> None:
         for process in self._all:
             process.sandbox.close()
+
+    def start_one(self) -> None:
+        """Starts the process that the next search will get, unless it runs."""
+        if self._free:
+            self._free[-1].sandbox.start()
 
     @asynccontextmanager
     async def process(self, *, is_read: bool) -> AsyncIterator[Process]:

@@ -9,6 +9,7 @@ from lastgood.memento import small
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
 from lastgood_server.cluster.sandbox.states import Show, do
+from lastgood_server.cluster.sandbox.tasks import Differ
 from lastgood_server.cluster.service.saved.decoding import LONG_SHARE_BYTES, WAITING_MAX, Decoders, MemoryBudget
 
 
@@ -109,7 +110,16 @@ async def test_a_second_process_helps_only_if_a_full_batch_waits(monkeypatch, nb
 async def test_a_process_starts_without_the_client(monkeypatch, capfd, module):
     monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
     with closing(Sandbox(module=f"lastgood_server.cluster.sandbox.{module}")) as process:
-        await process._started()
+        await process._ready()
     imported = capfd.readouterr().err.split()
     assert "msgspec" in imported
     assert "aiohttp" not in imported
+
+
+async def test_a_process_that_was_started_ahead_does_the_first_task():
+    with closing(Sandbox(module="lastgood_server.cluster.sandbox.last_good")) as process:
+        process.start()
+        started = process._process
+        process.start()
+        assert await process.do(Differ([])) == b"[]"
+        assert started is not None and process._process is started
