@@ -79,6 +79,7 @@ class _Round:
     begun_s: float
     digests: dict[str, bytes] = field(default_factory=dict)
     told: str = AGREES
+    is_settled: bool = False  # judged without the missing nodes, and no digest has come since
 
 
 class Auditing:
@@ -161,13 +162,14 @@ class Auditing:
             known = self._rounds[index] = _Round(self._now())
             while len(self._rounds) > KEPT:
                 self._rounds.popitem(last=False)
-        known.digests[name] = digest
+        known.digests[name], known.is_settled = digest, False
         self._compare(index, known, settled=False)
 
     def _settle(self) -> None:
         """Decides old audits without the nodes that have not reported in time."""
         for index, known in list(self._rounds.items()):
-            if self._now() - known.begun_s >= SETTLED_S:
+            if not known.is_settled and self._now() - known.begun_s >= SETTLED_S:
+                known.is_settled = self._me in known.digests and not self._replica.state_invalid
                 self._compare(index, known, settled=True)
 
     def _compare(self, index: int, known: _Round, *, settled: bool) -> None:
