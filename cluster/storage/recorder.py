@@ -13,9 +13,9 @@ from functools import partial
 from typing import Final, TypeVar
 
 from lastgood_server.cluster.storage.archive_thread import ArchiveThread, Changed
-from lastgood_server.node.archive.records import Gatherer
+from lastgood_server.node.archive.records import Gatherer, Records
 from lastgood_server.node.archive.run_lookup import newest_in
-from lastgood_server.node.archive.runs import Copied, Gap, Newest, Recorded, Runs
+from lastgood_server.node.archive.runs import Copied, Gap, Newest, Recorded, Runs, in_blocks
 from lastgood_server.node.archive.sampling import Room
 from lastgood_server.node.archive.shelves import FOREVER_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import Archive
@@ -49,6 +49,11 @@ def _copied(registry: Registry, uid: int) -> Copied | None:
         if not is_receiving(registry.spaces.name_of(uid)):
             return Copied(space.lvc, bytes((heap.page(slot) if slot else heap.zeros)[: min(space.size, SMALL_BYTES)]))
     return Copied(space.lvc, None)
+
+
+def _parts(gatherer: Gatherer, uids: list[int], copies: Mapping[int, Copied]) -> list[Records]:
+    """Returns the changes of these spaces in parts. Beside the work on each, the event loop hardly gets the GIL."""
+    return [*in_blocks(gatherer.of(uids[0], uids[-1]), copies)]
 
 
 class Recorder:
@@ -240,11 +245,9 @@ class Recorder:
             position = await self._read(gatherer, position)  # the states have moved on
             if gatherer.has_gap:
                 self._missed()
-
-            def add(runs: Runs, some: list[int] = some, copies: dict[int, Copied] = copies) -> list[Gap]:
-                return runs.add(gatherer.of(some[0], some[-1]), copies, gatherer.too_large, self.watched_ms)
-
-            await self._noting_gaps(add)
+            for records in await self._do(partial(_parts, gatherer, some, copies)):
+                add = partial(Runs.add, records=records, copies=copies, too_large=gatherer.too_large)
+                await self._noting_gaps(partial(add, watched_ms=self.watched_ms))
         return uids, gatherer.has_gap
 
     async def _read(self, gatherer: Gatherer, position: int) -> int:

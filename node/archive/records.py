@@ -30,7 +30,7 @@ RANGE: Final = Layout("<4q")  # offset, length, bytes of its image (zeros follow
 CHECK_MASK: Final = 0xFFFF  # the check is this part of the CRC of what was written
 UNCHECKED: Final = CHECK_MASK + 1
 
-READ_BYTES: Final = 2 << 20  # of the undo log at a time
+READ_BYTES: Final = 1 << 20  # of the undo log at a time
 SPACE_IMAGES_BYTES_MAX: Final = 16 << 20  # of one large state in one period; of more only the heads are kept
 LARGE_IMAGES_BYTES_MAX: Final = 64 << 20  # of all large states
 GATHERED_BYTES_MAX: Final = 256 << 20  # in memory; beyond it the older records are given up

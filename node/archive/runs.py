@@ -41,6 +41,7 @@ from lastgood_server.node.archive.records import (
     UID,
     UNDOES_ALL,
     UNDOES_SMALL,
+    WRITTEN,
     Records,
     joined,
 )
@@ -261,6 +262,19 @@ def _draft(run: Run, records: Records, state: bytes | None, *, has_images: bool)
     return _Draft(run, epoch, state, records)
 
 
+def in_blocks(records: Records, copies: Mapping[int, Copied]) -> Iterator[Records]:
+    """Splits changes that are in order between spaces, into parts that fill about one block."""
+    uids = records.heads[:, UID]
+    stops = np.flatnonzero(np.diff(uids, append=-1)) + 1
+    sums = (records.heads[:, WRITTEN] + CHANGE_BYTES).cumsum()[stops - 1]
+    start = taken = states = 0
+    for uid, stop, changes in zip(uids[stops - 1].tolist(), stops.tolist(), sums.tolist(), strict=True):
+        states += CHANGE_BYTES + (len(copies[uid].state or b"") if uid in copies else 0)
+        if changes + states - taken >= BLOCK_BYTES or stop == len(uids):
+            yield records.take(slice(start, stop))
+            start, taken = stop, changes + states
+
+
 class Runs(Database):
     """`changes.sqlite`. node/archive/run_lookup.py finds changes and states in it."""
 
@@ -351,9 +365,9 @@ class Runs(Database):
         uids, lvcs = records.heads[:, UID], records.heads[:, LVC]
         jumps = np.flatnonzero((np.diff(uids, prepend=-1) != 0) | (np.diff(lvcs, prepend=-1) != 1))
         drafts, gaps, newest = list[_Draft](), list[Gap](), dict[int, Newest]()
-        stored = self.newest_of(copies)
+        stored = self.newest_of(spaces := uids[jumps].tolist())
         for uid, lvc, (start, stop) in zip(
-            uids[jumps].tolist(), lvcs[jumps].tolist(), pairwise([*jumps.tolist(), len(uids)]), strict=True
+            spaces, lvcs[jumps].tolist(), pairwise([*jumps.tolist(), len(uids)]), strict=True
         ):
             known, copied = newest.get(uid) or stored.get(uid), copies.get(uid)
             if copied is None:
