@@ -363,7 +363,9 @@ class Runs(Database):
         """Adds the changes of these spaces that lead to their copied versions, unless the file has them. `records`: in
         order. `too_large`: spaces whose large images are not kept. `watched_ms`: no change since then was missed."""
         uids, lvcs = records.heads[:, UID], records.heads[:, LVC]
-        jumps = np.flatnonzero((np.diff(uids, prepend=-1) != 0) | (np.diff(lvcs, prepend=-1) != 1))
+        begins = np.ones(len(uids), bool)
+        begins[1:] = (uids[1:] != uids[:-1]) | (lvcs[1:] != lvcs[:-1] + 1)
+        jumps = begins.nonzero()[0]
         drafts, gaps, newest = list[_Draft](), list[Gap](), dict[int, Newest]()
         stored = self.newest_of(spaces := uids[jumps].tolist())
         for uid, lvc, (start, stop) in zip(
