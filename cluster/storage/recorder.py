@@ -216,6 +216,8 @@ class Recorder:
             self.watched_ms, self._unmet = machine.wall_ms, set(registry.by_uid)
         # A bulk rollback has ended the states of spaces that are yet to follow it.
         tail, now, is_settled = self._undo.tail, (machine.wall_ms, machine.applied_index), not registry.bulk.pending
+        if not runs.recorded.position:  # a new file: a restart within its first period has to begin here again
+            await self._record(follower.position, runs.recorded[1:])
         written, has_gap = await self._write(registry)
         if self._runs is not runs or registry is not machine.registry:
             return
@@ -225,10 +227,14 @@ class Recorder:
             self._unmet.difference_update(written)
             self._meeting = [*self._unmet]
         is_sure = is_settled and self._unmet == set()
-        # After a crash the positions from the last checkpoint on are used again.
-        recorded = Recorded(max(1, min(tail, self._undo.durable_tail)), *(now if is_sure else runs.recorded[1:]))
-        await self._thread.do(partial(self._archive.changes.do, partial(Runs.record, recorded=recorded), None))
+        await self._record(tail, now if is_sure else runs.recorded[1:])
         follower.position, self._writing = tail, set()
+
+    async def _record(self, position: int, until: tuple[int, int]) -> None:
+        """Notes in the file from where on the undo log is read after a restart, and until when it lacks nothing."""
+        # After a crash the positions from the last checkpoint on are used again.
+        recorded = Recorded(max(1, min(position, self._undo.durable_tail)), *until)
+        await self._thread.do(partial(self._archive.changes.do, partial(Runs.record, recorded=recorded), None))
 
     async def _write(self, registry: Registry) -> tuple[list[int], bool]:
         """Writes the records from the follower's position on, as far as they lead to this state. Returns the spaces of
