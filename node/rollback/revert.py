@@ -11,11 +11,11 @@ from typing import NamedTuple
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
-from lastgood_server.node.log.commands import Replacement, writes_of
+from lastgood_server.node.log.commands import Replacement, Tx, writes_of
 from lastgood_server.node.log.levels import ALIKE, PREPARED, ROLLBACKS, UNDONE
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone
-from lastgood_server.node.pages.damage import Repairable
+from lastgood_server.node.pages.damage import LocalCorruption, Repairable
 from lastgood_server.node.pages.page_table import Bools, Leaf, Table, pages_since, shrink, stamp_versions, used_pages
 from lastgood_server.node.rollback.count import WHOLE, changes_since, remember
 from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_back
@@ -34,7 +34,7 @@ from lastgood_server.node.undo.record import (
     Context,
 )
 from lastgood_server.node.undo.window import UndoBook
-from lastgood_server.node.writes.transact import cut, touch_page
+from lastgood_server.node.writes.transact import check_pages, cut, touch_page
 
 
 def outside_window(space: SpaceState, lvc: int) -> Refusal | None:
@@ -132,16 +132,27 @@ class Reverter:
         return self._finish(space, past, left, made.lvc, 0, moment, key, reason, changed, epoch=epoch)
 
     def made_of(self, space: SpaceState, made: Replacement, lvc: int) -> SpaceState:
-        """Returns the space with the content that was made from its present state, and with the LVC after `lvc`."""
+        """Returns the space with the content that was made from its present state, and with the LVC after `lvc`.
+
+        Raises LocalCorruption: a space that follows a bulk operation can't wait for a repair and begin again.
+        """
         space.heap.ensure(len(made.pages) + 1)
         then = space.with_content(space, space.epoch, space.table.freeze(), space.context())
         then.lvc, then.transactions = lvc + 1, space.transactions + 1
         for offset, block in writes_of(made, space.page_size):
             page = offset // space.page_size
-            slot = touch_page(then, then.table.own(page >> 8), page, then.lvc, [])
-            start = slot * space.page_size
+            leaf = then.table.own(page >> 8)
+            if old := leaf.slot_of[page & 255]:  # its bytes are not needed, and may have rotted
+                leaf.slot_of[page & 255] = space.heap.alloc()
+                space.heap.drop(old)
+            start = touch_page(then, leaf, page, then.lvc, []) * space.page_size
             space.heap.view[start : start + space.page_size] = block
         if made.size < space.size:
+            try:
+                for _ in check_pages(then, Tx(space.name, [], size=made.size), []):
+                    pass
+            except Repairable as error:
+                raise LocalCorruption(f"the last page of space {space.name!r} is damaged: {error}") from error
             for _ in cut(then, made.size, then.lvc):
                 pass
         then.size = made.size

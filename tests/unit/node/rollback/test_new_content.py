@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
 
 import msgspec
 import pytest
@@ -24,9 +25,11 @@ from lastgood_server.node.log.commands import (
 )
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.pages.damage import LocalCorruption
 from tests.effort import first
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
+from tests.unit.node.rot import Rotter, slot_of
 
 PAGE = 4096
 
@@ -149,3 +152,19 @@ def test_who_is_back_at_a_label_does_not_go_back_there_again() -> None:
     assert rig.one(ReplaceSpacesOp("x", spaces, room(spaces))).writes == 1
     done = rig.one(RollbackSpacesOp("@evening", "a"))
     assert (done.changed, done.writes) == (1, 1), "only a2"
+
+
+@pytest.mark.parametrize("unread", [True, False])
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_a_rotten_page_is_neither_copied_nor_ends_the_node(unread: bool, is_replaced: bool) -> None:
+    rig = Rig()
+    rig.one(RaiseLevel(Build(LEVEL, "new")))
+    rig.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(b"good\0\0"))]), TakeSnapshotsOp(["a"]))
+    whole = made(rig.machine, "a", b"best")
+    spaces = [whole if is_replaced else msgspec.structs.replace(whole, pages=[], content=pack_pages([]))]
+    Rotter(rig.heaps).rot(*slot_of(rig, "a", 0), unread=unread)
+    with nullcontext() if is_replaced else pytest.raises(LocalCorruption):  # then the node copies another's state
+        rig.one(ReplaceSpacesOp("x", spaces, room(spaces)))
+        rig.one(Tick())
+        assert rig.bytes_of("a") == b"best"
+        rig.check_references()
