@@ -31,3 +31,9 @@ def test_old_moments_hold_on_three_nodes_and_a_seed_is_one_run() -> None:
     verdict = run_seed(2, 3, archive=True)
     assert not verdict.violations and verdict.counts["went back"]
     assert run_seed(2, 3, archive=True) == verdict
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", [256, 338])
+def test_old_moments_hold_in_seeds_that_have_shown_a_fault(seed: int) -> None:
+    assert not run_seed(seed, 3, archive=True).violations

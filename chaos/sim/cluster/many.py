@@ -169,6 +169,9 @@ class ManyTruth:
             self.bring_back(space, outcome.epoch)
         if moment.changes is not None and truth.level >= RESOLVED:  # an undo leaves spaces that have that state already
             covered -= then.keys() - goes - back_uids
+        for space in self.below(moment.prefix, 0, moment.high):
+            if space.uid not in covered:  # it takes the snapshot all the same, which changes its dirtiness (seed 256)
+                space.contexts.pop(space.lvc, None)
         for uid in sorted(covered):
             space = truth.spaces[uid]
             if truth.living.get(space.name) is space:
