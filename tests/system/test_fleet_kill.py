@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
 import tempfile
 from collections import Counter
@@ -18,6 +19,7 @@ from typing import Any
 import pytest
 
 import lastgood
+from lastgood.fleet.steps import Steps
 from lastgood_server.tools.cli.client import Client
 from lastgood_server.tools.cli.fleet import make_fleet
 from lastgood_server.tools.cli.output import Output
@@ -37,6 +39,8 @@ async def child(kind: str, label: str, endpoints: str) -> None:
         await store.space_info("room-0")
         if kind in ("release", "take_back"):
             print("go", flush=True)
+            if label == "unopened":  # dies when its opening is written down: a moment that a kill seldom meets
+                Steps._open = lambda *args: os._exit(9)
             if kind == "release":
                 steps = []
                 how = {"weights": [30, 100], "every_s": 0.1, "holder_s": 0.5, "tell": steps.append}
@@ -199,16 +203,18 @@ class World:
             await store.routes.start("game", "v1")
             old, new = (games.Version(first, name, self.chance.getrandbits(32)) for name in ("v1", "v2"))
             serving = [asyncio.create_task(version.serve()) for version in (old, new)]
-            for number in range(rounds):
-                kind, victim, within_s = "release", ("program", "b", "", "a", "c")[number % 5], 0.3
-                label = ("good", "bad")[number % 2]
+            drawn = [(("program", "b", "", "a", "c")[at % 5], ("good", "bad")[at % 2]) for at in range(rounds)]
+            for number, (victim, label) in enumerate([("", "unopened"), *drawn] if rounds else []):
+                kind, within_s = "release", 0.3
                 while kind == "release" or (await store.routes.get("game")).version == "v2":
                     async with asyncio.timeout(SETTLED_S):
                         await self.kill(store, await begin(kind, label, first.endpoints[0]), victim, within_s)
                     members = (await store.fleet()).members.values()
-                    ends = [one.state for member in members for one in await member.updates.list(limit=1)]
+                    newest = [one for member in members for one in await member.updates.list(limit=1)]
+                    ends = [one.state for one in newest if one.id == newest[0].id]
                     print(json.dumps({"kind": kind, "victim": victim, "ends": ends}), flush=True)
-                    if len(set(ends)) > 1:
+                    # Only an opening that was given up may lack parts, and it has moved no space.
+                    if len(set(ends)) > 1 or (len(ends) < len(members) and (newest[0].spaces or newest[0].count)):
                         self.wrong.append(f"release {number} ended so: {ends}")
                     kind, victim, within_s = "take_back", self.chance.choice(VICTIMS), 0.1
                 if left := [name for name in games.ROOMS if await (await store.space(name)).read(0, 2) != b"v1"]:
