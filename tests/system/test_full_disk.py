@@ -102,27 +102,30 @@ def test_files_grow_beyond_half_of_an_xfs(tmp_path: Path) -> None:
         subprocess.run(["umount", folder], check=False)
 
 
-async def fill(room: lastgood.Space, blocks: int) -> int:
-    """Writes until refused; how many went in. The leader may have room for one more than the others: that one is given
-    up, and its outcome told as unknown."""
+async def fill(room: lastgood.Space, blocks: int) -> tuple[int, ...]:
+    """Writes until refused. Returns how many went in, and one more if the last outcome is unknown: the leader may have
+    had room for a write that the others take only later."""
     for number in range(blocks):
         try:
             await room.write(number * MIB, os.urandom(MIB))
-        except (StorageFull, UnknownOutcome):
-            return number
-    return blocks
+        except StorageFull:
+            return (number,)
+        except UnknownOutcome:
+            return number, number + 1
+    return (blocks,)
 
 
 @pytest.mark.parametrize("mount", [mount_tmpfs, pytest.param(mount_xfs, marks=pytest.mark.full)], ids=["tmpfs", "xfs"])
 async def test_writes_are_refused_and_a_delete_makes_room(small_disks: LocalCluster) -> None:
     async with lastgood.connect(small_disks.endpoints) as store:
         room = await store.space("big", create=True)
-        written = await fill(room, DISK_MIB)
+        possible = await fill(room, DISK_MIB)
+        written = possible[0]
         assert 8 < written < DISK_MIB, "the disk was neither used nor filled"
         assert small_disks.running() == small_disks.ids
         assert len(await room.read(0, written * MIB)) == written * MIB
         info = await room.info()
-        assert (info.lvc, info.size) == (written, written * MIB), "what was refused left an effect"
+        assert (info.lvc, info.size) in [(one, one * MIB) for one in possible], "what was refused left an effect"
         api = Client({node.id: node.http for node in small_disks.nodes})
         beyond = (f"/v1/spaces/big/data?offset={number * MIB}" for number in count(written))
         await eventually(lambda: api.ask("PUT", next(beyond), os.urandom(MIB)).code == "storage_full", "no 507 by HTTP")
