@@ -193,7 +193,8 @@ class DiskWatch:
                 "free space on these disks, or start the nodes that can't be reached" if self.stuck else self._remedy()
             )
             return Refusal("storage_full", f"too few nodes have room on their disks ({self._without_room}): {remedy}")
-        needed = self._machine.reserve.needed_for(raw, self.own.free_bytes)
+        free = self._machine.reserve.look().free  # the last look may have seen enough
+        needed = self._machine.reserve.needed_for(raw, free)
         self._refused_bytes = max(self._refused_bytes, needed)
         successor = self._successor()
         if successor is not None:
@@ -203,7 +204,7 @@ class DiskWatch:
             return Refusal(
                 "storage_full", f"{self._node_id} has no pages of this size left: delete snapshots or spaces"
             )
-        lacking = msgspec.structs.replace(self.own, needed_bytes=int(needed))
+        lacking = msgspec.structs.replace(self.own, free_bytes=free, needed_bytes=int(needed))
         return Refusal("storage_full", f"the disk of {self._node_id} has {_told(lacking)}: {self._remedy()}")
 
     def _remedy(self) -> str:

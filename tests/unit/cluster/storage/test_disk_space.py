@@ -105,6 +105,13 @@ async def test_a_refusal_names_the_node_its_folder_and_what_to_do() -> None:
     assert "delete" in refused.detail
 
 
+async def test_a_refusal_names_what_is_free_now() -> None:
+    node = Node(900)
+    await node.look()
+    node.room = DiskRoom(300, NEEDED, 0)
+    assert "n1 has 300 bytes free in /data and needs 400" in node.watch.refusal(bytes(400)).detail
+
+
 @pytest.mark.parametrize(
     ("other", "behind", "stuck"), [(None, 9, True), (None, 0, False), (900, 9, False), (0, 9, False)]
 )
