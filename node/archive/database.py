@@ -40,16 +40,17 @@ class Database:
         while some := [*islice(left, VALUES_AT_ONCE)]:
             yield from self.ask(f"{asked} IN ({','.join('?' * len(some))})", some).fetchall()
 
-    def insert(self, statement: str, rows: Iterable[Sequence[Any]]) -> None:
-        """Executes a statement with these rows in the place of `{}`. `executemany` would hand the GIL to the event loop
-        and back for each row."""
-        left = iter(rows)
+    def with_rows(self, statement: str, rows: Iterable[Sequence[Any]]) -> list[Any]:
+        """Executes a statement with these rows in the place of `{}`, and returns its results. `executemany` would hand
+        the GIL to the event loop and back for each row."""
+        left, found = iter(rows), []
         while some := [*islice(left, VALUES_AT_ONCE)]:
             while some:
                 many = 1 << (len(some).bit_length() - 1)  # so that there are few statements to compile
                 values = ",".join([f"({','.join('?' * len(some[0]))})"] * many)
-                self.ask(statement.format(values), [*chain(*some[:many])])
+                found += self.ask(statement.format(values), [*chain(*some[:many])])
                 del some[:many]
+        return found
 
     def commit(self) -> None:
         """Commits all writes, so that they survive a crash. Called seldom, because each commit writes whole pages."""

@@ -16,6 +16,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate, islice, pairwise
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -426,7 +427,7 @@ class Runs(Database):
         return [_Draft(last, epoch, state)]
 
     def _set_newest(self, newest: Mapping[int, Newest]) -> None:
-        self.insert(
+        self.with_rows(
             "INSERT INTO space(uid, lvc, made_ms, author, streak, crc) VALUES {} "
             "ON CONFLICT(uid) DO UPDATE SET (lvc, made_ms, author, streak, crc) = "
             "(excluded.lvc, excluded.made_ms, excluded.author, excluded.streak, excluded.crc)",
@@ -458,12 +459,12 @@ class Runs(Database):
         self._count(level, [(draft.run.nbytes, draft.run.uid) for draft in drafts])
 
     def _put(self, runs: Iterable[Run]) -> None:
-        self.insert("INSERT OR REPLACE INTO run VALUES {}", map(Run.row, runs))
+        self.with_rows("INSERT OR REPLACE INTO run VALUES {}", map(Run.row, runs))
 
     def _count(self, level: int, added: Iterable[tuple[int, int]]) -> None:
         """Adds to the shares of spaces: (bytes, uid)."""
         share = SHARE_OF[level]
-        self.insert(
+        self.with_rows(
             f"INSERT INTO space(uid, lvc, made_ms, author, streak, crc, {share}) "
             "SELECT uid, 0, 0, 0, 0, 0, column1 FROM (VALUES {}) CROSS JOIN space WHERE uid = column2 "
             f"ON CONFLICT(uid) DO UPDATE SET {share} = {share} + excluded.{share}",
@@ -517,16 +518,18 @@ class Runs(Database):
             rows = self.ask(asked, values).fetchall()
             many = 1 + bisect_left([*accumulate(nbytes for _, _, nbytes in rows)], BATCH_BYTES)
             if keys := [key for key, _, _ in rows[:many]]:
-                uids = {uid for key in keys for uid, _ in self._checked(key).numbers}
+                uids = {uid for key in keys for uid, _ in self._checked(key, whole=False).numbers}
                 nbytes = sum(nbytes for _, _, nbytes in rows[:many])
                 return Batch(cut, rows[0][1], nbytes, [cut.uid] if cut.uid else sorted(uids), keys)
         return None
 
-    def _checked(self, key: int) -> Block:
-        """Returns a block. If it is damaged, deletes it with its runs and raises DamagedBlock."""
+    def _checked(self, key: int, *, whole: bool) -> Block:
+        """Returns a block. If its heads are damaged, or with `whole` any part, deletes it with its runs and raises
+        DamagedBlock."""
         try:
             block = self._block(key)
-            block.check()
+            if whole:
+                block.check()
         except DamagedBlock:
             for uid, level, nbytes in self.ask("SELECT uid, level, bytes FROM run WHERE block = ?", (key,)).fetchall():
                 self._count(level, [(-nbytes, uid)])
@@ -544,10 +547,10 @@ class Runs(Database):
         spared, thinned = list[_Draft](), list[_Draft]()
         previous: dict[int, Run | None] = {}  # by uid: the run that the next one may join
         joined_runs: dict[tuple[int, int], Run] = {}
-        for key in batch.keys:
+        for key, block in self._to_rewrite(batch.keys, quiet).items():
             (was_spared,) = self.ask("SELECT spared FROM block WHERE id = ?", (key,)).fetchone()
-            block, staying = self._block(key), list[_Draft]()
-            for run, number in self._take_out(key, cut.level):
+            staying = list[_Draft]()
+            for run, number in self._take_out(key, block, cut.level):
                 fate = fates.get(run.uid)
                 if fate is None or run.uid in quiet:
                     entry = block.entry(number)
@@ -581,16 +584,27 @@ class Runs(Database):
         rows = self.among(f"SELECT uid, {SHARE_OF[cut.level]} FROM space WHERE uid", uids if cut.quiet_bytes else ())
         return {uid for uid, nbytes in rows if type(nbytes) is int and nbytes <= cut.quiet_bytes}
 
-    def _take_out(self, key: int, level: int) -> list[tuple[Run, int]]:
-        """Deletes a block and its runs. Returns these, with their numbers."""
-        numbers, freed = self._block(key).numbers, Counter[int]()
-        found = [(run, number) for (uid, lvc), number in numbers.items() if (run := self.run(uid, "lvc = ?", lvc))]
+    def _to_rewrite(self, keys: Sequence[int], quiet: set[int]) -> dict[int, Block]:
+        """Spares the blocks that have only runs of quiet spaces as they are, and returns the others."""
+        others = {}
+        for key in keys:
+            if all(uid in quiet for uid, _ in self._checked(key, whole=False).numbers):
+                self.ask("UPDATE block SET spared = 1 WHERE id = ?", (key,))
+            else:
+                others[key] = self._checked(key, whole=True)
+        return others
+
+    def _take_out(self, key: int, block: Block, level: int) -> list[tuple[Run, int]]:
+        """Deletes a block and its runs. Returns these in its order, with their numbers."""
+        of_block, freed = "FROM run WHERE (uid, lvc) IN (SELECT * FROM (VALUES {}))", Counter[int]()
+        runs = filter(None, map(Run.read, self.with_rows(f"SELECT * {of_block}", block.numbers)))
+        found = sorted(((run, block.numbers[run.uid, run.lvc]) for run in runs), key=itemgetter(1))
         for run, _ in found:
             freed[run.uid] -= run.nbytes
         self._count(level, [(nbytes, uid) for uid, nbytes in freed.items()])
-        self._sql.executemany("DELETE FROM run WHERE uid = ? AND lvc = ?", numbers)
+        self.with_rows(f"DELETE {of_block}", block.numbers)
         self.ask("DELETE FROM block WHERE id = ?", (key,))
-        del self._cached[key]
+        self._cached.pop(key, None)
         return found
 
 

@@ -297,6 +297,30 @@ async def test_a_full_archive_forgets_the_oldest_of_all_and_spares_the_quiet(tmp
     world.archivist.stop()
 
 
+@pytest.mark.parametrize("damaged", [None, "heads", "images"])
+async def test_a_block_of_quiet_spaces_is_spared_as_it_is(tmp_path, monkeypatch, damaged):
+    """`damaged`: a part of the oldest block of the busy ones, which costs nobody else anything."""
+    monkeypatch.setattr(worker, "LEAST_BYTES", 1 << 10)
+    play, busy = Play(tmp_path, total_bytes=40 << 20), [f"room-{number}" for number in range(24)]
+    play.create("quiet", *busy)
+    for names in (["quiet"], ["quiet"], busy):
+        play.save(*names, size=1_000)
+        await play.pass_time(2 * MINUTE_MS)
+    file = play.world.archive.changes.opened
+    *quiet, oldest = [key for (key,) in file.ask("SELECT id FROM block ORDER BY id")]
+    if damaged:
+        file.ask(f"UPDATE block SET {damaged} = zeroblob(9) WHERE id = ?", (oldest,))
+    for _ in range(120):
+        play.save(*busy, size=1_000)
+        await play.world.go_on(5)
+    left = dict(file.ask("SELECT id, spared FROM block"))
+    assert [left.get(key) for key in (*quiet, oldest)] == [1, 1, None]
+    assert all([await play.has("quiet", made.at_ms) for made in play.made["quiet"][1:]])
+    assert await play.has("room-0", play.made["room-0"][-20].at_ms)
+    assert play.world.archive.losses == bool(damaged)
+    play.world.archivist.stop()
+
+
 async def test_a_space_with_a_large_share_loses_its_own_first_and_is_named(tmp_path, monkeypatch):
     monkeypatch.setattr(worker, "LEAST_BYTES", 1 << 10)
     play = Play(tmp_path, total_bytes=40 << 20)
