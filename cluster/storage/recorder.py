@@ -7,10 +7,10 @@ checkpoint are still there, and the replay of the journal makes the others again
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from lastgood_server.cluster.storage.archive_thread import ArchiveThread, Changed
 from lastgood_server.node.archive.records import Gatherer, Records
@@ -77,6 +77,7 @@ class Recorder:
         self._first_position = undo.tail  # earlier records are of earlier runs of the node
         self._runs: Runs | None = None  # the file that the follower is for
         self._lock = asyncio.Lock()
+        self._looking = asyncio.Lock()  # one read at a time has the present period in memory
         self._writing: set[int] | None = None  # spaces of the period that is being written; None: maybe any
         self._unmet: set[int] | None = None  # spaces that may have changed in a gap; None: all
         self._meeting: list[int] = []  # those that are compared next
@@ -168,18 +169,19 @@ class Recorder:
             await self._end_period()
 
     async def unwritten(self, uids: Iterable[int]) -> dict[int, Newest]:
-        """Returns by uid the newest versions of the present period, if it has any of these spaces. To end it would
-        take several times as long."""
+        """Returns by uid the newest versions of the present period, if it has any of these spaces. To end it, or to
+        wait while it is written, would take several times as long."""
         if self._runs is None or not any(map(self.lacks, uids)):
             return {}
-        async with self._hurrying():
+        async with self._looking:
             if self._follower is not None and self._undo.bytes_since(self._follower.position) > PERIOD_BYTES_MAX:
-                await self._end_period()
+                await self.end_period(hurries=True)
             await self._thread.quiet()
             if self._follower is None or self._registry is not self._machine.registry or self._distrusted is not None:
                 return {}
-            await self._read(gatherer := Gatherer(), self._follower.position)
-            return await self._do(lambda: newest_in(gatherer.heads()))
+            own = self._undo.follow(self._follower.position)  # the period may end meanwhile
+            await self._read(gatherer := Gatherer(), own.position, self._thread.do)
+            return await self._thread.do(lambda: newest_in(gatherer.heads()))
 
     @asynccontextmanager
     async def _hurrying(self) -> AsyncIterator[None]:
@@ -242,13 +244,13 @@ class Recorder:
         if self._follower is None or registry is self._distrusted:
             return [], True
         gatherer = Gatherer()
-        position = await self._read(gatherer, self._follower.position)
+        position = await self._read(gatherer, self._follower.position, self._do)
         uids = await self._do(gatherer.uids)
         for start in range(0, len(uids), SPACES_AT_ONCE):
             await self._thread.quiet()
             some = uids[start : start + SPACES_AT_ONCE]
             copies = {uid: copied for uid in some if (copied := _copied(registry, uid)) is not None}
-            position = await self._read(gatherer, position)  # the states have moved on
+            position = await self._read(gatherer, position, self._do)  # the states have moved on
             if gatherer.has_gap:
                 self._missed()
             for records in await self._do(partial(_parts, gatherer, some, copies)):
@@ -256,14 +258,14 @@ class Recorder:
                 await self._noting_gaps(partial(add, watched_ms=self.watched_ms))
         return uids, gatherer.has_gap
 
-    async def _read(self, gatherer: Gatherer, position: int) -> int:
+    async def _read(self, gatherer: Gatherer, position: int, do: Callable[[Callable[[], Any]], Awaitable[Any]]) -> int:
         """Reads the undo log from that position on, and returns its tail. No entry may be half applied."""
         tail, follower = self._undo.tail, self._follower
         for first in self._undo.extents(position):
             extent: Extent | None = first
             try:
                 while extent is not None and follower is self._follower:
-                    extent = await self._do(partial(gatherer.read, extent))
+                    extent = await do(partial(gatherer.read, extent))
             except Corrupt:  # or the end of a segment of an earlier run
                 gatherer.has_gap |= first.position >= self._first_position
         return tail

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from datetime import datetime
 
@@ -97,7 +98,8 @@ async def test_a_search_by_author_sees_the_present_period_without_ending_it(tmp_
         for gold, by in enumerate(authors, 2):
             leader.save(name, {"gold": gold}, by)
     spaces = [leader.archivist._machine.space(name) for name in unwritten]
-    sole = await leader.archivist.sole_authors([(one.uid, one.lvc) for one in spaces], since_ms)
+    async with leader.archivist._recorder._lock, asyncio.timeout(30):  # nor does it wait for one that is being written
+        sole = await leader.archivist.sole_authors([(one.uid, one.lvc) for one in spaces], since_ms)
     assert [one.name for one in spaces if one.uid in sole] == ["a0", "a1"]
     await leader.changes.get_changes(
         requests.GetChanges(prefix="a", since=shown(since_ms), changed_by="script"), answers.append
