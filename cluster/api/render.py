@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl, urlencode
 import msgspec
 from aiohttp import web
 
-from lastgood.answers import Read, Written
+from lastgood.answers import Read
 from lastgood_server.cluster.answer import (
     MEDIA_TYPE,
     RETRY_AFTER_S,
@@ -35,10 +35,8 @@ SERVER: Final = "lastgood"
 # Without this, caches may keep an answer for minutes (RFC 9111, 4.2.2), but reads are linearizable.
 ON_ALL: Final = {"Server": SERVER, "Cache-Control": "no-cache"}
 HASHED_BYTES_MAX: Final = 64 * 1024
-# Heads of the usual answers to a save and to a load.
-_USUAL: Final = b"%bX-Lastgood-LVC: %d\r\nX-Lastgood-Epoch: %d\r\nX-Lastgood-Index: %d\r\nContent-Length: %d\r\n"
-_SAVED: Final = _USUAL + b'ETag: "%d-%d-%d"\r\nContent-Type: application/json\r\n\r\n'
-_LOADED: Final = _USUAL + b"%b\r\n"
+# Head of the usual answer to a load.
+_LOADED: Final = b"%bX-Lastgood-LVC: %d\r\nX-Lastgood-Epoch: %d\r\nX-Lastgood-Index: %d\r\nContent-Length: %d\r\n%b\r\n"
 
 _log = get_log("cluster.api.http")
 _encode: Final = msgspec.json.Encoder().encode
@@ -90,13 +88,9 @@ def head_and_body(answer: Answer, *, closing: bool) -> tuple[bytes, bytes]:
     its connection."""
     about, body = answer.about, answer.body
     first = _first_lines(answer.status, int(time()))
-    if about and not (closing or answer.replayed):
-        lvc, epoch = about.lvc, about.epoch
-        if type(body) is Written and about.uid is not None and not answer.headers:
-            body = _encode(body)
-            return _SAVED % (first, lvc, epoch, about.index, len(body), about.uid, epoch, lvc), body
-        if type(body) is bytes and about.uid is None and answer.status == 200 and answer.headers:
-            return _LOADED % (first, lvc, epoch, about.index, len(body), _lines(answer.headers)), body
+    is_load = type(body) is bytes and answer.status == 200 and answer.headers
+    if is_load and about and about.uid is None and not (closing or answer.replayed):
+        return _LOADED % (first, about.lvc, about.epoch, about.index, len(body), _lines(answer.headers)), body
     headers = base_headers(answer)
     if body is None:
         body = b""
