@@ -12,7 +12,7 @@ import gc
 import weakref
 from array import array
 from bisect import bisect_left, bisect_right, insort
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
@@ -58,7 +58,8 @@ class Spaces:
 
     def __init__(self) -> None:
         self.uids: dict[str, int] = {}
-        self.objects: dict[int, SpaceState] = {}
+        # The `gc.freeze` of a starting node misses an empty plain dict. Each full collection would visit its entries.
+        self.objects = defaultdict[int, SpaceState]()
         self.whole = OrderedDict[int, None]()  # uids of the whole ones, oldest first
         self._partly = OrderedDict[int, None]()  # and of the others
         self.images: dict[int, AnyImage] = {}

@@ -274,7 +274,7 @@ class UndoBook:
     def __init__(self, log: RecordLog, limits: StateLimits) -> None:
         self.log = log
         self.limits = limits
-        self.windows: dict[int, UndoWindow] = {}
+        self.windows = defaultdict[int, UndoWindow]()  # no plain dict, for the reason of `Spaces.objects`
         self.weigh: Callable[[int], Weight | None] = lambda uid: None
         self.packed_entry: Callable[[int, int], Entry | None] = lambda uid, lvc: None
         self.use: Callable[[int], object] = lambda uid: None
@@ -825,7 +825,7 @@ class UndoBook:
     ) -> None:
         """Loads the windows of a checkpoint. `packed`: uids of packed spaces, which have no window here, with their
         `WEIGHTS`."""
-        self.windows = windows
+        self.windows.update(windows)
         self.blobs = blobs
         for blob in blobs.values():
             if blob.others or blob.live < blob.nbytes:
