@@ -88,8 +88,8 @@ def head_and_body(answer: Answer, *, closing: bool) -> tuple[bytes, bytes]:
     its connection."""
     about, body = answer.about, answer.body
     first = _first_lines(answer.status, int(time()))
-    is_load = type(body) is bytes and answer.status == 200 and answer.headers
-    if is_load and about and about.uid is None and not (closing or answer.replayed):
+    is_usual = answer.status == 200 and not (closing or answer.replayed)
+    if type(body) is bytes and is_usual and answer.headers and about and about.uid is None:
         return _LOADED % (first, about.lvc, about.epoch, about.index, len(body), _lines(answer.headers)), body
     headers = base_headers(answer)
     if body is None:

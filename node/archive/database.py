@@ -43,7 +43,7 @@ class Database:
     def with_rows(self, statement: str, rows: Iterable[Sequence[Any]]) -> list[Any]:
         """Executes a statement with these rows in the place of `{}`, and returns its results. `executemany` would hand
         the GIL to the event loop and back for each row."""
-        left, found = iter(rows), []
+        left, found = iter(rows), list[Any]()
         while some := [*islice(left, VALUES_AT_ONCE)]:
             while some:
                 many = 1 << (len(some).bit_length() - 1)  # so that there are few statements to compile
