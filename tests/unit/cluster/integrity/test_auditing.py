@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from unittest.mock import MagicMock
+
 import pytest
 
+from lastgood_server.cluster.integrity import auditing
 from lastgood_server.cluster.integrity.auditing import AGREES, DIVERGES, OTHERS_DIFFER, UNDECIDED, interval_for, judge
 
 THREE, FIVE = ("a", "b", "c"), ("a", "b", "c", "d", "e")
@@ -47,3 +50,20 @@ def test_a_majority_is_waited_for_before_the_leader_decides():
 def test_thousands_of_changed_spaces_are_compared_less_often():
     assert interval_for(100, 5.0) == 5.0
     assert interval_for(10_000, 5.0) == 50.0
+
+
+def test_an_old_audit_is_judged_once_and_again_after_a_late_digest(monkeypatch):
+    verdicts, now_s = [], [0.0]
+    monkeypatch.setattr(auditing, "judge", lambda *args, **how: verdicts.append(judge(*args, **how)) or verdicts[-1])
+    parts = {name: MagicMock() for name in ("machine", "metrics", "feed", "lost_state", "submit", "post", "on_fatal")}
+    replica = MagicMock(state_invalid=False, leader="b", **{"core.membership.voters": frozenset(FIVE)})
+    node = auditing.Auditing(node_id="a", interval_s=5, bytes_max=1, replica=replica, now=lambda: now_s[0], **parts)
+    node._known(7, X)
+    replica.core.on_audit("b", 7, Y)
+    now_s[0] += auditing.SETTLED_S
+    for _ in range(3):
+        node._settle()
+    assert len(verdicts) == 3 and not parts["lost_state"].lose.called
+    replica.core.on_audit("c", 7, Y)
+    node._settle()
+    assert verdicts[-1] == (DIVERGES, Y) and parts["lost_state"].lose.call_count == 1

@@ -174,6 +174,14 @@ def test_a_rollback_keeps_its_image_when_the_compactor_has_copied_its_record(ima
     assert records.in_order(both).images.tolist() == [b"before"]
 
 
+def test_a_period_is_written_in_parts_of_a_block_that_split_no_space():
+    uids, nothing = [1, 2, 2, 3, 4, 4, 4, 5], records.objects([b""] * 8)
+    heads = np.zeros((len(uids), records.COLUMNS), np.int64)
+    heads[:, records.UID], heads[:, records.WRITTEN] = uids, runs.BLOCK_BYTES // 2
+    parts = runs.in_blocks(records.Records(heads, nothing, nothing, nothing), {})
+    assert [part.heads[:, records.UID].tolist() for part in parts] == [[1, 2, 2], [3, 4, 4, 4], [5]]
+
+
 @pytest.mark.parametrize("images_bytes_max", [16 << 20, 50_000])
 async def test_a_large_state_keeps_its_single_changes_while_they_are_not_too_many(
     tmp_path, monkeypatch, images_bytes_max

@@ -94,6 +94,15 @@ def test_the_common_bound_takes_an_eighth_of_a_window(build, lost):
     assert rig.machine.space("busy").undo_from_lvc == lost
 
 
+def test_one_slice_evicts_from_few_spaces():
+    rig, names = raised(), [f"room-{number}" for number in range(100)]
+    rig.apply(*map(CreateSpaceOp, names))
+    for name in names:
+        save(rig, name, nbytes=10)
+    left = [sum(records(rig).values()) for _ in rig.machine.registry.book.evict_in_slices(0, TOTAL)]
+    assert left == [68, 36, 4] and not any(records(rig).values())
+
+
 @pytest.mark.parametrize("seed", first(2, range(8)))
 def test_a_node_that_restarts_and_packs_evicts_the_same(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(window, "DELETED_MAX", 2)
