@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from lastgood_server.cluster.storage.archive_thread import ArchiveThread, Changed
-from lastgood_server.node.archive.records import Gatherer, Records
+from lastgood_server.node.archive.records import Gatherer, LogReader, Origins, Records
 from lastgood_server.node.archive.run_lookup import newest_in
 from lastgood_server.node.archive.runs import Copied, Gap, Newest, Recorded, Runs, in_blocks
 from lastgood_server.node.archive.sampling import Room
@@ -180,8 +180,8 @@ class Recorder:
             if self._follower is None or self._registry is not self._machine.registry or self._distrusted is not None:
                 return {}
             own = self._undo.follow(self._follower.position)  # the period may end meanwhile
-            await self._read(gatherer := Gatherer(), own.position, self._thread.do)
-            return await self._thread.do(lambda: newest_in(gatherer.heads()))
+            await self._read(origins := Origins(), own.position, self._thread.do)
+            return await self._thread.do(lambda: newest_in(origins.heads()))
 
     @asynccontextmanager
     async def _hurrying(self) -> AsyncIterator[None]:
@@ -258,16 +258,16 @@ class Recorder:
                 await self._noting_gaps(partial(add, watched_ms=self.watched_ms))
         return uids, gatherer.has_gap
 
-    async def _read(self, gatherer: Gatherer, position: int, do: Callable[[Callable[[], Any]], Awaitable[Any]]) -> int:
+    async def _read(self, reader: LogReader, position: int, do: Callable[[Callable[[], Any]], Awaitable[Any]]) -> int:
         """Reads the undo log from that position on, and returns its tail. No entry may be half applied."""
         tail, follower = self._undo.tail, self._follower
         for first in self._undo.extents(position):
             extent: Extent | None = first
             try:
                 while extent is not None and follower is self._follower:
-                    extent = await do(partial(gatherer.read, extent))
+                    extent = await do(partial(reader.read, extent))
             except Corrupt:  # or the end of a segment of an earlier run
-                gatherer.has_gap |= first.position >= self._first_position
+                reader.has_gap |= first.position >= self._first_position
         return tail
 
     async def _noting_gaps(self, work: Callable[[Runs], list[Gap]]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
 from struct import Struct as Layout
@@ -31,6 +32,7 @@ CHECK_MASK: Final = 0xFFFF  # the check is this part of the CRC of what was writ
 UNCHECKED: Final = CHECK_MASK + 1
 
 READ_BYTES: Final = 1 << 20  # of the undo log at a time
+ORIGINS_READ_BYTES: Final = 4 << 20  # the same if only heads are taken: more blobs side by side need fewer steps
 SPACE_IMAGES_BYTES_MAX: Final = 16 << 20  # of one large state in one period; of more only the heads are kept
 LARGE_IMAGES_BYTES_MAX: Final = 64 << 20  # of all large states
 GATHERED_BYTES_MAX: Final = 256 << 20  # in memory; beyond it the older records are given up
@@ -139,8 +141,8 @@ def _sums(column: npt.NDArray[Any], starts: I64, stops: I64) -> I64:
     return found
 
 
-def parse(blobs: Sequence[Buffer]) -> Records:
-    """Finds the records in blobs of the undo log. NumPy walks all blobs side by side."""
+def _starts(blobs: Sequence[Buffer]) -> tuple[bytes, I64]:
+    """Joins blobs of the undo log, and finds where their records begin. NumPy walks all blobs side by side."""
     raw = b"".join(blobs)
     stops = np.cumsum([*map(len, blobs)])
     at, found = np.concatenate(([0], stops[:-1])), []
@@ -148,18 +150,27 @@ def parse(blobs: Sequence[Buffer]) -> Records:
         found.append(at)
         ends = _layout(raw, at)[-1]
         at, stops = ends[ends < stops], stops[ends < stops]
-    starts = np.concatenate(found)
-    head, ranges, first, images, ends = _layout(raw, starts)
-    stop = first + head["ranges"]
-    is_rollback, is_signed = head["kind"] == record.ROLLBACK, head["flags"] & record.AUTHORED != 0
-    keeps_tail = head["flags"] & record.KEEPS_TAIL != 0
-    id_stops = starts + HEAD.size + head["id_bytes"] - record.AUTHOR.size * is_signed
+    return raw, np.concatenate(found)
 
-    heads = np.zeros((len(starts), COLUMNS), np.int64)
+
+def _heads(raw: bytes, starts: I64, head: npt.NDArray[Any]) -> tuple[I64, I64]:
+    """Returns the columns before FLAGS of the records at `starts`, and where their ids end."""
+    heads, is_signed = np.zeros((len(starts), COLUMNS), np.int64), head["flags"] & record.AUTHORED != 0
+    id_stops = starts + HEAD.size + head["id_bytes"] - record.AUTHOR.size * is_signed
     named = {UID: "uid", LVC: "lvc", AT_MS: "at_ms", INDEX: "index", EPOCH: "epoch", SIZE_BEFORE: "size_before"}
     for column, name in (named | {SIZE: "size"}).items():
         heads[:, column] = head[name]
     heads[is_signed, AUTHOR] = _rows(raw, id_stops[is_signed], np.dtype(">u4"))
+    return heads, id_stops
+
+
+def parse(blobs: Sequence[Buffer]) -> Records:
+    """Returns the records in blobs of the undo log."""
+    raw, starts = _starts(blobs)
+    head, ranges, first, images, ends = _layout(raw, starts)
+    heads, id_stops = _heads(raw, starts, head)
+    stop = first + head["ranges"]
+    is_rollback, keeps_tail = head["kind"] == record.ROLLBACK, head["flags"] & record.KEEPS_TAIL != 0
     heads[:, WRITTEN] = _sums(ranges["length"], first, stop - keeps_tail)
     rolled_back = _rows(raw, images[is_rollback] - record.ROLLED_BACK.size, _ROLLED_BACK)
     heads[is_rollback, TO_LVC], heads[is_rollback, SNAPSHOT] = rolled_back["to_lvc"], rolled_back["snapshot"]
@@ -185,15 +196,61 @@ def is_large(heads: I64) -> npt.NDArray[np.bool_]:
     return found
 
 
-class Gatherer:
-    """The records of one period, in memory. Used by one thread."""
+class LogReader(ABC):
+    """Reads extents of the undo log that follow each other. Used by one thread."""
+
+    def __init__(self, read_bytes: int) -> None:
+        self.has_gap = False  # whether records were given up
+        self._read_bytes = read_bytes
+        self._pieces: list[memoryview] = []  # of a long blob
+
+    def read(self, extent: Extent) -> Extent | None:
+        """Reads the next records, and returns what is left of the extent. Raises Corrupt."""
+        pieces, self._pieces, blobs, retained = self._pieces, [], list[Buffer](), list[memoryview]()
+        frames, rest = extent.read(self._read_bytes)
+        for content, payload in frames:
+            if content == Content.CHANGES:
+                blobs.append(b"".join((*pieces, payload)) if pieces else payload)
+                pieces = []
+            elif content == Content.PIECE:
+                pieces.append(payload)
+            elif content == Content.IMAGES:
+                retained.append(payload)
+        self._pieces = pieces
+        self._take(blobs, retained)
+        return rest
+
+    @abstractmethod
+    def _take(self, blobs: list[Buffer], retained: list[memoryview]) -> None:
+        """Takes blobs of records, and the images that these or later ones only refer to."""
+
+
+class Origins(LogReader):
+    """Only the space, version, time and author of each record, in a third of a Gatherer's time."""
 
     def __init__(self) -> None:
-        self.has_gap = False  # whether records were given up
+        super().__init__(ORIGINS_READ_BYTES)
+        self._parts = [NO_RECORDS.heads]
+
+    def _take(self, blobs: list[Buffer], retained: list[memoryview]) -> None:
+        if blobs:
+            raw, starts = _starts(blobs)
+            self._parts.append(_heads(raw, starts, _rows(raw, starts, _HEAD))[0])
+
+    def heads(self) -> I64:
+        """Returns the heads of all records so far, in order."""
+        heads = np.concatenate(self._parts)
+        return heads[_order(heads)]
+
+
+class Gatherer(LogReader):
+    """The records of one period, in memory."""
+
+    def __init__(self) -> None:
+        super().__init__(READ_BYTES)
         self.too_large: set[int] = set()  # uids of large states with more images than are kept
         self._index(NO_RECORDS)
         self._nbytes = 0
-        self._pieces: list[memoryview] = []  # of a long blob
         self._retained: dict[tuple[int, int], tuple[int, bytes, bool]] = {}  # (uid, LVC) -> offset, image, is whole
         self._large_bytes = Counter[int]()  # of images by uid; 0: of all
 
@@ -202,22 +259,11 @@ class Gatherer:
         self._uids = records.heads[self._order, UID]
         self._later: list[Records] = []  # read since
 
-    def read(self, extent: Extent) -> Extent | None:
-        """Reads the next records, and returns what is left of the extent. Raises Corrupt."""
-        pieces, self._pieces, blobs = self._pieces, [], list[Buffer]()
-        frames, rest = extent.read(READ_BYTES)
-        for content, payload in frames:
-            if content == Content.CHANGES:
-                blobs.append(b"".join((*pieces, payload)) if pieces else payload)
-                pieces = []
-            elif content == Content.PIECE:
-                pieces.append(payload)
-            elif content == Content.IMAGES:
-                self._note_retained(payload)
-        self._pieces = pieces
+    def _take(self, blobs: list[Buffer], retained: list[memoryview]) -> None:
+        for payload in retained:
+            self._note_retained(payload)
         if blobs:
             self._add(parse(blobs))
-        return rest
 
     def _note_retained(self, payload: memoryview) -> None:
         at = 0
@@ -263,11 +309,6 @@ class Gatherer:
         self._index(joined([self._records, *self._later]))
         found: list[int] = np.unique(self._uids).tolist()
         return found
-
-    def heads(self) -> I64:
-        """Returns the heads of all records so far, in order."""
-        heads = np.concatenate([one.heads for one in (self._records, *self._later)])
-        return heads[_order(heads)]
 
     def of(self, first_uid: int, last_uid: int) -> Records:
         """Returns the records of these spaces, in order."""
