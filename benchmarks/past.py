@@ -28,10 +28,14 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--rate", type=int, default=1_000, help="saves a second (default %(default)s)")
     parser.add_argument("--minutes", type=float, default=30, help="(default %(default)s)")
     parser.add_argument("--undo-mib", type=int, default=256, help="undo_bytes_total (default %(default)s)")
+    parser.add_argument("--speed", type=int, default=1, help="of the node's wall clock (default %(default)s)")
     given = parser.parse_args(arguments)
     report = Report(seconds=0, runs=1)
     machine(report)
-    with local_cluster(given.folder, nodes=1, settings={"undo_bytes_total": given.undo_mib << 20}) as cluster:
+    hurried = {"PYTHONPATH": str(Path(__file__).with_name("hurried")), "SPEED": str(given.speed)}
+    with local_cluster(
+        given.folder, nodes=1, settings={"undo_bytes_total": given.undo_mib << 20}, env=hurried
+    ) as cluster:
         changes = uvloop.run(_play(report, cluster, given.rooms, given.rate, 60 * given.minutes))
         cluster.stop()
         report.add("archive_bytes_a_change", [Path(cluster.nodes[0].data, CHANGES_FILE).stat().st_size / changes], "B")
@@ -69,6 +73,9 @@ async def _play(report: Report, cluster: LocalCluster, many: int, rate: int, sec
             await asyncio.sleep(began + saves / rate - time.monotonic())
         report.add("saves_a_second", [saves / seconds], "1/s")
         report.add("old_version", [await _ms(space.read(at="lvc:1")) for space, _ in rng.sample(rooms, 50)], "ms")
+        oldest, newest = await rooms[-1][0].info(), await (await store.space("new", create=True)).info()
+        age = datetime.fromisoformat(newest.created) - datetime.fromisoformat(oldest.created)
+        report.add("old_version_age", [age.total_seconds() / 3600], "h")  # by the node's clock
         before_s = processor_s(cluster.nodes[0])
         report.add("changed_by", [await _ms(store.changed("room-", since=since, by="script")) for _ in range(5)], "ms")
         report.add("changed_by_processor", [(processor_s(cluster.nodes[0]) - before_s) / 5 * 1e3], "ms")
