@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import tarfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 import lastgood
 from lastgood.files import in_parallel
 from lastgood_server.tools.local import LocalCluster, free_ports
+from tests import tars
 
 AT_ONCE: Final = 64  # spaces: one after the other, a thousand take a minute
 PORTS: Final = re.compile(r"(?<=127\.0\.0\.1:)\d+")
@@ -24,8 +24,7 @@ PORTS: Final = re.compile(r"(?<=127\.0\.0\.1:)\d+")
 def opened(files: Path, folder: Path, **options: Any) -> Iterator[tuple[Path, LocalCluster]]:
     """Unpacks the data of `files` below `folder`, and starts its nodes on ports that are free now. `options`: see
     `LocalCluster`."""
-    with tarfile.open(files / "data.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
+    tars.unpack(files / "data.tar.xz", folder)
     written = [folder / "data" / "cluster.json", *(folder / "data").glob("n*/node.toml")]
     used = sorted({port for path in written for port in PORTS.findall(path.read_text())})
     ports = dict(zip(used, map(str, free_ports(len(used))), strict=True))

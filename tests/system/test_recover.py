@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tarfile
 import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -24,6 +23,7 @@ from lastgood_server.node.tables.lineage import JUMP
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.recover import look
 from lastgood_server.tools.local import LocalClusterError
+from tests import tars
 from tests.system.contract_client import get
 from tests.system.recovering import recover, set_cluster
 from tests.system.users import User
@@ -142,8 +142,7 @@ def test_the_archive_goes_on_across_a_recovery(started) -> None:
 @pytest.mark.full
 def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
     """The same command again ends it, or says that it has ended."""
-    with tarfile.open(STORED) as archive:
-        archive.extractall(tmp_path, filter="data")
+    tars.unpack(STORED, tmp_path)
     codes = []
     for steps in count():
         copy = shutil.copytree(tmp_path / "data" / "n1" / "data", tmp_path / f"copy-{steps}")

@@ -9,7 +9,6 @@ import os
 import re
 import subprocess
 import sys
-import tarfile
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
@@ -17,6 +16,7 @@ from typing import Final
 import pytest
 
 from lastgood_server.tools.local import LocalCluster
+from tests import tars
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.timeout(1_800)]
 
@@ -127,8 +127,7 @@ def source(name: str, folder: Path, release: str | None = None) -> Path:
     packed = next(folder.glob("*.tar.gz"), None)
     if packed is None:
         pytest.skip(f"{wanted} can't be fetched, so its tests of the backend were not run: {found[-200:]}")
-    with tarfile.open(packed) as archive:
-        archive.extractall(folder, filter="data")
+    tars.unpack(packed, folder)
     return folder / packed.name.removesuffix(".tar.gz")
 
 

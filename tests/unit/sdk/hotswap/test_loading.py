@@ -85,7 +85,7 @@ def test_source_is_read_every_time(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         ("1 / 0", ZeroDivisionError),
         ("raise SystemExit(3)", SystemExit),
         ("from rules import later\nlater = 1", ImportError),
-        ("\0", SyntaxError),
+        ("\0", SyntaxError if sys.version_info >= (3, 11, 4) else ValueError),
     ],
 )
 def test_what_can_not_be_loaded(tmp_path: Path, source: str, error: type[BaseException]) -> None:
