@@ -29,6 +29,7 @@ from lastgood_server.wal.undo_log import Extent, UndoFollower, UndoLog
 
 PERIOD_SHARE: Final = 4  # a period also ends when its records take one part in so many of `undo_bytes_total`
 PERIOD_BYTES_MAX: Final = 64 << 20
+UNWRITTEN_BYTES_MAX: Final = 2 * PERIOD_BYTES_MAX  # that a search reads: a period that is being written, and the next
 LAG_BYTES: Final = (
     256 << 20
 )  # the undo log keeps so much for the archive, or as much as that may take; then a gap follows
@@ -174,7 +175,7 @@ class Recorder:
         if self._runs is None or not any(map(self.lacks, uids)):
             return {}
         async with self._looking:
-            if self._follower is not None and self._undo.bytes_since(self._follower.position) > PERIOD_BYTES_MAX:
+            if self._follower is not None and self._undo.bytes_since(self._follower.position) > UNWRITTEN_BYTES_MAX:
                 await self.end_period(hurries=True)
             await self._thread.quiet()
             if self._follower is None or self._registry is not self._machine.registry or self._distrusted is not None:

@@ -11,6 +11,7 @@ import pytest
 from lastgood import requests
 from lastgood_server.cluster.service.reading import reads
 from lastgood_server.cluster.service.rollback import changes
+from lastgood_server.cluster.storage import recorder
 from lastgood_server.node.archive import run_lookup
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, encode_command
 from lastgood_server.node.log.limits import StateLimits
@@ -98,7 +99,8 @@ async def test_a_search_by_author_sees_the_present_period_without_ending_it(tmp_
         for gold, by in enumerate(authors, 2):
             leader.save(name, {"gold": gold}, by)
     spaces = [leader.archivist._machine.space(name) for name in unwritten]
-    async with leader.archivist._recorder._lock, asyncio.timeout(30):  # nor does it wait for one that is being written
+    monkeypatch.setattr(recorder, "PERIOD_BYTES_MAX", 1)  # nor does it wait while a full period is written
+    async with leader.archivist._recorder._lock, asyncio.timeout(30):
         sole = await leader.archivist.sole_authors([(one.uid, one.lvc) for one in spaces], since_ms)
     assert [one.name for one in spaces if one.uid in sole] == ["a0", "a1"]
     await leader.changes.get_changes(
