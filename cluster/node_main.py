@@ -39,9 +39,10 @@ from lastgood_server.node.log.levels import NewerLevel
 EXIT_FATAL: Final = 70  # EX_SOFTWARE: a broken invariant, a failed fsync, or damage that the node can't work around
 EXIT_USAGE: Final = 2  # a setting is invalid, or the cluster is newer than this build: a restart does not help
 # Full collections are rare, and middle ones short: with 20,000 in place of 5,000, one blocked everything for 0.2 s
-# while thousands of spaces were rolled back. The last number counts middle collections, which node/state/space_cache.py
-# requests too.
+# while thousands of spaces were rolled back. The last number counts middle collections, which are also requested
+# below and by node/state/space_cache.py.
 GC_THRESHOLDS: Final = (5_000, 2, 12_000)
+GC_YOUNG_S: Final = 0.5  # between two middle collections by the clock
 # After this time, a thread that hashes, copies or archives yields to the event loop. With Python's own 5 ms, a cluster
 # handled a tenth fewer writes and a fifth fewer reads.
 SWITCH_S: Final = 0.0005
@@ -87,8 +88,10 @@ async def run(config: NodeConfig, security: NodeSecurity) -> int:
     await node.begin()
     loop.add_signal_handler(signal.SIGHUP, node.reload_security)
     trimming = loop.create_task(give_back_free_memory(find_trim()))
+    collecting = loop.create_task(collect_young_objects())
     status = await ended
     trimming.cancel()
+    collecting.cancel()
     draining = loop.create_task(node.drain())
     await asyncio.wait([draining, hurried], return_when=asyncio.FIRST_COMPLETED)
     draining.cancel()
@@ -100,7 +103,7 @@ async def run(config: NodeConfig, security: NodeSecurity) -> int:
 
 
 # ------------------------------------------------------------------
-# Returns free memory to the kernel.
+# Collects garbage, and returns free memory to the kernel.
 #
 # Under load, many buffers of all sizes live for a moment beside growing undo windows, and glibc keeps the holes that
 # they leave: after five minutes of overload, 110 of a leader's 270 MiB were free but still belonged to the process.
@@ -129,6 +132,14 @@ async def give_back_free_memory(
             await asyncio.to_thread(trim, 0)  # a C call that releases the GIL
             least = measure()
         least = min(least, now)
+
+
+async def collect_young_objects(every_s: float = GC_YOUNG_S) -> None:
+    """Runs middle collections until cancelled. By itself the collector only runs when the number of objects grows. A
+    busy node frees as many as it makes, so one collection would find tens of thousands of young ones."""
+    while True:
+        await asyncio.sleep(every_s)
+        gc.collect(1)
 
 
 # ------------------------------------------------------------------

@@ -1,13 +1,17 @@
-"""Free memory goes back to the kernel when the process has grown, and stays alone when it has not."""
+"""Free memory goes back to the kernel when the process has grown, and stays alone when it has not. Garbage goes in
+small parts."""
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import subprocess
 import sys
+import weakref
 
 import pytest
 
-from lastgood_server.cluster.node_main import GROWTH_BYTES_MAX, find_trim, give_back_free_memory
+from lastgood_server.cluster.node_main import GROWTH_BYTES_MAX, collect_young_objects, find_trim, give_back_free_memory
 
 HOLES = """
 from lastgood_server.cluster.telemetry.metrics import private_bytes
@@ -51,3 +55,17 @@ def test_holes_between_living_blocks_are_given_back():
     freed_by_itself, given_back = map(int, ran.stdout.split())
     assert freed_by_itself < 10_000_000
     assert given_back > 25_000_000, "half of 100 MB, less the pages that living blocks share"
+
+
+async def test_young_objects_are_collected_although_their_number_does_not_grow() -> None:
+    collecting = asyncio.create_task(collect_young_objects(every_s=0.001))
+    gc.disable()  # as if as many were freed as made
+    try:
+        cycle, freed = asyncio.Event(), asyncio.Event()
+        cycle.itself = cycle
+        weakref.finalize(cycle, freed.set)
+        del cycle
+        await asyncio.wait_for(freed.wait(), 30)
+    finally:
+        gc.enable()
+        collecting.cancel()
