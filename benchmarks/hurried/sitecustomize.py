@@ -1,4 +1,4 @@
-"""On the path of the node that `python -m benchmarks past --speed N` starts: its wall clock runs SPEED times as fast."""
+"""On the path of the node of `python -m benchmarks past --speed N`: its wall clock runs SPEED times as fast."""
 
 import os
 import time
