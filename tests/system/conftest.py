@@ -65,6 +65,18 @@ def started(tmp_path):
 
 
 @pytest.fixture
+def python_with(tmp_path):
+    """`python_with(source)` returns an environment in which each start of Python runs `source`."""
+
+    def environment(source):
+        (tmp_path / "site").mkdir()
+        (tmp_path / "site" / "sitecustomize.py").write_text(source)
+        return {"PYTHONPATH": str(tmp_path / "site")}
+
+    return environment
+
+
+@pytest.fixture
 def user(contract_cluster, tmp_path):
     return User(contract_cluster, tmp_path)
 

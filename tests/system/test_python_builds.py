@@ -39,15 +39,8 @@ with Arena(None, 1 << 20) as arena:
 """
 
 
-def python_with(source: str, tmp_path) -> dict[str, str]:
-    """Environment in which each start of Python runs `source`."""
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site" / "sitecustomize.py").write_text(source)
-    return {"PYTHONPATH": str(tmp_path / "site")}
-
-
-def test_nodes_serve_without_the_names_of_linux(started, tmp_path):
-    cluster = started(env=python_with(LACKS, tmp_path))
+def test_nodes_serve_without_the_names_of_linux(started, python_with):
+    cluster = started(env=python_with(LACKS))
     with lastgood.sync.connect(cluster.endpoints) as store:
         store.space("room", create=True).write(0, b"gold")
         assert store.space("room").read() == b"gold"
@@ -55,17 +48,17 @@ def test_nodes_serve_without_the_names_of_linux(started, tmp_path):
         assert '"level":"error"' not in (cluster.folder / node_id / "node.log").read_text()
 
 
-def test_an_arena_is_shared_without_the_names_of_linux(tmp_path):
-    environ = os.environ | python_with(LACKS, tmp_path)
+def test_an_arena_is_shared_without_the_names_of_linux(python_with, tmp_path):
+    environ = os.environ | python_with(LACKS)
     command = [sys.executable, "-c", SHARES_AN_ARENA, "arena.sock"]
     done = subprocess.run(command, env=environ, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.stdout == "gold\n", done.stderr
 
 
 @pytest.mark.parametrize("name", ["TCP_NOTSENT_LOWAT", "TCP_USER_TIMEOUT"], ids=["before the hello", "at the hello"])
-def test_up_shows_an_unexpected_error_of_a_link(name, tmp_path):
+def test_up_shows_an_unexpected_error_of_a_link(name, python_with, tmp_path):
     planted = f"import lastgood_server.cluster.api.connections, lastgood.linux\ndel lastgood.linux.{name}"
-    environ = os.environ | python_with(planted, tmp_path) | {"XDG_STATE_HOME": str(tmp_path / "state")}
+    environ = os.environ | python_with(planted) | {"XDG_STATE_HOME": str(tmp_path / "state")}
     cluster = LocalCluster.create(tmp_path / "cluster", nodes=2)
     command = [sys.executable, "-c", "import lastgood_server; lastgood_server.main()", "up", "--data", cluster.folder]
     try:

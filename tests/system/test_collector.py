@@ -1,0 +1,26 @@
+"""A node collects young objects by the clock."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.waiting import until
+
+pytestmark = pytest.mark.cluster
+
+NOTES_COLLECTIONS = """
+import gc
+def note(phase, facts):
+    if phase == "stop" and facts["generation"] == 1:
+        with open({file!r}, "a") as file:
+            file.write(".")
+gc.callbacks.append(note)
+"""
+
+
+def test_an_idle_node_collects(started, python_with, tmp_path):
+    noted = tmp_path / "collections"
+    noted.touch()
+    started(nodes=1, env=python_with(NOTES_COLLECTIONS.format(file=str(noted))))
+    at_start = noted.stat().st_size
+    until(lambda: noted.stat().st_size >= at_start + 3, "the node collects nothing", timeout_s=30)
