@@ -33,7 +33,8 @@ invariant(DELTA.size == 64, "docs/format.md, archive", delta=DELTA.size)
 PADDING: Final = tuple(bytes(-2 * words % WORD_BYTES) for words in range(4))  # by the number of words, modulo 4
 NO_SLOTS: Final = np.zeros(LEAF_PAGES, np.uint32)
 
-PAGES_MAX: Final = 16_384  # of the smallest pages in memory at once: a larger delta comes in pieces
+PAGES_MAX: Final = 16_384  # of the smallest pages in memory at once: a larger delta is stored in pieces
+PIECES: Final = 64  # for that many pages. Larger pieces need new memory each, which costs more than to fill it
 COMPARED_AT_ONCE: Final = 64  # pages: little enough for the processor's cache
 JOINED_BYTES: Final = 32 << 10  # smaller differences are merged together, because each call of NumPy costs more
 
@@ -124,30 +125,35 @@ def delta_of(newer: StateRef, older: StateRef, until_ms: int, differences: Diffe
 
 
 def differences_between(newer: StateRef, older: StateRef) -> Iterator[Differences]:
-    """Yields the differences in pieces of about `pages_max`, at least one. Compares only pages in different slots.
-    Raises RottenSlot."""
+    """Yields the differences in pieces of about a mebibyte of pages. Compares only pages in different slots. Raises
+    RottenSlot."""
     heap, found, many = newer.heap, list[Differences](), 0
-    places, most = moved(newer.leaves, older.leaves), pages_max(heap.page_size)
+    places, most = moved(newer.leaves, older.leaves), -(-pages_max(heap.page_size) // PIECES)
     while some := list(islice(places, min(COMPARED_AT_ONCE, most))):
-        if many >= most:
-            yield _joined(found)
-            found, many = [], 0
         pages, now, then = np.array(some, np.int64).T
         before = _contents(heap, then)
         found.append(_differences(pages, _contents(heap, now) ^ before, before))
         many += found[-1].page_count
-    yield found[0] if len(found) == 1 else _joined(found)
+        if many >= most:
+            yield joined(found)
+            found, many = [], 0
+    if many:
+        yield joined(found)
 
 
-def _joined(pieces: Iterable[Differences]) -> Differences:
-    return Differences(*map(b"".join, zip(NO_DIFFERENCES, *pieces, strict=True)))
+def joined(pieces: Sequence[Differences]) -> Differences:
+    """Returns the pieces as one."""
+    return pieces[0] if len(pieces) == 1 else Differences(*map(b"".join, zip(NO_DIFFERENCES, *pieces, strict=True)))
 
 
 def _contents(heap: Heap, slots: I64) -> U64:
     """Returns the words of each page as a row. Raises RottenSlot."""
-    for slot in slots[heap.flags[slots] != VERIFIED].tolist():
-        if slot:
-            heap.check(slot)
+    if len(slots) == COMPARED_AT_ONCE:
+        heap.check_all(slots.astype(np.uint32))
+    else:
+        for slot in slots[heap.flags[slots] != VERIFIED].tolist():
+            if slot:
+                heap.check(slot)
     return np.frombuffer(heap.view, np.uint64).reshape(-1, heap.page_size // WORD_BYTES).take(slots, 0)
 
 
@@ -158,8 +164,8 @@ def _differences(pages: I64, rows: U64, older: U64 | U32) -> Differences:
     counts = differ.sum(1, np.uint32)
     changed, places = counts.nonzero()[0], differ.reshape(-1).nonzero()[0]
     crcs = older[changed] if older.ndim == 1 else np.array([crc32(older[row]) for row in changed.tolist()], np.uint32)
-    places_in = (places & (rows.shape[1] - 1)).astype(np.uint16)
-    columns = rows.reshape(-1)[places], pages[changed], crcs, counts[changed], places_in
+    places_in = places.astype(np.uint16) & (rows.shape[1] - 1)
+    columns = rows.take(places), pages[changed], crcs, counts[changed], places_in
     return Differences(*[column.tobytes() for column in columns])
 
 
@@ -220,7 +226,7 @@ class Chain:
         some, self._small, self._small_bytes = self._small, [], 0
         if not some:
             return
-        words, pages, crcs, counts, places = some[0] if len(some) == 1 else _joined(some)
+        words, pages, crcs, counts, places = joined(some)
         row_of = self._row_of
         rows = np.array([row_of.setdefault(page, len(row_of)) for page in memoryview(pages).cast("Q")], np.int64)
         if len(row_of) > len(self._rows):

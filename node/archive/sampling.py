@@ -15,11 +15,13 @@ from typing import Final, NamedTuple
 
 from lastgood_server.node.archive.deltas import (
     Delta,
+    Differences,
     Pair,
     StateRef,
     delta_of,
     differences_between,
     encode,
+    joined,
     pages_max,
 )
 from lastgood_server.node.archive.shelves import MINUTE_MS
@@ -117,11 +119,15 @@ class Samples(Store):
     def _delta(self, newer: StateRef, older: StateRef, until_ms: int) -> tuple[Delta, bool]:
         """Makes a delta, and tells whether it is so large that it was stored in pieces. Raises RottenSlot, TooLarge."""
         pieces = differences_between(newer, older)
-        delta, first = delta_of(newer, older, until_ms), list(islice(pieces, 2))
-        if len(first) == 1:
-            return delta._replace(differences=first[0]), False
+        delta, first = delta_of(newer, older, until_ms), list[Differences]()
+        pages_left = pages_max(newer.heap.page_size)
+        while pages_left >= 0:
+            if (piece := next(pieces, None)) is None:
+                return delta._replace(differences=joined(first)), False
+            first.append(piece)
+            pages_left -= piece.page_count
         bytes_max = min(self.room.nbytes // 2, self.room.free_bytes)
-        self.add_pieces(newer.uid, delta, chain((first.pop(0) for _ in range(2)), pieces), bytes_max=bytes_max)
+        self.add_pieces(newer.uid, delta, chain(first, pieces), bytes_max=bytes_max)
         return delta, True
 
     def _note_gap(self, newer: StateRef, until_ms: int, *, was_small: bool) -> None:
