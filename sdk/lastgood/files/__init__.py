@@ -21,7 +21,7 @@ from lastgood.answers import Exported, Imported, Read, RolledBack, Snapshot, Spa
 from lastgood.api.operation import TX_BYTES_MAX
 from lastgood.errors import BadRequest, ImportFailed, LastgoodError, StaleEpoch, UnknownOutcome, UpdateInProgress
 from lastgood.files.database_copy import ENDS, MAGIC
-from lastgood.files.durable import sync_folder, write_at
+from lastgood.files.durable import sync_folder, write_through
 from lastgood.files.hidden_spaces import HELD_S, PREFIX, Held, held_snapshot, hidden_policy
 
 if TYPE_CHECKING:
@@ -328,7 +328,7 @@ def _remove_abandoned(stem: str) -> None:
 async def _read_pieces(held: Held, fd: int, in_flight_bytes_max: int, progress: Progress | None) -> None:
     """Writes each piece to its place in the file. Pieces that are all zeros stay holes."""
     space, source = held
-    done = _counting(source.size, progress)
+    done, writing = _counting(source.size, progress), asyncio.Lock()
 
     async def read(offset: int) -> None:
         length = min(PIECE_BYTES, source.size - offset)
@@ -336,7 +336,8 @@ async def _read_pieces(held: Held, fd: int, in_flight_bytes_max: int, progress: 
         if len(got.data) != length:
             raise LastgoodError(f"snapshot {source.id} gave {len(got.data)} bytes at {offset}, not {length}")
         if got.data != _ZEROS[:length]:
-            await asyncio.to_thread(write_at, fd, got.data, offset)
+            async with writing:  # more threads would spin on the file's lock
+                await asyncio.to_thread(write_through, fd, got.data, offset)
         done(length)
 
     await in_parallel(range(0, source.size, PIECE_BYTES), in_flight_bytes_max // PIECE_BYTES, read)

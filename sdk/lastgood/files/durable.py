@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
+import sys
 from contextlib import suppress
 from typing import Final
 
@@ -20,6 +21,14 @@ def write_at(fd: int, content: bytes, offset: int) -> int:
         written = os.pwrite(fd, view, offset)
         view, offset = view[written:], offset + written
     return offset
+
+
+def write_through(fd: int, content: bytes, offset: int) -> None:
+    """Writes all of `content`, and on Linux starts to write it to the disk. The sync at a file's end is short then."""
+    write_at(fd, content, offset)
+    if sys.platform == "linux":
+        with suppress(OSError):
+            os.posix_fadvise(fd, offset, len(content), os.POSIX_FADV_DONTNEED)  # dirty pages stay in the cache
 
 
 def sync_folder(path: str | os.PathLike[str]) -> None:
