@@ -319,7 +319,7 @@ class Fetcher:
         appended: list[tuple[int, int]] = []
         try:
             frozen = self._build(manifest, appended)
-            found = ContentDigest().of(frozen)
+            found = ContentDigest().of(frozen, again=True)
             if (frozen.meta.applied_index, found) != (manifest.index, manifest.content):
                 raise Damaged(f"state {found.hex()} at {frozen.meta.applied_index}, named {manifest.content.hex()}")
             run = self._commit(frozen, manifest)

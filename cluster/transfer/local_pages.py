@@ -31,12 +31,8 @@ from lastgood_server.cluster.transfer.wire import OnLoop
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import HASHED, U8, U32, Heap, distinct, readable, runs_of
 from lastgood_server.node.pages.page_table import Leaf, Small
-from lastgood_server.node.state.image import (
-    FrozenState,
-    SpaceImage,
-)
-from lastgood_server.node.state.packed import Packed, packed_digest, stored_images
-from lastgood_server.node.undo.window import Entry
+from lastgood_server.node.state.image import FrozenState
+from lastgood_server.node.state.packed import AnyImage, Packed, packed_digest, stored_images, unpack
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.undo_log import UndoLog
 
@@ -160,7 +156,6 @@ class PinnedPages:
 
 log = get_log("cluster.transfer")
 FEW_UNDO_BYTES: Final = 16 << 10  # no more records of a changed small space come again: looking for them takes longer
-LENGTHS: Final = Entry._fields.index("length")
 
 
 class FrozenLocal(PinnedPages):
@@ -177,12 +172,11 @@ class FrozenLocal(PinnedPages):
         self.frozen = frozen
         self._read_pieces = partial(read_pieces, undo, on_loop)
         self._read_parts = partial(read_parts, undo, on_loop)
-        images = stored_images(frozen.spaces)
+        images = self._images = stored_images(frozen.spaces)
         offered = {uid: image for uid, image in images.items() if offers and isinstance(image, Packed)}
         self.offered = b"".join(map(packed_digest, offered.values()))[:SPACES_BYTES_MAX]  # for HAVE_SPACES
         self._closed = set(offered)  # spaces that are looked into only if a manifest has leaves of them
         self._unopened = [uid for uid in images if uid not in offered]
-        self._opened: dict[int, SpaceImage] = {}
         self._undo_unread: list[int] = []  # opened spaces whose undo records are not in `_undo` yet
         self._undo: dict[bytes, Place] = {}  # chunk digest -> its place
         self._undo_pages: dict[bytes, tuple[bytes, int]] = {}  # page digest -> its chunk's digest, offset in it
@@ -196,8 +190,8 @@ class FrozenLocal(PinnedPages):
         uids, self._unopened = [*self._unopened, *sorted(changed)], []
         seen: set[int] = set()
         for uid in uids:
-            image = self._opened[uid] = self.frozen.spaces[uid]
-            if uid not in changed or sum(memoryview(image.window.columns[LENGTHS]).cast("I")) > FEW_UNDO_BYTES:
+            image = self._images[uid]
+            if not (uid in changed and isinstance(image, Packed) and image.row.counted <= FEW_UNDO_BYTES):
                 self._undo_unread.append(uid)
             for leaf in _leaves_of(image):
                 if id(leaf) not in seen:
@@ -215,11 +209,11 @@ class FrozenLocal(PinnedPages):
     def older_leaf(self, uid: int, leaf_no: int) -> tuple[int, LeafEntries] | None:
         """Returns the present entries of a space's leaf, and the LVC that they are of, so that only newer entries have
         to be requested. None if this node lacks that leaf."""
-        image = self._opened.get(uid)
-        leaf = image.leaves.get(leaf_no) if image is not None else None
-        if image is None or leaf is None:
+        image = self._images.get(uid)
+        if image is None:
             return None
-        return image.meta.lvc, entries_of(leaf)
+        lvc, leaves = (image.row.lvc, image.leaves()) if isinstance(image, Packed) else (image.meta.lvc, image.leaves)
+        return (lvc, entries_of(leaves[leaf_no])) if leaf_no in leaves else None
 
     def has_undo(self, digest: bytes) -> bool:
         """True if this node has the chunk of undo records with that digest. The first call after `open_for` reads
@@ -258,6 +252,10 @@ class FrozenLocal(PinnedPages):
         return memoryview(raw)[at : at + page_size]
 
 
-def _leaves_of(image: SpaceImage) -> Iterator[Leaf]:
+def _leaves_of(image: AnyImage) -> Iterator[Leaf]:
+    if isinstance(image, Packed) and not ((row := image.row).snapshots or row.retains):  # as most: it stays packed
+        yield from image.leaves().values()
+        return
+    image = unpack(image, with_records=False) if isinstance(image, Packed) else image
     for leaves in (image.leaves, *(snapshot.leaves for snapshot in image.snapshots), *image.window.retained.values()):
         yield from leaves.values()

@@ -331,8 +331,9 @@ class ContentDigest:
         self._spaces = known or DigestTable()
         self.packed: dict[int, bytes] = {}  # of each packed space of the last state
 
-    def of(self, frozen: FrozenState) -> bytes:
-        """Returns the digest of a frozen state. Also hashes all its leaves."""
+    def of(self, frozen: FrozenState, *, again: bool = False) -> bytes:
+        """Returns the digest of a frozen state. Also hashes all its leaves. `again`: a checkpoint of it follows, for
+        which packed spaces keep their digests."""
         if frozen.whole:
             self._spaces = DigestTable()
         self.packed, found = {}, {}
@@ -340,7 +341,7 @@ class ContentDigest:
         for uid, image in stored_images(frozen.spaces).items():
             if isinstance(image, Packed):
                 found[uid] = self.packed[uid] = packed_digest(image)
-                image.digest = None
+                image.digest = image.digest if again else None
             else:
                 _hash_all(image)
                 found[uid] = _space_digest(image) if level < PACKED else space_digest(image, level, {})
