@@ -11,6 +11,7 @@ overtaken is given up.
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, cast
@@ -413,7 +414,7 @@ class Fetcher:
         try:
             local = None if self._is_invalid() else store.local.frozen
             frozen = build_frozen(wire, leaves.__getitem__, stream.take, append, partial(self._pack, wire.meta), local)
-        except (msgspec.MsgspecError, ValueError, LookupError) as error:
+        except (msgspec.MsgspecError, struct.error, ValueError, LookupError) as error:
             raise Damaged(f"a state whose digests hold and that does not fit together: {error}") from error
         if not stream.at_end:
             raise Damaged("more undo records came than the windows have")

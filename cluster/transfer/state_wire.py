@@ -9,6 +9,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Set
 from operator import itemgetter
+from struct import Struct as Layout
 from typing import Any, Final
 
 import msgspec
@@ -52,7 +53,7 @@ from lastgood_server.wal.checks import invariant
 
 # Approximate size of the blobs in which the receiver writes undo records of a space to its undo log.
 BLOB_BYTES: Final = 1 << 20
-TABLE_ROW: Final = np.dtype([("leaf_no", "<u4"), ("leaf_id", "<u4")])
+TABLE_ROW: Final = Layout("<II")  # leaf number, leaf id
 
 
 class WindowWire(msgspec.Struct, array_like=True, frozen=True):
@@ -144,10 +145,7 @@ class LeafBook:
     def table(self, uid: int, leaves: Leaves) -> bytes:
         """Packs a page table as rows (leaf_no, leaf id), ascending. Hashes leaves that have no digest yet. Raises
         RottenSlot."""
-        rows = np.empty(len(leaves), TABLE_ROW)
-        for at, leaf_no in enumerate(sorted(leaves)):
-            rows[at] = leaf_no, self._id(leaves[leaf_no], uid, leaf_no)
-        return rows.tobytes()
+        return b"".join([TABLE_ROW.pack(number, self._id(leaves[number], uid, number)) for number in sorted(leaves)])
 
     def _id(self, leaf: Leaf, uid: int, leaf_no: int) -> int:
         known = self._by_object.get(id(leaf))
@@ -312,11 +310,11 @@ def build_frozen(
     """Builds a whole state of this node: gets leaves by id, writes undo records to its undo log, and packs spaces with
     `pack`. Takes the spaces that `wire` only names from `local`.
 
-    Raises msgspec.MsgspecError, ValueError or LookupError if the parts contradict each other.
+    Raises msgspec.MsgspecError, struct.error, ValueError or LookupError if the parts contradict each other.
     """
 
     def table(raw: bytes) -> Leaves:
-        return {int(leaf_no): leaf_of(int(leaf_id)) for leaf_no, leaf_id in np.frombuffer(raw, TABLE_ROW).tolist()}
+        return {leaf_no: leaf_of(leaf_id) for leaf_no, leaf_id in TABLE_ROW.iter_unpack(raw)}
 
     spaces, kept_blobs = _kept(wire, local)
     blobs = _Blobs(append, kept_blobs)

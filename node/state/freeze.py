@@ -432,7 +432,7 @@ def _restore_spaces(registry: Registry, state: FrozenState) -> list[Due]:
 
 
 def _restore_window(image: SpaceImage) -> UndoWindow:
-    counted = int(np.frombuffer(image.window.columns[Entry._fields.index("counted")], np.uint64).sum())
+    counted = sum(memoryview(image.window.columns[Entry._fields.index("counted")]).cast("Q"))
     entries, last = entries_of(image.window.columns), image.meta.policy.changed
     window = UndoWindow(image.meta.uid, image.window.first_lvc, entries, counted, last[2] if last else 0)
     for lvc, leaves in sorted(image.window.retained.items()):

@@ -62,6 +62,9 @@ class Entry(NamedTuple):
 ENTRY: Final = Layout("<QQIIQQI")
 ENTRIES: Final = np.dtype(list(zip(Entry._fields, ("<u8", "<u8", "<u4", "<u4", "<u8", "<u8", "<u4"), strict=True)))
 invariant(ENTRY.size == ENTRIES.itemsize == 44, "docs/format.md, table packed space", size=ENTRY.size)
+_WIDTHS: Final = [ENTRIES[name].itemsize for name in Entry._fields]
+_FIELDS: Final = Layout("".join(f"{width}s" for width in _WIDTHS))  # of an entry, as bytes
+_FEW: Final = 4  # entries, for which plain Python is faster than NumPy
 _pack_entry, _unpack_entry, _ENTRY_BYTES = ENTRY.pack, ENTRY.unpack_from, ENTRY.size
 
 
@@ -198,13 +201,19 @@ def entries_in(raw: bytes) -> npt.NDArray[Any]:
 
 def columns_of(raw: bytes) -> tuple[bytes, ...]:
     """Splits entries into columns. Checkpoints and transfers store large windows like that."""
+    if 0 < len(raw) <= _FEW * _ENTRY_BYTES:
+        return tuple(map(b"".join, zip(*_FIELDS.iter_unpack(raw), strict=True)))
     found = entries_in(raw)
     return tuple(found[name].tobytes() for name in Entry._fields)
 
 
 def entries_of(columns: Sequence[bytes]) -> bytes:
     """Inverse of `columns_of`."""
-    found = np.empty(len(columns[0]) // 8, ENTRIES)
+    count = len(columns[0]) // 8
+    if count <= _FEW:
+        cut = [*zip(columns, _WIDTHS, strict=True)]
+        return b"".join([column[at * width : (at + 1) * width] for at in range(count) for column, width in cut])
+    found = np.empty(count, ENTRIES)
     for name, column in zip(Entry._fields, columns, strict=True):
         found[name] = np.frombuffer(column, ENTRIES[name])
     return found.tobytes()

@@ -272,12 +272,16 @@ def a_leaf_too_many(wire):
     """A page table names a leaf that the manifest lacks."""
     spaces = [msgspec.msgpack.decode(raw, type=SpaceWire) for raw in wire.spaces]
     at = next(at for at, space in enumerate(spaces) if space.table)
-    table = np.frombuffer(spaces[at].table, TABLE_ROW).copy()
-    table["leaf_id"][0] = 1 << 20
-    wire.spaces[at] = msgspec.Raw(msgspec.msgpack.encode(msgspec.structs.replace(spaces[at], table=table.tobytes())))
+    table = TABLE_ROW.pack(0, 1 << 20)
+    wire.spaces[at] = msgspec.Raw(msgspec.msgpack.encode(msgspec.structs.replace(spaces[at], table=table)))
 
 
-@pytest.mark.parametrize("change", [one_byte_less, a_leaf_too_many])
+def a_cut_table(wire):
+    space = msgspec.msgpack.decode(wire.spaces[0], type=SpaceWire)
+    wire.spaces[0] = msgspec.Raw(msgspec.msgpack.encode(msgspec.structs.replace(space, table=space.table + b"\0")))
+
+
+@pytest.mark.parametrize("change", [one_byte_less, a_leaf_too_many, a_cut_table])
 async def test_a_state_that_does_not_fit_together_is_refused(world, tmp_path, calls, monkeypatch, change):
     """Whatever a peer says, it does not end this node. Another one, or its next state, is taken."""
     first = DurableNode(str(tmp_path / "first"), [])
