@@ -241,8 +241,7 @@ def brief_append(message: Message) -> BriefAppend | None:
             return None
         parts.append(len(command).to_bytes(4, "big"))
         parts.append(command)
-    body = b"".join(parts)
-    return BriefAppend(body) if len(body) <= FRAME_BYTES_MAX - _SEAL.size else None
+    return BriefAppend(b"".join(parts)) if sum(map(len, parts)) <= FRAME_BYTES_MAX - _SEAL.size else None
 
 
 def read_append(payload: Buffer) -> Message:

@@ -23,6 +23,7 @@ from lastgood.errors import BadRequest, ImportFailed, LastgoodError, StaleEpoch,
 from lastgood.files.database_copy import ENDS, MAGIC
 from lastgood.files.durable import sync_folder, write_through
 from lastgood.files.hidden_spaces import HELD_S, PREFIX, Held, held_snapshot, hidden_policy
+from lastgood.linux import widen_pipe
 
 if TYPE_CHECKING:
     from lastgood.protocols import MomentLike
@@ -384,6 +385,7 @@ async def _opened(path: str | os.PathLike[str]) -> AsyncIterator[Content]:
         return
     with _started("read", path) as process:
         file = cast("BinaryIO", process.stdout)
+        widen_pipe(file.fileno())
         try:
             if not await asyncio.to_thread(file.peek, 1):  # type: ignore[attr-defined]
                 _end(process, path)
