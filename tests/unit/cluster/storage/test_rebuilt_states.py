@@ -93,6 +93,27 @@ async def test_a_large_space_that_was_emptied_keeps_its_days(tmp_path, monkeypat
     world.archivist.stop()
 
 
+async def test_a_large_change_is_stored_in_small_pieces_and_outlives_a_gap(tmp_path, monkeypatch):
+    monkeypatch.setattr(deltas, "PAGES_MAX", 512)
+    monkeypatch.setattr(deltas, "PIECES", 8)
+    world, rng, times = World(tmp_path), random.Random(1), []
+    world.create("world")
+    for _ in range(2):
+        world.change("world", *(Tx("world", [(at << 20, rng.randbytes(1 << 20))]) for at in range(3)))
+        await world.go_on(10)
+        times.append(world.wall_ms - 5_000)
+    assert await world.check("world", times[0])
+    world.kill()
+    world.write("world", 0, b"missed")
+    world.miss()
+    world.open()
+    await world.go_on(10)
+    assert all([await world.check("world", at_ms) for at_ms in times])
+    world.archivist.stop()
+    with closing(sqlite3.connect(world.path)) as sql:
+        assert 256 << 10 < sql.execute("SELECT max(length(body)) FROM piece").fetchone()[0] < 320 << 10
+
+
 @pytest.mark.parametrize("size", [10, 5_000])
 async def test_a_long_gap_is_reported_and_ends_only_the_finer_promises(tmp_path, capfd, size):
     world, metrics = World(tmp_path), Metrics()
