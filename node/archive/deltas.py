@@ -162,10 +162,14 @@ def _differences(pages: I64, rows: U64, older: U64 | U32) -> Differences:
     pages."""
     differ = rows != 0
     counts = differ.sum(1, np.uint32)
-    changed, places = counts.nonzero()[0], differ.reshape(-1).nonzero()[0]
+    changed, width = counts.nonzero()[0], rows.shape[1]
     crcs = older[changed] if older.ndim == 1 else np.array([crc32(older[row]) for row in changed.tolist()], np.uint32)
-    places_in = places.astype(np.uint16) & (rows.shape[1] - 1)
-    columns = rows.take(places), pages[changed], crcs, counts[changed], places_in
+    if len(rows) >= COMPARED_AT_ONCE and differ.all():  # as in a compressed file
+        words, places = rows, np.tile(np.arange(width, dtype=np.uint16), len(rows))
+    else:
+        found = differ.reshape(-1).nonzero()[0]
+        words, places = rows.take(found), found.astype(np.uint16) & (width - 1)
+    columns = words, pages[changed], crcs, counts[changed], places
     return Differences(*[column.tobytes() for column in columns])
 
 
