@@ -6,6 +6,7 @@ TESTS=full only (`TESTS=full pytest -m full`: nothing else): `first` and `some` 
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
@@ -21,8 +22,12 @@ def effort(usual: int, full: int) -> int:
 
 
 def first(usual: int, examples: Iterable[Any]) -> list[Any]:
-    """For `parametrize`: so many as usual, the others with TESTS=full."""
-    return [pytest.param(one, marks=[pytest.mark.full] if at >= usual else []) for at, one in enumerate(examples)]
+    """For `parametrize`: so many as usual, the others with TESTS=full. The second half of a range is `long` too."""
+    long_from = max(usual + 1, len(examples) // 2) if isinstance(examples, range) else math.inf
+    return [
+        pytest.param(one, marks=[pytest.mark.full] * (at >= usual) + [pytest.mark.long] * (at >= long_from))
+        for at, one in enumerate(examples)
+    ]
 
 
 def some(names: Sequence[Any]) -> list[Any]:
