@@ -38,6 +38,7 @@ F_SEAL_SHRINK: Final = 2
 F_SEAL_GROW: Final = 4
 F_SEAL_WRITE: Final = 8
 
+POSIX_FADV_DONTNEED: Final = 4
 MADV_NOHUGEPAGE: Final = 15
 M_TRIM_THRESHOLD: Final = -1
 M_MMAP_THRESHOLD: Final = -3
@@ -79,6 +80,13 @@ def widen_pipe(descriptor: int) -> None:
     with suppress(OSError):
         if sys.platform == "linux":
             fcntl.fcntl(descriptor, F_SETPIPE_SZ, 1 << 20)
+
+
+def start_write_back(descriptor: int, offset: int, nbytes: int) -> None:
+    """Starts to write a range of a file to the disk, where the system allows it. Dirty pages stay in the cache."""
+    with suppress(OSError):
+        if sys.platform == "linux":
+            os.posix_fadvise(descriptor, offset, nbytes, POSIX_FADV_DONTNEED)
 
 
 def reuse_buffers() -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
-import sys
 from contextlib import suppress
 from typing import Final
+
+from lastgood import linux
 
 _GET_FLAGS: Final = 0x80086601  # FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL of linux/fs.h
 _SET_FLAGS: Final = 0x40086602
@@ -26,9 +27,7 @@ def write_at(fd: int, content: bytes, offset: int) -> int:
 def write_through(fd: int, content: bytes, offset: int) -> None:
     """Writes all of `content`, and on Linux starts to write it to the disk. The sync at a file's end is short then."""
     write_at(fd, content, offset)
-    if sys.platform == "linux":
-        with suppress(OSError):
-            os.posix_fadvise(fd, offset, len(content), os.POSIX_FADV_DONTNEED)  # dirty pages stay in the cache
+    linux.start_write_back(fd, offset, len(content))
 
 
 def sync_folder(path: str | os.PathLike[str]) -> None:
