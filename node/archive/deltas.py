@@ -148,7 +148,7 @@ def joined(pieces: Sequence[Differences]) -> Differences:
 
 def _contents(heap: Heap, slots: I64) -> U64:
     """Returns the words of each page as a row. Raises RottenSlot."""
-    if len(slots) == COMPARED_AT_ONCE:
+    if len(slots) == COMPARED_AT_ONCE:  # faster, but it gives up the GIL for each page
         heap.check_all(slots.astype(np.uint32))
     else:
         for slot in slots[heap.flags[slots] != VERIFIED].tolist():
