@@ -49,6 +49,7 @@ from lastgood_server.node.tables.keys import KvChange
 from lastgood_server.node.tables.rows import RowsImage, Table
 from lastgood_server.node.undo.record import Pieces
 from lastgood_server.node.undo.window import CHUNK_BYTES as PIECE_BYTES_MAX
+from lastgood_server.node.undo.window import check_columns
 from lastgood_server.wal.checks import invariant
 
 # Approximate size of the blobs in which the receiver writes undo records of a space to its undo log.
@@ -335,6 +336,7 @@ def build_frozen(
             columns=(sent.keys, numbers, offsets, sent.lengths, sent.counted, sent.seqs, sent.pages),
             retained={lvc: table(raw) for lvc, raw in sent.retained},
         )
+        check_columns(window.columns, sent.count)
         snapshots = tuple(SnapshotImage(meta, table(raw)) for meta, raw in space.snapshots)
         made.append(SpaceImage(space.meta, table(space.table), snapshots, window))
         if len(made) == PACKED_TOGETHER:

@@ -207,6 +207,12 @@ def columns_of(raw: bytes) -> tuple[bytes, ...]:
     return tuple(found[name].tobytes() for name in Entry._fields)
 
 
+def check_columns(columns: Sequence[bytes], count: int) -> None:
+    """Raises ValueError unless each column has so many entries."""
+    if [*map(len, columns)] != [count * width for width in _WIDTHS]:
+        raise ValueError(f"columns of {[*map(len, columns)]} bytes for {count} undo records")
+
+
 def entries_of(columns: Sequence[bytes]) -> bytes:
     """Inverse of `columns_of`."""
     count = len(columns[0]) // 8

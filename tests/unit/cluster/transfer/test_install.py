@@ -281,7 +281,14 @@ def a_cut_table(wire):
     wire.spaces[0] = msgspec.Raw(msgspec.msgpack.encode(msgspec.structs.replace(space, table=space.table + b"\0")))
 
 
-@pytest.mark.parametrize("change", [one_byte_less, a_leaf_too_many, a_cut_table])
+def a_cut_column(wire):
+    spaces = [msgspec.msgpack.decode(raw, type=SpaceWire) for raw in wire.spaces]
+    at = next(at for at, space in enumerate(spaces) if space.window.count)
+    window = msgspec.structs.replace(spaces[at].window, counted=spaces[at].window.counted[:-1])
+    wire.spaces[at] = msgspec.Raw(msgspec.msgpack.encode(msgspec.structs.replace(spaces[at], window=window)))
+
+
+@pytest.mark.parametrize("change", [one_byte_less, a_leaf_too_many, a_cut_table, a_cut_column])
 async def test_a_state_that_does_not_fit_together_is_refused(world, tmp_path, calls, monkeypatch, change):
     """Whatever a peer says, it does not end this node. Another one, or its next state, is taken."""
     first = DurableNode(str(tmp_path / "first"), [])
