@@ -52,9 +52,13 @@ class World:
             work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms,
         )  # fmt: skip
 
-    def kill(self) -> None:
+    def files(self) -> dict[Path, bytes]:
+        """What a crash would leave of the archive now."""
+        return {path: path.read_bytes() for path in Path(self.folder).glob("*.sqlite*")}
+
+    def kill(self, left: dict[Path, bytes] | None = None) -> None:
         """Loses what waited in memory, and what SQLite has not committed. `open` starts the node again."""
-        left = {path: path.read_bytes() for path in Path(self.folder).glob("*.sqlite*")}
+        left = left or self.files()
         self.archivist.stop()
         for path, content in left.items():
             path.write_bytes(content)

@@ -11,6 +11,7 @@ import pytest
 
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.node.archive import deltas, sampling
+from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import NO_DIFFERENCES, Delta
 from lastgood_server.node.archive.store import Store
 from lastgood_server.node.log.commands import Tx
@@ -112,6 +113,40 @@ async def test_a_large_change_is_stored_in_small_pieces_and_outlives_a_gap(tmp_p
     world.archivist.stop()
     with closing(sqlite3.connect(world.path)) as sql:
         assert 256 << 10 < sql.execute("SELECT max(length(body)) FROM piece").fetchone()[0] < 320 << 10
+
+
+@pytest.mark.parametrize("written", [1, 6, 12])
+async def test_a_crash_between_the_pieces_of_a_large_change_leaves_none_of_them(tmp_path, monkeypatch, written):
+    monkeypatch.setattr(deltas, "PAGES_MAX", 512)
+    monkeypatch.setattr(deltas, "PIECES", 8)
+    world, rng, times, crashed = World(tmp_path, undo_bytes=50_000), random.Random(1), [], []
+
+    async def change() -> None:
+        world.change("world", *(Tx("world", [(at << 20, rng.randbytes(1 << 20))]) for at in range(3)))
+        await world.go_on(10)
+        times.append(world.wall_ms - 5_000)
+
+    def pieces(store: Store) -> int:
+        return store.ask("SELECT count(*) FROM piece").fetchone()[0]
+
+    def commit(store: Store) -> None:
+        Database.commit(store)
+        if pieces(store) == before + written and not crashed:
+            crashed.append(world.files())
+
+    world.create("world")
+    await change()
+    before = pieces(world.archive.samples.opened)
+    monkeypatch.setattr(Store, "commit", commit)
+    await change()
+    world.kill(*crashed)
+    with closing(Store(sqlite3.connect(world.path))) as store:
+        assert pieces(store) == before
+    world.open()
+    await world.go_on(10)
+    await change()
+    assert all([await world.check("world", at_ms) for at_ms in times]) and not world.archive.losses
+    world.archivist.stop()
 
 
 @pytest.mark.parametrize("size", [10, 5_000])
