@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import re
+import shutil
+import tempfile
+import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,6 +17,23 @@ from tests.waiting import until
 
 WHEELS: Final = {path.name.split("-")[1]: path for path in Path(__file__).parent.glob("*/*.whl")}
 MANUAL: Final = Path(__file__).parents[2] / "docs" / "operations.md"
+UNPACKED: Final = Path(__file__).parents[2] / ".pytest_cache" / "releases"
+
+
+def environ_of(release: str) -> dict[str, str]:
+    """Returns the environment in which Python imports that release. All tests share one unpacked copy and its bytecode:
+    to compile a release takes longer than most of them."""
+    folder = UNPACKED / WHEELS[release].name
+    if not folder.exists():
+        UNPACKED.mkdir(parents=True, exist_ok=True)
+        own = Path(tempfile.mkdtemp(dir=UNPACKED))
+        with zipfile.ZipFile(WHEELS[release]) as wheel:
+            wheel.extractall(own)
+        try:
+            own.rename(folder)
+        except OSError:  # another process was faster
+            shutil.rmtree(own)
+    return {"PYTHONPATH": str(folder)}
 
 
 @contextmanager

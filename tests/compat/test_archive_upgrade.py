@@ -6,7 +6,6 @@ import math
 import os
 import re
 import time
-import zipfile
 from datetime import UTC, datetime
 from itertools import product
 from pathlib import Path
@@ -16,7 +15,7 @@ import pytest
 
 import lastgood.sync
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import WHEELS, change, downgrades, lead, today
+from tests.compat.releases import change, downgrades, environ_of, lead, today
 from tests.system.contract_client import get_json, send
 from tests.waiting import until
 
@@ -140,9 +139,7 @@ def fill(game: Game, old: LocalCluster) -> dict[str, Answers] | None:
 @pytest.mark.cluster
 @pytest.mark.full
 def test_nothing_stored_is_lost(tmp_path: Path) -> None:
-    with zipfile.ZipFile(WHEELS[RELEASE]) as wheel:
-        wheel.extractall(tmp_path / "old")
-    made = LocalCluster.create(tmp_path / "c", env={"PYTHONPATH": str(tmp_path / "old")})
+    made = LocalCluster.create(tmp_path / "c", env=environ_of(RELEASE))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         game, level_max = Game(old, store), f"level_max = {downgrades()[RELEASE][0]}\n"
         files = {node: old.folder / node / "node.toml" for node in old.ids}

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 
 import pytest
@@ -13,23 +13,16 @@ import pytest
 import lastgood
 from lastgood.arena import Arena
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import WHEELS
+from tests.compat.releases import environ_of
 
 PAGE = 4096
 pytestmark = pytest.mark.full
 
 
-def unpacked(release: str, folder: Path) -> dict[str, str]:
-    """Returns the environment in which Python imports that release."""
-    with zipfile.ZipFile(WHEELS[release]) as wheel:
-        wheel.extractall(folder / "old")
-    return {"PYTHONPATH": str(folder / "old")}
-
-
 @pytest.mark.cluster
 def test_scattered_pages_at_level_1(tmp_path: Path) -> None:
     """The wheel of 0.1.0 has no nodes, so one of 0.2.0 is kept from raising the level."""
-    env = unpacked("0.2.0", tmp_path)
+    env = {"PYTHONPATH": str(shutil.copytree(environ_of("0.2.0")["PYTHONPATH"], tmp_path / "old"))}
     levels = tmp_path / "old" / "lastgood_server" / "node" / "levels.py"
     levels.write_text(levels.read_text().replace("LEVEL: Final = 2", "LEVEL: Final = 1"))
     made = LocalCluster.create(tmp_path / "c", nodes=1, env=env)
@@ -43,9 +36,9 @@ def test_scattered_pages_at_level_1(tmp_path: Path) -> None:
 
 
 def test_files_go_back_and_forth_between_releases(tmp_path: Path) -> None:
-    path, env = str(tmp_path / "arena"), os.environ | unpacked("0.5.0", tmp_path)
+    path, env = str(tmp_path / "arena"), os.environ | environ_of("0.5.0")
     program = f"""import lastgood
-assert lastgood.__file__.startswith({str(tmp_path)!r})
+assert lastgood.__file__.startswith({env["PYTHONPATH"]!r})
 with lastgood.Arena(None, {4 * PAGE}, path={path!r}, ring=2) as arena:
     for _ in range(5):
         arena.memory[0] += 1

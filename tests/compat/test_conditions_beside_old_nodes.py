@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import uuid
-import zipfile
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import change, today
+from tests.compat.releases import change, environ_of, today
 from tests.system.contract_client import Client, with_a_leader
 from tests.waiting import until
 
@@ -20,9 +19,7 @@ ROOM = "/v1/spaces/room"
 @pytest.mark.cluster
 @pytest.mark.full
 def test_whichever_release_leads(tmp_path: Path) -> None:
-    with zipfile.ZipFile(next(Path(__file__).parent.glob("*/lastgood-0.5.0-*.whl"))) as wheel:
-        wheel.extractall(tmp_path / "old")
-    with LocalCluster.create(tmp_path / "c", env={"PYTHONPATH": str(tmp_path / "old")}).up() as old, today(old) as new:
+    with LocalCluster.create(tmp_path / "c", env=environ_of("0.5.0")).up() as old, today(old) as new:
         change(new, "n1")
         at_new, at_old = (Client({name: old.node(name).http}) for name in ("n1", "n2"))
         at_old.good("PUT", ROOM, {})

@@ -12,7 +12,7 @@ import pytest
 
 import lastgood
 from lastgood import hotswap, testing
-from tests.compat.releases import WHEELS
+from tests.compat.releases import WHEELS, environ_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -57,7 +57,7 @@ def test_releases_and_today_take_turns(
             play(rules)
             gold = gold * (100 if (rules, release) == (two, HOSTING[0]) else 1) + 1
             command = [sys.executable, "-P", "-c", PROGRAM, ",".join(lastgood_cluster.endpoints), lastgood_space.name]
-            environ = {**os.environ, "PYTHONPATH": str(WHEELS[release])}
+            environ = os.environ | environ_of(release)
             done = subprocess.run([*command, rules], env=environ, capture_output=True, text=True, timeout=60)
             assert (done.returncode, done.stdout) == (0, f"{gold}\n"), (release, done.stderr)
             gold += 1

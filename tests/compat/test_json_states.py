@@ -6,14 +6,13 @@ import json
 import os
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import WHEELS, change, today
+from tests.compat.releases import WHEELS, change, environ_of, today
 from tests.system.contract_client import Client
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -38,9 +37,7 @@ def text_of(gold: int, length: int) -> bytes:
 
 
 def test_released_clients_and_nodes_use_json_that_a_new_node_has_stored(tmp_path: Path) -> None:
-    with zipfile.ZipFile(WHEELS["0.5.0"]) as wheel:
-        wheel.extractall(tmp_path / "old")
-    made = LocalCluster.create(tmp_path / "c", nodes=3, env={"PYTHONPATH": str(tmp_path / "old")})
+    made = LocalCluster.create(tmp_path / "c", nodes=3, env=environ_of("0.5.0"))
     with made.up() as old, today(old) as new:
         change(new, "n1")
         api, rooms = Client({node.id: node.http for node in old.nodes}), {"small": 10, "large": 50_000}
@@ -66,7 +63,7 @@ def test_released_clients_and_nodes_use_json_that_a_new_node_has_stored(tmp_path
             for name in rooms:
                 save(name, 7, "n1")
             command = [sys.executable, "-P", "-c", PROGRAM, ",".join(old.endpoints), *rooms]
-            environ = {**os.environ, "PYTHONPATH": str(WHEELS[release])}
+            environ = os.environ | environ_of(release)
             done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60)
             assert done.returncode == 0, (release, done.stderr)
             for (name, length), line in zip(rooms.items(), done.stdout.splitlines(), strict=True):

@@ -23,6 +23,7 @@ from lastgood.files import in_parallel
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import WHEELS, environ_of
 from tests.compat.stored import AT_ONCE, compare, opened
 from tests.compat.surface import lost, lost_routes
 from tests.system.contract_client import get, get_json
@@ -106,7 +107,8 @@ def test_sent_snapshots_and_backups_are_read(released: Released) -> None:
 @pytest.mark.cluster
 @pytest.mark.parametrize("client", ["today's client", "its own client"])
 def test_a_program_of_then_runs_unchanged(released: Released, client: str) -> None:
-    old = [str(path) for path in released.files.glob("*.whl")] if client == "its own client" else []
+    own = [environ_of(release)["PYTHONPATH"] for release, wheel in WHEELS.items() if wheel.parent == released.files]
+    old = own if client == "its own client" else []
     path = os.pathsep.join(filter(None, [*old, os.environ.get("PYTHONPATH")]))
     program = released.files / "program.py"
     if old and "import lastgood" not in program.read_text():  # it speaks plain HTTP, so its client gets an older one

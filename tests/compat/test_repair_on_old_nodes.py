@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import zipfile
 from pathlib import Path
 
 import pytest
 
 import lastgood
 from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import environ_of
 
 
 @pytest.mark.cluster
 @pytest.mark.full
 def test_a_repair_with_steps_and_its_undo(tmp_path: Path) -> None:
-    with zipfile.ZipFile(next(Path(__file__).parent.glob("*/lastgood-0.5.0-*.whl"))) as wheel:
-        wheel.extractall(tmp_path / "old")
-    made = LocalCluster.create(tmp_path / "c", nodes=1, env={"PYTHONPATH": str(tmp_path / "old")})
+    made = LocalCluster.create(tmp_path / "c", nodes=1, env=environ_of("0.5.0"))
     with made.up() as old, lastgood.sync.connect(old.endpoints) as store:
         room = store.space("room", create=True)
         for gold in (1, 2, 3, 3, 4, 5):

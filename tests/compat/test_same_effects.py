@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +18,7 @@ import pytest
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import LEVEL, Build
 from tests.compat.random_log import RandomLog
+from tests.compat.releases import environ_of
 from tests.compat.replay import Replay
 
 RELEASES: Final = {3: "0.3.0", 4: "0.4.0", 5: "0.5.0"}  # by feature level
@@ -39,19 +39,16 @@ def recall_that_drops_a_snapshot() -> Replay:
 
 @pytest.mark.timeout(60 + 3 * LOGS)
 @pytest.mark.parametrize("level", range(3, LEVEL))
-def test_entries_have_the_same_effects_as_with_the_release(level: int, tmp_path: Path) -> None:
+def test_entries_have_the_same_effects_as_with_the_release(level: int) -> None:
     today = {seed: RandomLog(seed, level).fill(200) for seed in range(LOGS)} | {
         "recall": recall_that_drops_a_snapshot()
     }
-    (path,) = Path(__file__).parent.glob(f"*/lastgood-{RELEASES[level]}-*.whl")
-    with zipfile.ZipFile(path) as wheel:
-        wheel.extractall(tmp_path)
     done = subprocess.run(
         [sys.executable, "-m", "tests.compat.replay"],
         input=msgspec.msgpack.encode([replay.raws for replay in today.values()]),
         stdout=subprocess.PIPE,
         cwd=Path(__file__).parents[2],
-        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        env=os.environ | environ_of(RELEASES[level]),
         check=True,
     )
     its_level, released = msgspec.msgpack.decode(done.stdout)

@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-import zipfile
 from collections.abc import Collection
 from dataclasses import fields
 from pathlib import Path
@@ -19,7 +18,7 @@ import lastgood
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.node.log.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import MANUAL, WHEELS, change, downgrades, lead, today
+from tests.compat.releases import MANUAL, WHEELS, change, downgrades, environ_of, lead, today
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
 from tests.waiting import until
@@ -43,9 +42,7 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 )
 def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
     """Nodes of 0.1.0 can't run beside others (CHANGELOG.md)."""
-    with zipfile.ZipFile(WHEELS[release]) as wheel:
-        wheel.extractall(tmp_path / "old")
-    released = {"PYTHONPATH": str(tmp_path / "old")}
+    released = environ_of(release)
     with opened(WHEELS[release].parent, tmp_path, env=released) as (stored, old), today(old) as new:
         facts = json.loads((stored / "facts.json").read_text())
         endpoints, api = ",".join(old.endpoints), Client({node.id: node.http for node in old.nodes})
@@ -66,7 +63,7 @@ def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
         command("snapshot", "create", "--prefix", "room-", "--label", "before", env=released)
         command("write", "room-1", "--offset", "0", "-", input="a bad change", env=released)
         program = [sys.executable, "-c", WRITER, endpoints]
-        environ = {**os.environ, "PYTHONPATH": str(WHEELS[client])}
+        environ = os.environ | environ_of(client)
         with subprocess.Popen(program, env=environ, stdout=subprocess.PIPE, text=True) as writer:
             try:
                 for node_id in old.ids:
@@ -93,10 +90,8 @@ def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
 @pytest.mark.cluster
 @pytest.mark.full
 def test_nodes_of_the_last_release_and_of_this_one_copy_each_other(tmp_path: Path) -> None:
-    with zipfile.ZipFile(WHEELS[LAST]) as wheel:
-        wheel.extractall(tmp_path / "old")
     settings = {"journal_bytes_max": 256 << 10, "checkpoint_bytes": 64 << 10, "checkpoint_interval_ms": 200}
-    made = LocalCluster.create(tmp_path / "c", settings=settings, env={"PYTHONPATH": str(tmp_path / "old")})
+    made = LocalCluster.create(tmp_path / "c", settings=settings, env=environ_of(LAST))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         rooms = [store.space(f"room-{number}", create=True) for number in range(4)]
         for sender, receiver, release in (("n1", "n3", new), ("n3", "n2", old)):
@@ -125,9 +120,7 @@ def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
 @pytest.mark.parametrize("release", [LAST, "0.4.0"])  # the second has settings to remove
 def test_an_upgrade_a_downgrade_and_a_recovery_by_the_manual(release: str, tmp_path: Path) -> None:
     level, to_remove = downgrades()[release]
-    with zipfile.ZipFile(WHEELS[release]) as wheel:
-        wheel.extractall(tmp_path / "old")
-    made = LocalCluster.create(tmp_path / "c", env={"PYTHONPATH": str(tmp_path / "old")})
+    made = LocalCluster.create(tmp_path / "c", env=environ_of(release))
     with made.up() as old, today(old) as new:
         written: list[bytes] = []
 

@@ -9,10 +9,12 @@ import os
 import shutil
 import signal
 import subprocess
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 
 import aiohttp
+
+from tests.waiting import until
 
 NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 # Without these a browser looks up hosts of its maker at every start.
@@ -50,40 +52,50 @@ def find():
     return next(filter(None, map(shutil.which, NAMES)), None)
 
 
-@asynccontextmanager
-async def browser(path, folder: Path):
-    """A browser with an empty profile in `folder`; gives its one `Page`."""
+@contextmanager
+def running(path, folder: Path):
+    """Starts a browser with an empty profile in `folder`, and yields its address for `tab`."""
     command = [path, *QUIET, f"--user-data-dir={folder}"]
     if os.geteuid() == 0:
         command.append("--no-sandbox")  # its sandbox does not start as root
     with open(folder.with_suffix(".log"), "wb") as log:
         child = subprocess.Popen([*command, "about:blank"], stdout=log, stderr=log, start_new_session=True)
     try:
-        async with asyncio.timeout(WAIT_S):
-            while not (folder / "DevToolsActivePort").exists() or not (port := _port(folder)):
-                await asyncio.sleep(0.02)
-        async with aiohttp.ClientSession() as http:
-            async with asyncio.timeout(WAIT_S):
-                while not (pages := await _pages(http, port)):  # it listens before it has opened its first one
-                    await asyncio.sleep(0.02)
-            async with http.ws_connect(pages[0]["webSocketDebuggerUrl"], max_msg_size=64 << 20) as socket:
-                page = Page(socket)
-                try:
-                    yield page
-                finally:
-                    await page.close()
+        told = folder / "DevToolsActivePort"
+        until(lambda: told.exists() and len(told.read_text().split()) == 2, "no browser", timeout_s=WAIT_S)
+        yield "ws://127.0.0.1:{}{}".format(*told.read_text().split())
     finally:
         os.killpg(child.pid, signal.SIGKILL)  # its helpers too: it was made the leader of a group
         child.wait()
 
 
-def _port(folder):
-    return (folder / "DevToolsActivePort").read_text().partition("\n")[0]
+@asynccontextmanager
+async def tab(address):
+    """Yields a `Page` that shares no storage or cache with earlier ones."""
+    async with aiohttp.ClientSession() as http, _connected(http, address) as whole:
+        context = await whole.call("Target.createBrowserContext", disposeOnDetach=True)
+        target = await whole.call("Target.createTarget", url="about:blank", **context)
+        async with _connected(http, f"{address.partition('/browser/')[0]}/page/{target['targetId']}") as page:
+            yield page
 
 
-async def _pages(http, port):
-    async with http.get(f"http://127.0.0.1:{port}/json/list") as answer:
-        return [one for one in await answer.json() if one["type"] == "page"]
+@asynccontextmanager
+async def browser(path, folder: Path):
+    """Yields the `Page` of a browser of its own."""
+    with ExitStack() as stack:
+        address = await asyncio.to_thread(stack.enter_context, running(path, folder))
+        async with tab(address) as page:
+            yield page
+
+
+@asynccontextmanager
+async def _connected(http, address):
+    async with http.ws_connect(address, max_msg_size=64 << 20) as socket:
+        page = Page(socket)
+        try:
+            yield page
+        finally:
+            await page.close()
 
 
 class Page:

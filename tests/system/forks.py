@@ -1,7 +1,8 @@
 """Nodes as forks of a process that has imported a node: tests start hundreds, and each would import for a second.
 
-`start` stands in for subprocess.Popen in LocalCluster. Nodes that `lastgood up`, the demo and runs in namespaces start
-are processes from scratch, and so is one with another PYTHONPATH or the command FROM_SCRATCH.
+`start` stands in for subprocess.Popen in LocalCluster, for `python -P -m MODULE` and `python -P -c SOURCE`.
+Nodes that `lastgood up`, the demo and runs in namespaces start are processes from scratch, and so is one with another
+PYTHONPATH or another command, such as FROM_SCRATCH.
 
     python -m tests.system.forks FD      what is forked; one question a message on that socket
 """
@@ -18,7 +19,8 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
@@ -93,13 +95,12 @@ class Forked:
 
 def start(command: Sequence[str], *, env: Mapping[str, str], stdout: int, **more: Any) -> Any:
     """A node's process; `more` is what subprocess.Popen takes."""
-    known = len(NODE_COMMAND)
-    if tuple(command[:known]) != NODE_COMMAND or env.get("PYTHONPATH") != os.environ.get("PYTHONPATH"):
+    if tuple(command[:2]) != NODE_COMMAND[:2] or env.get("PYTHONPATH") != os.environ.get("PYTHONPATH"):
         return subprocess.Popen(command, env=env, stdout=stdout, **more)
-    return Forked(command[known:], env, stdout)
+    return Forked(command[2:], env, stdout)
 
 
-def serve(questions: socket.socket, node: Callable[[list[str]], int]) -> None:
+def serve(questions: socket.socket) -> None:
     """Until nobody asks any more. A number asks how that child ended, null while it runs."""
     while True:
         message, fds, _, _ = socket.recv_fds(questions, MESSAGE_BYTES_MAX, 1)
@@ -112,12 +113,12 @@ def serve(questions: socket.socket, node: Callable[[list[str]], int]) -> None:
         else:
             answer = os.fork()
             if answer == 0:
-                become(node, *question, log=fds[0])
+                become(*question, log=fds[0])
             os.close(fds[0])
         questions.send(json.dumps(answer).encode())
 
 
-def become(node: Callable[[list[str]], int], arguments: list[str], env: dict[str, str], *, log: int) -> None:
+def become(words: list[str], env: dict[str, str], *, log: int) -> None:
     """This process is a node from now on, with nothing of its parent's but the modules."""
     status = 1
     try:
@@ -128,7 +129,11 @@ def become(node: Callable[[list[str]], int], arguments: list[str], env: dict[str
         os.closerange(3, 1024)
         os.environ.clear()
         os.environ.update(env)
-        status = node(arguments)
+        flag, program, *arguments = words
+        sys.argv = [flag, *arguments]
+        if flag == "-m":
+            sys.exit(import_module(program).main(arguments))
+        exec(program, {"__name__": "__main__"})
     except SystemExit as ended:
         status = ended.code if isinstance(ended.code, int) else 1
     except BaseException:
@@ -140,9 +145,9 @@ def become(node: Callable[[list[str]], int], arguments: list[str], env: dict[str
 
 if __name__ == "__main__":
     from lastgood_server.cluster.api.openapi import openapi_json
-    from lastgood_server.cluster.node_main import main
 
+    import_module(NODE_COMMAND[-1])
     openapi_json()  # most tests ask for it
     gc.collect()
     gc.freeze()
-    serve(socket.socket(fileno=int(sys.argv[1])), main)
+    serve(socket.socket(fileno=int(sys.argv[1])))

@@ -8,10 +8,8 @@ import os
 import pty
 import random
 import subprocess
-import zipfile
 from datetime import UTC, datetime, timedelta
 from itertools import count
-from pathlib import Path
 
 import pytest
 
@@ -22,6 +20,7 @@ from lastgood_server.tools.backups import objects as storage
 from lastgood_server.tools.backups.cut import Cutter
 from lastgood_server.tools.backups.pack_format import decode_pack
 from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import environ_of
 from tests.system.users import User
 from tests.unit.tools.streams.stored import Memory
 
@@ -328,10 +327,8 @@ def test_a_terminal_gets_a_summary(game):
 
 
 @pytest.fixture
-def release(tmp_path):
-    with zipfile.ZipFile(next(Path(__file__).parents[1].glob("compat/*/lastgood-0.5.0-*.whl"))) as wheel:
-        wheel.extractall(tmp_path / "old")
-    return {"PYTHONPATH": str(tmp_path / "old")}
+def release():
+    return environ_of("0.5.0")
 
 
 def test_the_last_release_shares_a_repository(game, release):

@@ -39,13 +39,18 @@ def endpoint(tmp_path_factory):
         yield cluster.endpoints[0]
 
 
-@pytest.fixture
-async def page(tmp_path):
+@pytest.fixture(scope="module")
+def browser_address(tmp_path_factory):
     path = browser.find()
     if path is None:
         pytest.skip("there is no browser here (Debian: apt-get install chromium)")
-    (tmp_path / "profile").mkdir()
-    async with browser.browser(path, tmp_path / "profile") as opened:
+    with browser.running(path, tmp_path_factory.mktemp("profile")) as address:
+        yield address
+
+
+@pytest.fixture
+async def page(browser_address):
+    async with browser.tab(browser_address) as opened:
         yield opened
 
 

@@ -49,7 +49,7 @@ sys.exit(main(sys.argv[1:]))
 @pytest.mark.full
 def test_a_request_that_halts_every_node_can_be_left_out(started) -> None:
     """At each start they would halt again, half way through it."""
-    cluster = started(command=(sys.executable, "-c", FAULTY))
+    cluster = started(command=(sys.executable, "-P", "-c", FAULTY))
     reasons = [Path(node.data, "halted") for node in cluster.nodes]
 
     def halted(least: int) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import sys
-import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import Request, urlopen
@@ -17,6 +16,7 @@ from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.localfiles import note_last
 from lastgood_server.tools.probe import ready, ready_checks
 from lastgood_server.wal.disk import RealDisk
+from tests.compat.releases import environ_of
 from tests.system.users import User, metric
 from tests.waiting import until
 
@@ -44,7 +44,6 @@ Catalogue.delete_space, Reverter.to_snapshot = delete_space, to_snapshot
 sys.exit(main(sys.argv[1:]))
 """
 COMMAND = (sys.executable, "-P", "-c", FAULTY)
-WHEEL = next(Path(__file__).parents[1].glob("compat/*/lastgood-0.5.0-*.whl"))  # has no `lastgood skip`
 
 
 class Day:
@@ -254,9 +253,7 @@ def test_files_that_are_renamed_by_hand_work_on_running_nodes_and_reach_a_new_on
 @pytest.mark.parametrize("faulty_release", ["new", "old"])
 def test_in_the_middle_of_an_upgrade(faulty_release: str, started, tmp_path: Path) -> None:
     """The leader runs one release, and the followers the other, which has the bug."""
-    with zipfile.ZipFile(WHEEL) as wheel:
-        wheel.extractall(tmp_path / "old")
-    old = started(command=COMMAND, env={"PYTHONPATH": str(tmp_path / "old")})
+    old = started(command=COMMAND, env=environ_of("0.5.0"))  # has no `lastgood skip`
     new = LocalCluster(old.folder, command=COMMAND)
     today = Day(new, tmp_path)
     try:

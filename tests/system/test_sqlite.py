@@ -170,7 +170,7 @@ def test_writers_together_while_they_and_nodes_are_killed(running: LocalCluster,
     check_writers(running, 0, tmp_path)
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.timeout(1_800)
 def test_writers_together_for_longer(running: LocalCluster, tmp_path: Path) -> None:
     for seed in range(1, 6):
@@ -189,7 +189,7 @@ sys.exit(main())
 
 def test_a_long_transaction_beside_many_short_ones(started) -> None:
     """Each succeeds: who writes waits for his turn, and the turn of who dies is over."""
-    cluster = started(command=(sys.executable, "-c", LONG_LEASES), settings=PATIENT)
+    cluster = started(command=(sys.executable, "-P", "-c", LONG_LEASES), settings=PATIENT)
     with lastgood.sync.connect(cluster.endpoints) as store:
         db, other = (lastgood.sqlite.connect(store, "busy", timeout=60) for _ in range(2))
         db.execute("create table a(x)")
