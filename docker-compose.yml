@@ -5,7 +5,7 @@ x-node: &node
   networks: [lastgood]
   # Docker also restarts a node that must not go on (exit status 2 or 70): ever more rarely, and it ends at once.
   restart: unless-stopped
-  stop_grace_period: 10s
+  stop_grace_period: 60s # a node archives its last changes before it ends
   depends_on:
     secrets: {condition: service_completed_successfully}
   environment: # of commands inside: docker compose exec n1 lastgood status
