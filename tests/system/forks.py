@@ -1,6 +1,6 @@
 """Nodes as forks of a process that has imported a node: tests start hundreds, and each would import for a second.
 
-`start` stands in for subprocess.Popen in LocalCluster, for `python -P -m MODULE` and `python -P -c SOURCE`.
+`start` stands in for subprocess.Popen in LocalCluster, for the MODULES and for `python -P -c SOURCE`.
 Nodes that `lastgood up`, the demo and runs in namespaces start are processes from scratch, and so is one with another
 PYTHONPATH or another command, such as FROM_SCRATCH.
 
@@ -27,6 +27,7 @@ from typing import Any, Final
 from lastgood_server.tools.local import NODE_COMMAND
 
 FROM_SCRATCH: Final = (sys.executable, "-u", "-m", "lastgood_server.cluster.node_main")
+MODULES: Final = (NODE_COMMAND[-1], "lastgood_server.chaos.builds")  # with a `main(arguments)`
 MESSAGE_BYTES_MAX: Final = 1 << 17
 # Nodes of one cluster come from different ones in turn: where replicas depend on hashes, theirs must differ.
 SERVERS: Final = 2
@@ -95,7 +96,8 @@ class Forked:
 
 def start(command: Sequence[str], *, env: Mapping[str, str], stdout: int, **more: Any) -> Any:
     """A node's process; `more` is what subprocess.Popen takes."""
-    if tuple(command[:2]) != NODE_COMMAND[:2] or env.get("PYTHONPATH") != os.environ.get("PYTHONPATH"):
+    is_known = tuple(command[:2]) == NODE_COMMAND[:2] and (command[2] == "-c" or command[3] in MODULES)
+    if not is_known or env.get("PYTHONPATH") != os.environ.get("PYTHONPATH"):
         return subprocess.Popen(command, env=env, stdout=stdout, **more)
     return Forked(command[2:], env, stdout)
 
