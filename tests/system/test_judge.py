@@ -43,15 +43,16 @@ class Lying(JudgeClient):
         return reply
 
 
-async def run(door, pieces=1, operations=600):
-    """The workload, its operations, the judge, and its findings by name. All is judged in so many pieces."""
+async def run(door, pieces=1, writes=200):
+    """The workload, its operations, the judge, and its findings by name. All is judged in so many pieces. Only writes
+    count, because on a slow disk nearly all operations are reads."""
     async with door:
         workload, ops = Workload(door, seed=1, shape=SMALL, prefix=next(PREFIXES)), []
         await workload.prepare()
         judge = Judge(door, workload.spaces)
         clients = asyncio.create_task(workload.run())
         for left in reversed(range(pieces)):
-            while len(workload.history.ops) < operations // pieces:
+            while sum(op.kind == "write" for op in workload.history.ops) < writes // pieces:
                 await asyncio.sleep(0.005)
             await workload.pause()
             assert await workload.read_everywhere(within_s=60) == []
@@ -77,7 +78,7 @@ async def test_a_correct_store_holds(running, pieces):
 
 @pytest.mark.parametrize("pieces", [1, 6])
 async def test_a_correct_store_whose_answers_get_lost_holds(running, pieces):
-    ops, _, findings = await run(Lying(running, silence=0.1), pieces, 1_000)
+    ops, _, findings = await run(Lying(running, silence=0.1), pieces, 400)
     assert broken(findings) == set(), findings
     used = [op.process for op in ops if op.outcome == "info"]
     assert len(used) > 5
