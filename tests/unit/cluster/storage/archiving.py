@@ -53,7 +53,7 @@ class World:
         )  # fmt: skip
 
     def files(self) -> dict[Path, bytes]:
-        """What a crash would leave of the archive now."""
+        """Returns the archive's files as a crash would leave them now."""
         return {path: path.read_bytes() for path in Path(self.folder).glob("*.sqlite*")}
 
     def kill(self, left: dict[Path, bytes] | None = None) -> None:
