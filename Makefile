@@ -53,6 +53,8 @@ demo: $(RUNS)
 	@$(BIN)/lastgood demo
 	@echo; echo "Or watch 1,000 players in a browser while their game is updated:"; echo; echo "  make example"
 
+# The tests compile what they import, which is a small part of their tools.
+test: export PIP_COMPILE := false
 test: setup
 	@$(BIN)/python -m tests.run
 

@@ -15,6 +15,7 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[1]
 PYTHON_MIN: Final = (3, 11)
 BUILDER: Final = "setuptools>=77"  # as in pyproject.toml
+INSTALLER: Final = "pip==26.3.1"  # finds the packages in half the time of the pip that comes with Python 3.11
 STEPS: Final = ("Collecting ", "Downloading ", "Building ", "Installing ")
 NOISE: Final = "WARNING: Location "  # a folder of wheels that pip was told of and that is not there
 STEP_CHARS_MAX: Final = 60
@@ -35,8 +36,8 @@ def main(folder: str, *extras: str) -> int:
     packages = ["-c", str(ROOT / "constraints.txt"), "-e", f"{ROOT}[{','.join(extras or ('server',))}]"]
     commands = {
         f"making {venv}": [sys.executable, "-m", "venv", str(venv)],
-        # An isolated build would install it anew, several times.
-        "looking for setuptools": [*pip, BUILDER],
+        # An isolated build would install setuptools anew, several times.
+        "looking for pip and setuptools": [*pip, INSTALLER, BUILDER],
         "looking for packages": [*pip, "--no-build-isolation", *packages],
     }
     if python.with_name("pip").exists():
