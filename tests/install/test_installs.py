@@ -33,7 +33,7 @@ def test_the_client_alone(where: str, venv: Callable[..., Venv], clone: Path) ->
 def test_the_server(venv: Callable[..., Venv], clone: Path, tmp_path: Path) -> None:
     """The demo starts nodes, saves, takes back by the command line, and checks each step."""
     made = venv("server")
-    made.install(f"git+file://{clone}#egg=lastgood[server]")
+    made.install(f"lastgood[server] @ git+file://localhost{clone}")
     shown = made.run(made.lastgood, "demo", env={**made.environ(), "TMPDIR": str(tmp_path)})
     assert "\nevery check held" in shown.stdout
 
