@@ -220,8 +220,9 @@ class Processes:
                 if session.shouldfail:
                     raise session.Failed(session.shouldfail)
         finally:
-            for process in self._running.values():
+            for told, process in self._running.items():
                 os.kill(process, signal.SIGINT)  # so that each ends the nodes that it has started
+                told.close()  # one whose test swallows the signal ends at its next report
             for process in self._running.values():
                 os.waitpid(process, 0)
         return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -92,22 +93,26 @@ def test_what_make_test_does_not_read_is_left_to_the_rest():
 WAITS = """import os, pathlib, time
 def test_first():
     parent = os.getppid()
-    pathlib.Path("begun").touch()
-    while os.getppid() == parent:
-        time.sleep(0.01)
+    try:
+        pathlib.Path("begun").touch()
+        while os.getppid() == parent:
+            time.sleep(0.01)
+    except KeyboardInterrupt:
+        time.sleep(2)  # while the parent stops listening
 def test_second():
     pathlib.Path("second").touch()
 """
 
 
-def test_the_processes_of_a_killed_run_end(tmp_path):
+@pytest.mark.parametrize("sent", [signal.SIGKILL, signal.SIGTERM])
+def test_the_processes_of_a_killed_run_end(tmp_path, sent):
     (tmp_path / "test_a.py").write_text(WAITS)
     command = [sys.executable, "-m", "tests.run", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=tmp_path, env=ENV) as made:
         while not (tmp_path / "begun").exists():
             assert made.poll() is None
             time.sleep(0.01)
-        made.kill()
+        made.send_signal(sent)
         made.communicate()  # until the last of them has ended
     assert not (tmp_path / "second").exists()
 
