@@ -81,6 +81,8 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, folder / name, follow_symlinks=False)
     git(folder, "init", "--quiet")
+    for setting in ("core.compression", "pack.window"):  # each install would pack all of it anew
+        git(folder, "config", setting, "0")
     git(folder, "add", "--all")
     who: Sequence[str] = ("-c", "user.name=test", "-c", "user.email=test@localhost")
     git(folder, *who, "commit", "--quiet", "--message", "as it is")

@@ -29,6 +29,8 @@ QUIET = (
     "--disable-dev-shm-usage",
     "--remote-debugging-port=0",
 )
+# Pages that it would load ahead for each tab, at three times the cost of the tab.
+LEAN = "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,SpareRendererForSitePerProcess"
 WAIT_S = 60
 # Returns the middle of an element, and swallows clicks on others until `end` tells whether the element was missed.
 AIM = """(selector) => {
@@ -55,7 +57,7 @@ def find():
 @contextmanager
 def running(path, folder: Path):
     """Starts a browser with an empty profile in `folder`, and yields its address for `tab`."""
-    command = [path, *QUIET, f"--user-data-dir={folder}"]
+    command = [path, *QUIET, LEAN, f"--user-data-dir={folder}"]
     if os.geteuid() == 0:
         command.append("--no-sandbox")  # its sandbox does not start as root
     with open(folder.with_suffix(".log"), "wb") as log:
