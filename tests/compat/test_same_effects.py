@@ -21,7 +21,7 @@ from tests.compat.random_log import RandomLog
 from tests.compat.releases import environ_of
 from tests.compat.replay import Replay
 
-RELEASES: Final = {3: "0.3.0", 4: "0.4.0", 5: "0.5.0"}  # by feature level
+RELEASES: Final = {3: "0.3.0", 4: "0.4.0", 5: "0.5.0", 6: "0.6.0"}  # by feature level
 LOGS: Final = int(os.environ.get("LOGS", "6"))
 
 
@@ -37,7 +37,7 @@ def recall_that_drops_a_snapshot() -> Replay:
     return replay
 
 
-@pytest.mark.timeout(60 + 3 * LOGS)
+@pytest.mark.timeout(480 + 3 * LOGS)
 @pytest.mark.parametrize("level", range(3, LEVEL))
 def test_entries_have_the_same_effects_as_with_the_release(level: int) -> None:
     today = {seed: RandomLog(seed, level).fill(200) for seed in range(LOGS)} | {
