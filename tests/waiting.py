@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 PAUSE_S: Final = 0.02
-# Settings for a test in which the leader has to stay: a busy machine stops a node for longer than the usual 400 ms.
+# The fixtures' election timeouts. A busy machine can stall a leader for longer than the production timeout of 400 ms.
 PATIENT: Final = {"election_ms_min": 2_500, "election_ms_max": 3_000, "leader_fallback_ms": 6_000}
 
 

@@ -39,7 +39,7 @@ from lastgood_server.tools.probe import leader_of, ready, ready_checks, usable, 
 
 NODES_MAX: Final = 9
 # Below the kernel's range for outgoing connections, so that no client takes the port of a node that is being restarted.
-FREE_PORTS = range(12_000, 24_000)  # tests/run.py gives each of its processes others
+FREE_PORTS = range(12_000, 24_000)  # tests/workers.py gives each test worker its own range
 PROXY_PORTS: Final = range(24_000, 32_000)  # separate: a node may bind its ports late
 PER_NODE_ENV: Final = frozenset(
     f"LASTGOOD_{name}" for name in ("ID", "DATA", "CLUSTER_ID", "HTTP_LISTEN", "RAFT_LISTEN", "BULK_LISTEN", "PEERS")

@@ -137,7 +137,6 @@ def fill(game: Game, old: LocalCluster) -> dict[str, Answers] | None:
 
 
 @pytest.mark.cluster
-@pytest.mark.full
 def test_nothing_stored_is_lost(tmp_path: Path) -> None:
     made = LocalCluster.create(tmp_path / "c", env=environ_of(RELEASE))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:

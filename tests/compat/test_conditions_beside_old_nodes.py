@@ -17,7 +17,6 @@ ROOM = "/v1/spaces/room"
 
 
 @pytest.mark.cluster
-@pytest.mark.full
 def test_whichever_release_leads(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "c", env=environ_of("0.5.0")).up() as old, today(old) as new:
         change(new, "n1")

@@ -14,7 +14,7 @@ import lastgood
 from lastgood import hotswap, testing
 from tests.compat.releases import WHEELS, environ_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
 
 HOSTING: Final = sorted(WHEELS.keys() - {"0.1.0"})  # that one has neither `load` nor hosts
 RULES: Final = """

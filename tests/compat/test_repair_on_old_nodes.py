@@ -12,7 +12,6 @@ from tests.compat.releases import environ_of
 
 
 @pytest.mark.cluster
-@pytest.mark.full
 def test_a_repair_with_steps_and_its_undo(tmp_path: Path) -> None:
     made = LocalCluster.create(tmp_path / "c", nodes=1, env=environ_of("0.5.0"))
     with made.up() as old, lastgood.sync.connect(old.endpoints) as store:

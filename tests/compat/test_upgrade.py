@@ -36,7 +36,6 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 
 
 @pytest.mark.cluster
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("release", "client"), [("0.2.0", "0.1.0"), ("0.3.0", "0.3.0"), ("0.4.0", "0.4.0"), ("0.5.0", "0.5.0")]
 )
@@ -88,7 +87,6 @@ def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.full
 def test_nodes_of_the_last_release_and_of_this_one_copy_each_other(tmp_path: Path) -> None:
     settings = {"journal_bytes_max": 256 << 10, "checkpoint_bytes": 64 << 10, "checkpoint_interval_ms": 200}
     made = LocalCluster.create(tmp_path / "c", settings=settings, env=environ_of(LAST))
@@ -116,7 +114,6 @@ def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.full
 @pytest.mark.parametrize("release", [LAST, "0.4.0"])  # the second has settings to remove
 def test_an_upgrade_a_downgrade_and_a_recovery_by_the_manual(release: str, tmp_path: Path) -> None:
     level, to_remove = downgrades()[release]

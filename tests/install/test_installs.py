@@ -11,7 +11,7 @@ import pytest
 
 from tests.install.conftest import Venv
 
-pytestmark = [pytest.mark.install, pytest.mark.timeout(1800)]  # a registry may be slow
+pytestmark = pytest.mark.timeout(1800)  # a registry may be slow
 
 SERVER = ("wal", "node", "cluster", "tools", "chaos")
 CLIENT = """

@@ -17,9 +17,9 @@ import pytest
 from lastgood.testing import TestCluster
 from tests.install.conftest import ROOT, Venv
 
-pytestmark = [pytest.mark.install, pytest.mark.cluster, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1800)]
 
-TOOLS: Final = ("hypothesis", "pytest>=9", "pytest-asyncio", "pytest-timeout", "uvloop")
+TOOLS: Final = ("hypothesis", "pytest>=9", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "uvloop")
 NEWEST_MINOR: Final = 20
 
 
@@ -41,8 +41,8 @@ def oldest(requirement: str) -> str:
 @pytest.mark.parametrize(
     ("releases", "folders"),
     [
-        pytest.param("oldest", ["."], marks=pytest.mark.long, id="oldest"),
-        pytest.param("newest", ["."], marks=pytest.mark.long, id="newest"),
+        pytest.param("oldest", ["."], marks=pytest.mark.slow, id="oldest"),
+        pytest.param("newest", ["."], marks=pytest.mark.slow, id="newest"),
         pytest.param("newest", ["connection", "memento"], id="newest-in-part"),  # these use aiohttp and msgspec most
     ],
 )
@@ -56,8 +56,8 @@ def test_the_client(
     old = map(oldest, needed) if releases == "oldest" else []
     made.install(f"{clone / 'sdk'}[arena,protobuf,sqlite]", *TOOLS, *old)
     tests = [Path("tests/unit/sdk", folder) for folder in folders]
-    command = (made.python, "-m", "pytest", "-q", "-m", "", "-o", "filterwarnings=default", *tests)
-    # Without the long searches (tests/effort.py): they try our code, and run once in this environment.
-    made.run(*command, cwd=clone, env={**made.environ(), "PYTHONPATH": "", "TESTS": ""})
+    command = (made.python, "-m", "pytest", "-q", "-m", "not slow", "-o", "filterwarnings=default", *tests)
+    # Slow tests exercise our code rather than its dependencies, so they run only in the main environment.
+    made.run(*command, cwd=clone, env={**made.environ(), "PYTHONPATH": ""})
     program = clone / "tests" / "compat" / "d816ac3" / "program.py"
     assert made.run(made.python, program, ",".join(lastgood_cluster.endpoints)).stdout == "ok\n"

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", ["a_mapped_file_of_a_node", "an_arena"])
 def test_a_full_btrfs_takes_changes_of_what_is_there(name: str, inside: Callable[..., None]) -> None:
     if shutil.which("mkfs.btrfs") is None or "btrfs" not in Path("/proc/filesystems").read_text(encoding="ascii"):

@@ -43,7 +43,6 @@ def holds(status, broken, document):
     assert (status, broken) == (0, {}), document
 
 
-@pytest.mark.full
 def test_a_slice_of_the_nemesis_holds(run, tmp_path):
     status, broken, document = run("nemesis", 8, seed=5)
     holds(status, broken, document)
@@ -54,23 +53,21 @@ def test_a_slice_of_the_nemesis_holds(run, tmp_path):
     assert json.loads((tmp_path / "result" / "run.json").read_text())["again"].startswith("lastgood chaos run nemesis")
 
 
-@pytest.mark.full
 def test_a_power_cut_finds_who_acknowledges_too_early(run):
     _, broken, document = run("power-cut-all", 4, "--plant", "no-barrier")
     assert {"linearizable", "acknowledged writes are there"} & set(broken), document
 
 
-@pytest.mark.full
 def test_a_power_cut_of_all_nodes_loses_nothing(run):
     holds(*run("power-cut-all", 4))
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MACHINES)
 def test_every_scenario_holds(name, run):
     holds(*run(name, 15))
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 def test_the_nemesis_holds_on_five_nodes(run):
     holds(*run("nemesis", 60, seed=7, nodes=5))

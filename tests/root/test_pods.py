@@ -7,6 +7,5 @@ import pytest
 pytestmark = pytest.mark.cluster
 
 
-@pytest.mark.full
 def test_pods_come_back_with_other_addresses(inside):
     inside("tests.root.pods", "pods_come_back_elsewhere", "cuts", "disks", timeout_s=400)

@@ -10,12 +10,12 @@ from lastgood_server.chaos.sim.cluster.apply_bugs import run_apply_bug
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.cluster.service.peers.skips import Skips
 from lastgood_server.node.state.idempotency import IdempotencyBook
-from tests.effort import effort
+from tests.tiers import slow_after
 
 
 @pytest.mark.parametrize("at_deadline", [False, True], ids=["write", "deadline"])
 @pytest.mark.parametrize("faulty", [1, 2, 3])
-@pytest.mark.parametrize("seed", range(effort(1, 6)))
+@pytest.mark.parametrize("seed", slow_after(1, range(6)))
 def test_there_is_a_way_out(seed: int, faulty: int, at_deadline: bool) -> None:
     ways = {1: ("copy",), 2: ("copy", "skip without"), 3: ("skip", "skip without")}[faulty]
     assert run_apply_bug(seed, faulty, at_deadline=at_deadline) in ways
@@ -41,7 +41,6 @@ def _tells_no_new_node(patches: Patches) -> None:
     before = patches.set(Skips, "on_link", lambda self, peer: None if peer == "n9" else before(self, peer))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("plant", "faulty", "found"),
     [(_asks_nobody, 2, "has lost the writes"), (_forgets_refusals, 3, "one skip"), (_tells_no_new_node, 3, "new node")],

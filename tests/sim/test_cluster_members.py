@@ -9,7 +9,7 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster import members, nemesis, run
 from lastgood_server.chaos.sim.cluster.scenario import FEW_WRITES, Scenario, draw, draw_history
-from tests.effort import first
+from tests.tiers import slow_after
 
 FULL = {"full_disk": 3.0, "power": 0.5, "kill": 0.7, "lag": 0.5, "mend": 0.5, "isolate_leader": 0.3}
 SHOWN_BY = {"hurry": "changes refused", "replace": "replaced", "renew": "replaced", "lead": "moved"}
@@ -39,7 +39,7 @@ def test_a_change_that_never_ends_is_a_violation(monkeypatch: pytest.MonkeyPatch
     assert "the operator is not done: add" in next(found.violations for found in verdicts if found.violations)[0][2]
 
 
-@pytest.mark.parametrize("founders", first(2, range(1, 6)))
+@pytest.mark.parametrize("founders", slow_after(2, range(1, 6)))
 def test_a_history_of_any_plans_holds(founders: int) -> None:
     verdict = run.run_seed(founders, founders, history=True)
     assert not verdict.violations and verdict.counts["writes"] >= 200
@@ -51,7 +51,7 @@ def test_a_history_with_too_few_writes_is_a_violation(monkeypatch: pytest.Monkey
     assert "only 0 writes were acknowledged" in run.run_seed(0, 1, history=True).violations[0][2]
 
 
-@pytest.mark.parametrize("start", first(1, [3, 16, 29]))
+@pytest.mark.parametrize("start", slow_after(1, [3, 16, 29]))
 def test_disks_without_a_byte_left_end_no_node(start: int, monkeypatch: pytest.MonkeyPatch) -> None:
     few = {"client_count": 2, "think_s": 0.1, "load_s": 3.0, "operator": 0.0}
     monkeypatch.setattr(nemesis, "FAULTS", FULL)

@@ -8,37 +8,9 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster.command import SIMULATOR, ClusterJob, run_one
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
-from tests.effort import first, some
+from tests.tiers import slow_except
 
 SEEDS = range(100)
-# Seeds that show it, tried first: these runs are long.
-LATE = {
-    "cut-early": 1,
-    "deposed-appends": 5,
-    "done-forgotten": 9,
-    "empty-nodes-elect": 4,
-    "end-forgotten": 3,
-    "fork-epoch": 1,
-    "freed-early": 2,
-    "greater-name-dials": 10,
-    "half-group": 2,
-    "hasty-change": 1,
-    "hold-forgotten": 2,
-    "join-ignored": 6,
-    "late-write": 2,
-    "learner-counts": 1,
-    "leftovers-dropped": 10,
-    "old-terms": 3,
-    "no-vote-for-new-disk": 6,
-    "open-gate": 2,
-    "passed-by": 2,
-    "progress-forgotten": 10,
-    "stage-lost": 4,
-    "stale-epoch": 2,
-    "stands-by-name": 5,
-    "untold": 36,
-    "unverified-counted": 15,
-}
 QUICK = {
     "no-barrier": "1 durable",
     "vote-forgotten": "1 one vote",
@@ -114,11 +86,11 @@ def test_every_plant_still_finds_its_place_in_the_product(name: str) -> None:
         PLANTS[name].plant(stack)
 
 
-@pytest.mark.parametrize("name", [*some([*sorted(QUICK), *HISTORIES]), *first(1, ARCHIVE)])
+@pytest.mark.parametrize("name", slow_except(["no-barrier", "next-author"], RULES))
 def test_a_planted_bug_is_found(name: str) -> None:
     """Any change of the product shifts the seeds. Another one then shows the bug, or this one shows it otherwise."""
     others = []
-    for seed in sorted(SEEDS, key=lambda seed: seed != LATE.get(name)):
+    for seed in SEEDS:
         violations = run_one(ClusterJob(seed, PLANTS[name].nodes, name)).violations
         if violations and violations[0][1].startswith(RULES[name]):
             return

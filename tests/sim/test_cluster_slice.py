@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lastgood_server.chaos.sim.cluster.run import run_seed
-from tests.effort import first
+from tests.tiers import slow_after
 
 
 @pytest.mark.parametrize("seed", range(100, 102))
@@ -21,19 +21,17 @@ def test_five_nodes_hold() -> None:
     assert not verdict.violations and verdict.counts["acks"]
 
 
-@pytest.mark.parametrize("seed", first(1, (10, 5, 3, 7)))
+@pytest.mark.parametrize("seed", slow_after(1, (10, 5, 3, 7)))
 def test_old_moments_hold_on_one_node(seed: int) -> None:
     assert not run_seed(seed, 1, archive=True).violations
 
 
-@pytest.mark.full
 def test_old_moments_hold_on_three_nodes_and_a_seed_is_one_run() -> None:
     verdict = run_seed(2, 3, archive=True)
     assert not verdict.violations and verdict.counts["went back"]
     assert run_seed(2, 3, archive=True) == verdict
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("seed", [256, 338])
 def test_old_moments_hold_in_seeds_that_have_shown_a_fault(seed: int) -> None:
     assert not run_seed(seed, 3, archive=True).violations

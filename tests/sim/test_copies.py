@@ -8,8 +8,6 @@ from lastgood_server.chaos.sim.cluster.copies import FAULTS, RULE, run_copy
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.cluster.transfer.pins import Pins
 
-pytestmark = pytest.mark.full
-
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_copy_makes_progress_or_says_why_not_and_holds_nothing(fault: str) -> None:

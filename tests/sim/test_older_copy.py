@@ -9,20 +9,18 @@ import pytest
 from lastgood_server.chaos.sim.cluster.older_copy import THERE, TOLD, run_older_copy
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.wal.journal import RaftJournal, Runs
-from tests.effort import effort
-
-SEEDS = range(effort(8, 100))
+from tests.tiers import slow_after
 
 
-def test_a_lost_write_is_there_or_told_of() -> None:
-    """Both happen: nodes that always told of a loss would keep this rule too."""
-    seen = set()
-    for seed in range(100):
-        if seed not in SEEDS and len(seen) == 2:
-            break
-        seen.add(run_older_copy(seed))
-        assert seen <= {THERE, TOLD}, f"seed {seed}"
-    assert seen == {THERE, TOLD}
+@pytest.mark.parametrize("seed", slow_after(8, range(100)))
+def test_an_acknowledged_write_survives_or_its_loss_is_reported(seed: int) -> None:
+    assert run_older_copy(seed) in {THERE, TOLD}
+
+
+@pytest.mark.parametrize("outcome", [THERE, TOLD])
+def test_both_outcomes_occur(outcome: str) -> None:
+    """Nodes that always reported a loss would also pass the previous test."""
+    assert any(run_older_copy(seed) == outcome for seed in range(100))
 
 
 @pytest.mark.parametrize(

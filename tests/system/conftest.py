@@ -1,4 +1,8 @@
-"""Clusters for tests: one that files share, one for a file, one for a test. Clients, and a space to try things on."""
+"""Clusters for one file or one test, clients for them, and a sample space.
+
+A cluster has one node, unless the test asks for more because it is about replication. Clusters with several nodes have
+long election timeouts, unless the test is marked `elections`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,6 @@ from tests.system.users import User
 from tests.waiting import PATIENT
 
 SETTINGS = {
-    **PATIENT,
     "leader_fallback_ms": 3000,  # one test waits for it
     "events_kept": 64,
     "undo_records_max": 12,
@@ -32,18 +35,26 @@ def nodes_start_as_forks():
     forks.end()
 
 
-@pytest.fixture(scope="session")
-def contract_cluster(tmp_path_factory):
-    with LocalCluster.create(tmp_path_factory.mktemp("contract"), settings=SETTINGS).up() as made:
-        yield made
+def create_cluster(request, folder, *, nodes=1, settings=None, **options):
+    # A single node cannot be deposed, so long timeouts would only delay its start.
+    timeouts = {} if nodes == 1 or request.node.get_closest_marker("elections") else PATIENT
+    return LocalCluster.create(folder, nodes=nodes, settings=timeouts | (settings or {}), **options)
+
+
+@pytest.fixture(scope="module")
+def contract_cluster(request, tmp_path_factory):
+    """A cluster with small limits for the tests of one file, which may define NODES."""
+    nodes = getattr(request.module, "NODES", 1)
+    with create_cluster(request, tmp_path_factory.mktemp("contract"), nodes=nodes, settings=SETTINGS).up() as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
 def running(request, tmp_path_factory):
-    """A node for the tests of one file. A file that is about several names NODES; it may name NODE_SETTINGS."""
+    """A cluster for the tests of one file, which may define NODES and NODE_SETTINGS."""
     nodes, settings = getattr(request.module, "NODES", 1), getattr(request.module, "NODE_SETTINGS", None)
-    with LocalCluster.create(tmp_path_factory.mktemp("running"), nodes=nodes, settings=settings).up() as made:
-        yield made
+    with create_cluster(request, tmp_path_factory.mktemp("running"), nodes=nodes, settings=settings).up() as cluster:
+        yield cluster
 
 
 @pytest.fixture
@@ -57,11 +68,11 @@ def whole(running):
 
 
 @pytest.fixture
-def started(tmp_path):
+def started(request, tmp_path):
     """`started(**options)` returns a ready cluster that ends with the test. Options: see `LocalCluster.create`."""
     with ExitStack() as clusters:
         folders = (tmp_path / f"cluster-{number}" for number in itertools.count(1))
-        yield lambda **options: clusters.enter_context(LocalCluster.create(next(folders), **options).up())
+        yield lambda **options: clusters.enter_context(create_cluster(request, next(folders), **options).up())
 
 
 @pytest.fixture
@@ -81,7 +92,7 @@ def user(contract_cluster, tmp_path):
     return User(contract_cluster, tmp_path)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def api(contract_cluster):
     return Client({node.id: node.http for node in contract_cluster.nodes})
 

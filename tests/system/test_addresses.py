@@ -15,7 +15,7 @@ from lastgood_server.tools.local import LocalCluster, free_ports, write_config
 from lastgood_server.tools.probe import cluster_view, ready, ready_checks
 from tests.system.contract_client import get
 from tests.system.users import User
-from tests.waiting import until
+from tests.waiting import PATIENT, until
 
 pytestmark = pytest.mark.cluster
 
@@ -44,7 +44,7 @@ def lead(user: User, node_id: str) -> None:
 
 
 def test_a_restart_is_safe_only_if_those_who_stay_reach_each_other(tmp_path: Path) -> None:
-    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster").up() as cluster:
+    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=PATIENT).up() as cluster:
         user = User(cluster, tmp_path)
         fabric.cut("n2", "n3", listeners=["raft"])
         fabric.cut("n3", "n2", listeners=["raft"])
@@ -65,7 +65,7 @@ def test_a_node_behind_a_stale_name_dials_the_others(started, tmp_path: Path, no
     def peers_of(node_id: str, nodes) -> list[Peer]:
         return [Peer(one.id, nowhere if one.id == "n2" != node_id else one.raft, one.bulk, one.http) for one in nodes]
 
-    cluster = started(peers_of=peers_of)
+    cluster = started(nodes=3, peers_of=peers_of)
     user = User(cluster, tmp_path)
     user.run("safe-to-restart", "n1", "--wait", 60)
     cluster.stop(["n1"])
@@ -73,7 +73,7 @@ def test_a_node_behind_a_stale_name_dials_the_others(started, tmp_path: Path, no
 
 
 def test_a_leader_with_a_wrong_url_gets_requests_and_can_be_corrected(started, tmp_path: Path, nowhere: str) -> None:
-    cluster = started(nodes=1)
+    cluster = started()
     user, first = User(cluster, tmp_path), cluster.endpoints[0]
     second = grow(cluster, user, http=f"http://{nowhere}")
     user.run("safe-to-restart", "n1", "--wait", "1h", code=1)  # two voters: waiting can't help
@@ -90,7 +90,7 @@ def test_a_leader_with_a_wrong_url_gets_requests_and_can_be_corrected(started, t
 
 
 def test_added_members_find_each_other_at_new_addresses(started, tmp_path: Path) -> None:
-    cluster = started(nodes=1)
+    cluster = started()
     user = User(cluster, tmp_path)
     old = [grow(cluster, user) for _ in range(2)]
     user.run("space", "create", "room")
@@ -113,7 +113,7 @@ def test_added_members_find_each_other_at_new_addresses(started, tmp_path: Path)
 
 
 def test_add_refuses_what_peers_refuses_and_does_not_undo_a_removal(started, tmp_path: Path, nowhere: str) -> None:
-    cluster = started(nodes=1, secure=True)
+    cluster = started(secure=True)
     trust = cluster.trust()
     (tmp_path / "token").write_text(trust.token)
     user = User(cluster, tmp_path, LASTGOOD_CACERT=str(trust.cafile), LASTGOOD_TOKEN_FILE=str(tmp_path / "token"))

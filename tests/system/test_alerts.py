@@ -32,7 +32,7 @@ SECONDS = {"m": 4, "h": 1, "d": 24}
 # They are about time that requests take, and a machine that runs tests may be slow for everybody.
 OF_TIME = {"LastgoodSnapshotsSlow", "LastgoodSyncsSlow", "LastgoodCommitsSlow"}
 WAIT_S = 240
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
 
 
 def hurried(rules: str) -> str:

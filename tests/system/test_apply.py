@@ -132,7 +132,6 @@ def watcher(user: User, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     assert process.returncode == 0
 
 
-@pytest.mark.full
 def test_watching(api: Client, user: User, watcher: subprocess.Popen[bytes], tmp_path: Path) -> None:
     def changed() -> tuple[object, ...]:
         assert watcher.stdout is not None

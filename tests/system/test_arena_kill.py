@@ -74,7 +74,7 @@ def test_killed_at_any_moment(tmp_path: Path) -> None:
     check_kills(tmp_path, 1, 6)
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 def test_killed_three_hundred_times(tmp_path: Path) -> None:
     check_kills(tmp_path, 1000, 300)
 

@@ -19,10 +19,10 @@ from lastgood_server.tools.local import LocalCluster
 from tests.system.attacks import FRAMES, GET, REQUESTS, UPGRADE
 from tests.system.contract_client import Client
 from tests.system.users import resident_bytes
-from tests.waiting import PATIENT, until
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
-NODES, NODE_SETTINGS = 3, PATIENT
+NODES = 3
 HELD = 2_000  # connections
 MIB = 1 << 20
 CLOSE = b"\x88"  # the first byte of a close frame

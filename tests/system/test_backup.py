@@ -220,7 +220,6 @@ def test_only_what_changed_is_backed_up(user: User) -> None:
     assert not [one for name in first for one in user.json("snapshot", "list", name) if one["label"] == "backup"]
 
 
-@pytest.mark.full
 def test_a_bucket_that_dies_half_way(user: User, bucket: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lastgood_server.tools.backups.parts.PART_FRAMES", 2)
     fill(user.endpoints, "d", 10, seed=3)  # 5 frames of pages: three parts
@@ -400,7 +399,6 @@ def test_of_deleted_spaces_the_last_backup_stays_until_somebody_deletes_it(user:
     assert len(user.json("backup", "verify", "bk")) == 2
 
 
-@pytest.mark.full
 def test_several_spaces_are_backed_up_as_they_are_at_one_moment(
     user: User, bucket: BucketServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

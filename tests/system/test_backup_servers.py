@@ -60,7 +60,6 @@ def moto_user(url: str) -> tuple[str, str]:
     return made["AccessKeyId"], made["SecretAccessKey"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("server", [rclone, moto], ids=["rclone", "moto"])
 def test_on_a_server_of_others(
     running: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, server: Server

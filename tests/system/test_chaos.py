@@ -41,7 +41,6 @@ def test_holds(tmp_path):
     assert report.holds and not broken, told
 
 
-@pytest.mark.full
 def test_all_is_there_when_all_are_killed_on_a_slow_disk(tmp_path):
     _, broken, told = hurt("kill-all", 4, tmp_path, **slow_disk())
     assert not broken, told
@@ -53,7 +52,6 @@ def test_a_leader_that_reads_without_asking_is_found(tmp_path):
     assert "linearizable" in broken, told
 
 
-@pytest.mark.full
 def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path, monkeypatch):
     """The disks hang before the first client writes, and all are killed after an acknowledgement."""
     # A planted node may never come back. These waits follow the first write after the restart.
@@ -78,7 +76,6 @@ def slow_disk():
     return {"PYTHONPATH": path, "SLOW_DISK_MS": "30"}
 
 
-@pytest.mark.full
 def test_the_command_says_it_by_its_exit_status(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     call = [sys.executable, "-c", "from lastgood_server.chaos.cli import chaos; chaos()", "run"]

@@ -22,10 +22,10 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import HOST, LocalCluster, free_ports
 from tests.system.contract_client import Client, Reply
 from tests.system.proxies import Meddler, nginx
-from tests.waiting import PATIENT, until
+from tests.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
-NODES, NODE_SETTINGS = 3, PATIENT
+pytestmark = pytest.mark.cluster
+NODES = 3
 DRIVERS = Path(__file__).parent / "clients"
 ROOT = Path(__file__).resolve().parents[2]
 GO, JAVASCRIPT = TODAY = [ROOT / "examples/clients/lastgood.go", ROOT / "examples/clients/lastgood.mjs"]

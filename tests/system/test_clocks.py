@@ -14,7 +14,6 @@ import lastgood
 import lastgood.sqlite
 from tests.system.contract_client import get_json
 from tests.system.users import User
-from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
 NODE = """
@@ -30,7 +29,7 @@ STEP_S = 4.0  # a busy machine takes a second for a question
 
 
 def test_a_length_of_time_by_every_door(started, tmp_path):
-    cluster = started(command=(sys.executable, "-c", NODE), settings=PATIENT)
+    cluster = started(nodes=3, command=(sys.executable, "-c", NODE))
     user = User(cluster, tmp_path)
     with lastgood.sync.connect(cluster.endpoints) as store:
         store.move_leader("n1")

@@ -8,9 +8,9 @@ import lastgood.sync
 from lastgood_server.node.log.levels import CLOSING
 from tests.system.contract_client import Client
 from tests.system.users import User
-from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 
 @pytest.mark.parametrize("weak", ["", "W/"])
@@ -64,9 +64,8 @@ def test_in_the_shell(api: Client, user: User) -> None:
     assert "deleted closing-shell" in user.run("space", "delete", "closing-shell", "--if-lvc", "1")
 
 
-@pytest.mark.full
 def test_an_older_level_refuses_the_condition(started) -> None:
-    cluster = started(settings={**PATIENT, "level_max": CLOSING - 1})
+    cluster = started(nodes=3, settings={"level_max": CLOSING - 1})
     api = Client({node.id: node.http for node in cluster.nodes})
     api.good("PUT", "/v1/spaces/room", {})
     tag = api.ask("GET", "/v1/spaces/room/state").headers["etag"]

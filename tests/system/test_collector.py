@@ -21,6 +21,6 @@ gc.callbacks.append(note)
 def test_an_idle_node_collects(started, python_with, tmp_path):
     noted = tmp_path / "collections"
     noted.touch()
-    started(nodes=1, env=python_with(NOTES_COLLECTIONS.format(file=str(noted))))
+    started(env=python_with(NOTES_COLLECTIONS.format(file=str(noted))))
     at_start = noted.stat().st_size
     until(lambda: noted.stat().st_size >= at_start + 3, "the node collects nothing", timeout_s=30)

@@ -182,7 +182,6 @@ def scraped(target: str, port: int, secrets: Path) -> bytes:
         return link.makefile("rb").read()
 
 
-@pytest.mark.full
 def test_without_an_engine_its_nodes_are_healthy_and_want_a_token(tmp_path: Path) -> None:
     secrets = tmp_path / "secrets"
     secrets.mkdir()

@@ -555,7 +555,6 @@ async def test_the_address_names_any_moment(page, endpoint):
     await page.until(shown("Another space had this name then."))
 
 
-@pytest.mark.full
 async def test_numbers_are_shown_with_all_their_digits(page, endpoint):
     with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
         room = store.space("bank", create=True)

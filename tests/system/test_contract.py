@@ -14,6 +14,7 @@ from tests.system.contract_client import ROUTER, as_json, b64, snapshots, stream
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 # Nothing can provoke these from outside yet; each has its test where it can be made.
 NOT_REACHABLE = {

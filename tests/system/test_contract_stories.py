@@ -14,6 +14,7 @@ from tests.system.contract_client import Client, b64, snapshots
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 
 def test_bytes_come_back_from_every_node(api, contract_cluster, room):
@@ -294,7 +295,7 @@ def test_an_update_that_goes_back_is_one_rollback_in_the_metrics(started):
         samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
         return next(one.value for one in samples if one.name == "lastgood_rollback_latency_seconds_count")
 
-    api, both = Client({"n1": started(nodes=1).endpoints[0]}), {"spaces": ["room-a", "room-b"], "label": "v2"}
+    api, both = Client({"n1": started().endpoints[0]}), {"spaces": ["room-a", "room-b"], "label": "v2"}
     for name in both["spaces"]:
         api.good("PUT", f"/v1/spaces/{name}", {})
     api.good("PUT", "/v1/spaces/room-a/data?offset=0", b"good")

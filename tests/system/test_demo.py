@@ -28,7 +28,6 @@ def scratch(tmp_path, monkeypatch):
         LocalCluster(folder).stop(grace_s=5)
 
 
-@pytest.mark.full
 def test_any_file_will_do_and_json_says_what_was_checked(scratch):
     given = scratch / "save.bin"
     given.write_bytes(random.Random(1).randbytes(1_234_567))
@@ -47,7 +46,6 @@ def test_any_file_will_do_and_json_says_what_was_checked(scratch):
     assert "".join(cluster.endpoints) == "".join(document["endpoints"])
 
 
-@pytest.mark.full
 def test_nodes_that_are_killed_while_it_works_cost_nothing_that_was_acknowledged(scratch):
     """One node after the other is killed and started again from the first players to the rollback."""
     stop, killed = threading.Event(), []
@@ -88,7 +86,6 @@ def test_nodes_that_are_killed_while_it_works_cost_nothing_that_was_acknowledged
     assert killed, "nothing was killed, so nothing was shown"
 
 
-@pytest.mark.full
 def test_what_it_says_to_type_next_works_as_typed(lastgood_cluster, tmp_path):
     (tmp_path / "lastgood").symlink_to(lastgood_cluster.folder)  # where `lastgood up` and `down` look for the cluster
     environ = {

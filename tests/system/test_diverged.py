@@ -13,7 +13,7 @@ from lastgood_server.chaos.run import PLANTED_COMMAND
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster
 from tests.system.contract_client import get
 from tests.system.users import metric
-from tests.waiting import PATIENT, until
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -27,7 +27,7 @@ def planted(started):
             command = [*PLANTED_COMMAND, "state-differs", *command[len(NODE_COMMAND) :]]
         return command, environ
 
-    return started(settings={**SETTINGS, **PATIENT, "audit_interval_ms": 200}, launch=launch)
+    return started(nodes=3, settings={**SETTINGS, "audit_interval_ms": 200}, launch=launch)
 
 
 def test_a_node_that_differs_takes_itself_out_and_comes_back(planted: LocalCluster) -> None:

@@ -18,14 +18,14 @@ from lastgood_server.node.checkpoint.verify import verify
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.wal.disk import RealDisk
 from tests.system.users import Writer, metric
-from tests.waiting import PATIENT, until
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 NODES = 3
 WRITERS = 6
 BLOCKED_DRAIN_MS = 60_000
 # A leader that hears nobody would step down after some seconds, and end the write that its drain is to wait for.
-NODE_SETTINGS = {**PATIENT, "drain_ms": BLOCKED_DRAIN_MS, "leader_fallback_ms": BLOCKED_DRAIN_MS}
+NODE_SETTINGS = {"drain_ms": BLOCKED_DRAIN_MS, "leader_fallback_ms": BLOCKED_DRAIN_MS}
 
 
 def test_a_rolling_restart_fails_no_request_and_loses_no_write(running: LocalCluster) -> None:
@@ -47,7 +47,7 @@ def ask(connection: http.client.HTTPConnection, target: str) -> tuple[int, str, 
 
 
 def test_a_stopped_node_has_nothing_to_replay(started) -> None:
-    cluster = started(nodes=1)
+    cluster = started()
     with Writer(cluster.endpoints) as writer:
         writer.goes_on()
     applied = metric(cluster.endpoints[0], "applied_index")

@@ -74,7 +74,7 @@ async def test_a_slow_leader_is_not_left(net):
 
 
 async def test_plain_http_notices_no_handover(started):
-    cluster = started(settings=SETTINGS | PATIENT)  # it would notice an election
+    cluster = started(nodes=3, settings=SETTINGS | PATIENT)  # it would notice an election
     urls = cluster.endpoints
     async with lastgood.connect(urls) as store, aiohttp.ClientSession() as http:
         room = await store.space(next(names), create=True)

@@ -425,7 +425,6 @@ async def test_changes_are_told_by_all_clusters(fleet):
         await events.aclose()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("by_undo", [True, False])
 def test_a_backup_of_many_rooms_is_not_misled_by_a_later_run(fleet, tmp_path, monkeypatch, by_undo):
     real, names = Cutter.cut, []

@@ -14,6 +14,7 @@ from lastgood_server.tools.cli import fleet as command
 from lastgood_server.tools.local import LocalCluster
 from tests.system.recovering import recover
 from tests.system.users import User
+from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
 ROOMS = sorted(f"room-{number}" for number in range(9))
@@ -59,7 +60,7 @@ async def live(cluster: LocalCluster) -> str:
 
 
 async def test_copies_of_one_cluster_become_a_fleet_with_their_past(tmp_path, monkeypatch):
-    cluster = LocalCluster.create(tmp_path / "one")
+    cluster = LocalCluster.create(tmp_path / "one", settings=PATIENT)
     urls = dict(zip("abc", cluster.endpoints, strict=True))
     words = ["fleet", "create", *(f"{name}={url}" for name, url in urls.items())]
 

@@ -23,7 +23,7 @@ from lastgood_server.tools.probe import ask
 from lastgood_server.wal.disk import RealDisk
 from tests.system.contract_client import Client
 from tests.system.filling import MIB, take_all
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 SETTINGS = {
     "journal_bytes_max": 4 * MIB,
@@ -67,7 +67,7 @@ def mount() -> Callable[[str], None]:
 
 @pytest.fixture
 def small_disks(tmp_path: Path, mount: Callable[[str], None]) -> Iterator[LocalCluster]:
-    cluster = LocalCluster.create(tmp_path, settings=SETTINGS)
+    cluster = LocalCluster.create(tmp_path, settings=PATIENT | SETTINGS)
     mounted = []
     try:
         for node in cluster.nodes:
@@ -115,7 +115,7 @@ async def fill(room: lastgood.Space, blocks: int) -> tuple[int, ...]:
     return (blocks,)
 
 
-@pytest.mark.parametrize("mount", [mount_tmpfs, pytest.param(mount_xfs, marks=pytest.mark.full)], ids=["tmpfs", "xfs"])
+@pytest.mark.parametrize("mount", [mount_tmpfs, pytest.param(mount_xfs, marks=pytest.mark.slow)], ids=["tmpfs", "xfs"])
 async def test_writes_are_refused_and_a_delete_makes_room(small_disks: LocalCluster) -> None:
     async with lastgood.connect(small_disks.endpoints) as store:
         room = await store.space("big", create=True)

@@ -26,12 +26,11 @@ import sqlalchemy
 import lastgood
 import lastgood.sqlite
 from lastgood.sqlite import dbapi
-from tests.effort import effort
 
 pytestmark = pytest.mark.cluster
 
-ROLLBACKS = effort(40, 100)
-KILLS = effort(1, 2)
+ROLLBACKS = 100
+KILLS = 2
 WAYS = ("fails", "expires", "is aborted", "rollback", "killed", "given up")
 ATTEMPTS = 20  # for a last change, when all is quiet again
 KILLED = """

@@ -46,10 +46,9 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-@pytest.mark.full
 def test_a_request_that_halts_every_node_can_be_left_out(started) -> None:
     """At each start they would halt again, half way through it."""
-    cluster = started(command=(sys.executable, "-P", "-c", FAULTY))
+    cluster = started(nodes=3, command=(sys.executable, "-P", "-c", FAULTY))
     reasons = [Path(node.data, "halted") for node in cluster.nodes]
 
     def halted(least: int) -> bool:
@@ -90,10 +89,9 @@ def test_a_request_that_halts_every_node_can_be_left_out(started) -> None:
             room.write(0, b"after!")
 
 
-@pytest.mark.full
 def test_a_halted_node_says_why_at_every_start_until_it_is_allowed(started, tmp_path: Path) -> None:
     broken = tmp_path / "broken"
-    cluster = started(nodes=1, command=(sys.executable, "-c", NODE, str(broken)))
+    cluster = started(command=(sys.executable, "-c", NODE, str(broken)))
     why = "status 70: .*the journal cannot be made durable"
     hasty = lastgood.Timing(timeout_s=5)  # the outcome of the last write stays open
     with lastgood.sync.connect(cluster.endpoints, timing=hasty) as store:

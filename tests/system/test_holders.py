@@ -21,7 +21,7 @@ import lastgood
 from lastgood_server.tools.local import LocalCluster
 from tests.system import guarded_child
 from tests.system.contract_client import Client
-from tests.waiting import PATIENT, until
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 NODES = 3
@@ -233,7 +233,7 @@ async def test_a_busy_process_keeps_its_guard(whole: LocalCluster) -> None:
 
 def test_by_http(started) -> None:
     """Another language: a holder that says by itself that it lives, until it does not any more."""
-    cluster = started(settings={**PATIENT, "request_timeout_ms": 30_000})
+    cluster = started(nodes=3, settings={"request_timeout_ms": 30_000})
     api = Client({node.id: node.http for node in cluster.nodes})
     place = "/v1/spaces/room"
     api.good("PUT", place, {})
@@ -250,12 +250,11 @@ def test_by_http(started) -> None:
     assert (found["state"], found["reason"]) == ("aborted", "its holder go-1 was not heard of for 4.5 s")
 
 
-@pytest.mark.full
 def test_killed_at_any_moment(whole: LocalCluster) -> None:
     check_kills(whole, "killed", 1, 4)
 
 
-@pytest.mark.faults
+@pytest.mark.slow
 @pytest.mark.timeout(3_000)
 def test_killed_two_hundred_times(whole: LocalCluster) -> None:
     check_kills(whole, "killed-often", 2, 200)

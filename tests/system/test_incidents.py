@@ -17,7 +17,8 @@ ROOMS, PAUSE_S = 6, 0.2
 
 
 async def test_five_incidents(started, tmp_path):
-    cluster = started(secure=True, settings={"undo_records_max": 3})  # so that only the archive has the incidents
+    # With such a short undo log, only the archive has the incidents.
+    cluster = started(nodes=3, secure=True, settings={"undo_records_max": 3})
     trust = cluster.trust("write")
     user = User(
         cluster, tmp_path, LASTGOOD_TOKEN_FILE=f"{cluster.folder}/token.write", LASTGOOD_CACERT=str(trust.cafile)

@@ -14,17 +14,18 @@ from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.chaos.transfer_cuts.cases import CASES, run_case
 from lastgood_server.chaos.transfer_cuts.lag import MIB, SETTINGS, Lag, resent_bytes_max
+from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
 CASE_BYTES = 96 * MIB
 RATE = 48 * MIB
 FIRST_BYTE_S_MAX = 30.0  # the goal is 1 s on a quiet machine; tests run on busy ones
-SLICE = {"receiver-killed": (), "cut-in-50": pytest.mark.full, "sender-killed": pytest.mark.full}
+SLICE = {"receiver-killed": (), "cut-in-50": pytest.mark.slow, "sender-killed": pytest.mark.slow}
 
 
 @pytest.fixture
 def world(tmp_path):
-    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=SETTINGS).up() as cluster:
+    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=PATIENT | SETTINGS).up() as cluster:
         yield cluster, fabric
 
 
@@ -52,7 +53,7 @@ async def lagging(world, kind=Lag):
         assert not arena.failures, said
 
 
-@pytest.mark.parametrize("mib", [64, pytest.param(256, marks=pytest.mark.faults)])
+@pytest.mark.parametrize("mib", [64, pytest.param(256, marks=pytest.mark.slow)])
 async def test_one_install_cut_at_10_50_and_90_percent(world, mib):
     async with lagging(world, HeldBack) as lag:
         try:
@@ -69,7 +70,7 @@ async def test_one_install_cut_at_10_50_and_90_percent(world, mib):
         assert len(await lag.roots()) == 1
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=SLICE.get(name, pytest.mark.faults)) for name in CASES])
+@pytest.mark.parametrize("name", [pytest.param(name, marks=SLICE.get(name, pytest.mark.slow)) for name in CASES])
 async def test_an_install_goes_on_where_it_was(world, name, record_property):
     case = CASES[name]
     async with lagging(world) as lag:

@@ -9,6 +9,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.local import LocalCluster
+from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
 SMALL = {"segment_bytes": 65_536, "journal_bytes_max": 262_144, "checkpoint_interval_ms": 100, "insecure": True}
@@ -22,7 +23,7 @@ def test_nodes_serve_meet_and_copy_over_ipv6(tmp_path: Path, host: str) -> None:
     except OSError:
         pytest.skip(f"this machine has no {host}")
     with (
-        LocalCluster.create(tmp_path, nodes=3, host_of=lambda _: host, settings=SMALL).up() as cluster,
+        LocalCluster.create(tmp_path, nodes=3, host_of=lambda _: host, settings=PATIENT | SMALL).up() as cluster,
         lastgood.sync.connect(cluster.endpoints) as store,
     ):
         room = store.space("s", create=True)

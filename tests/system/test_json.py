@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 from decimal import Decimal
 from itertools import count
@@ -16,7 +17,8 @@ import lastgood.sync
 from tests.system.contract_client import Client
 from tests.system.users import User
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
+NODES = 3
 
 POT = "1234567890123456.78"
 NAMES = (f"json-{number}" for number in count())
@@ -115,7 +117,9 @@ def test_a_repair_and_its_undo_round_nothing(api: Client, user: User) -> None:
         "    print(json.dumps(room), flush=True)\n"
     )
     (user.folder / "names").write_text(name)
-    said = user.run("repair", name, "--names", "names", "--since", "lvc:1", "--run", f"{sys.executable} fix.py")
+    said = user.run(
+        "repair", name, "--names", "names", "--since", "lvc:1", "--run", f"{shlex.quote(sys.executable)} fix.py"
+    )
     assert f"pot: 0.00 → {POT}" in said
     assert read(api, name) == value_of(f'{{"pot": {POT}, "share": {share}}}')
     save(api, name, f'{{"pot": {POT[:-1]}9, "share": {share}1}}')

@@ -11,6 +11,7 @@ from tests.system.contract_client import Client, Reply, stream_all
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 MIB = 1 << 20
 
 

@@ -29,7 +29,7 @@ IDS = ("n1", "n2", "n3")
 @pytest.fixture
 def clusters(started) -> Iterator[tuple[LocalCluster, LocalCluster]]:
     """The same three nodes twice: as this build starts them, and as the next one does."""
-    old = started(settings={"audit_interval_ms": 200})
+    old = started(nodes=3, settings={"audit_interval_ms": 200})
     new = LocalCluster(old.folder, command=NEW)
     yield old, new
     new.stop(grace_s=5)
@@ -44,7 +44,7 @@ def change(cluster: LocalCluster, *node_ids: str) -> None:
 
 
 def test_a_new_cluster_is_ready_when_it_takes_writes_at_its_level(tmp_path) -> None:
-    cluster = LocalCluster.create(tmp_path)
+    cluster = LocalCluster.create(tmp_path, settings=PATIENT)
     try:
         cluster.start(["n1", "n2"])
         until(lambda: "all of its nodes" in why_not_ready(cluster.node("n1").http))
@@ -55,7 +55,6 @@ def test_a_new_cluster_is_ready_when_it_takes_writes_at_its_level(tmp_path) -> N
         cluster.stop()
 
 
-@pytest.mark.full
 def test_a_rolling_upgrade(clusters: tuple[LocalCluster, LocalCluster]) -> None:
     old, new = clusters
     api = Client({node.id: node.http for node in old.nodes})
@@ -120,9 +119,8 @@ def up(cluster: LocalCluster) -> str:
     return done.stderr
 
 
-@pytest.mark.full
 def test_up_upgrades_a_cluster_that_serves(started) -> None:
-    old = started(command=OLD, settings=PATIENT)
+    old = started(nodes=3, command=OLD)
     api = Client({node.id: node.http for node in old.nodes})
     leader = api.good("GET", "/v1/cluster")["leader"]
     with Writer(old.endpoints) as load:
@@ -145,7 +143,7 @@ def test_up_leaves_nodes_of_a_newer_level(clusters: tuple[LocalCluster, LocalClu
 
 
 def test_a_rollback_that_would_restore_two_spaces_of_one_name_waits_for_the_level(started) -> None:
-    cluster = started(nodes=1, settings={"level_max": NAMES - 1})
+    cluster = started(settings={"level_max": NAMES - 1})
     with lastgood.sync.connect(cluster.endpoints) as store:
         until(lambda: store.cluster().cluster_version == NAMES - 1, "a new cluster stays at the first level")
         store.space("room", create=True).delete()
@@ -161,7 +159,7 @@ def test_a_rollback_that_would_restore_two_spaces_of_one_name_waits_for_the_leve
 
 
 def test_a_rollback_that_would_halt_the_nodes_waits_for_the_level(started) -> None:
-    cluster = started(nodes=1, settings={"level_max": WHOLE_ENTRIES - 1})
+    cluster = started(settings={"level_max": WHOLE_ENTRIES - 1})
     with lastgood.sync.connect(cluster.endpoints) as store:
         until(lambda: store.cluster().cluster_version == WHOLE_ENTRIES - 1, "a new cluster stays at the first level")
         room, _ = store.space("room-1", create=True), store.space("web-1", create=True)

@@ -27,7 +27,7 @@ from lastgood_server.tools.probe import fetch
 from tests.system.users import User
 from tests.waiting import PATIENT, eventually, until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
 TOKEN, LIMITS = "the-token-of-the-game", ["spaces=room-,repair.game-", "keys=game/,route/game/"]
 SECRET = "shop-secret"  # in all names of the shop
 # For each member that names data: a value of the game's, and foreign ones.

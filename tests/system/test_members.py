@@ -27,7 +27,7 @@ NOT_NOW = re.compile("in progress|did not take over within|leads now, not|is on 
 @pytest.fixture
 def three(started) -> LocalCluster:
     """Three members, and the files of two more nodes that nobody knows yet."""
-    made = started(settings=SMALL)
+    made = started(nodes=3, settings=SMALL)
     for _ in range(2):
         made.add_node()
     return made
@@ -258,7 +258,7 @@ def test_a_node_keeps_what_the_others_have_lost_until_it_joins_them_anew(three: 
 
 
 def test_one_becomes_two_and_one_again(started) -> None:
-    cluster = started(nodes=1)
+    cluster = started()
     cluster.add_node()
     api = at(cluster, "n1")
     while (refused := api.ask("DELETE", "/v1/cluster/members/n1")).status == 503:  # it is ready to read first

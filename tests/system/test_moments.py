@@ -33,7 +33,7 @@ def play(room: lastgood.sync.Space, was: list[datetime], saves: int) -> None:
 
 
 def test_any_moment_from_any_node(started, tmp_path):
-    cluster = started()
+    cluster = started(nodes=3)
     user = User(cluster, tmp_path)
     was: list[datetime] = []
     with lastgood.sync.connect(cluster.endpoints) as store:
@@ -103,7 +103,7 @@ def test_every_node_says_what_would_go_back(running, store):
 
 def test_a_node_that_joined_lately_knows_what_was_before(started):
     """It asks the others: for a state, for the values of a field, and as the leader for a rollback."""
-    cluster = started()
+    cluster = started(nodes=3)
     late = cluster.node(cluster.add_node())
     was: list[datetime] = []
     with lastgood.sync.connect(cluster.endpoints[:3]) as store:
@@ -132,7 +132,7 @@ def test_a_node_that_joined_lately_knows_what_was_before(started):
 
 
 def test_many_spaces_go_back_to_a_time_while_others_write(started, tmp_path):
-    user = User(started(), tmp_path)
+    user = User(started(nodes=3), tmp_path)
     with lastgood.sync.connect(user.endpoints) as store:
         policy = lastgood.Policy(undo_bytes=3_000)  # so that some have to come from the archive
         rooms = [store.space(f"room-{number}", create=True, policy=policy) for number in range(9)]

@@ -38,7 +38,6 @@ def test_what_clients_need_passes(proxy: str, tmp_path: Path) -> None:
     assert "POST /v1/spaces/proxied/tx 200" in log.read_text()
 
 
-@pytest.mark.full
 def test_a_poll_longer_than_proxies_wait_is_answered(proxy: str) -> None:
     answer = Client({"n1": proxy}, timeout_s=120).ask("GET", "/v1/events?space=nobody&wait=5m")
     assert (answer.status, answer.body) == (200, [])

@@ -40,7 +40,7 @@ with Arena(None, 1 << 20) as arena:
 
 
 def test_nodes_serve_without_the_names_of_linux(started, python_with):
-    cluster = started(env=python_with(LACKS))
+    cluster = started(nodes=3, env=python_with(LACKS))
     with lastgood.sync.connect(cluster.endpoints) as store:
         store.space("room", create=True).write(0, b"gold")
         assert store.space("room").read() == b"gold"

@@ -60,9 +60,8 @@ def connect(*endpoints: str) -> lastgood.sync.Store:
     return lastgood.sync.connect(endpoints, timeout_s=PATIENCE_S, unreachable_s=PATIENCE_S)
 
 
-@pytest.mark.full
 def test_a_survivor_becomes_a_cluster_of_its_own(started, tmp_path: Path) -> None:
-    cluster = started()
+    cluster = started(nodes=3)
     user = User(cluster, tmp_path)
     with connect(*cluster.endpoints) as store:
         room = store.space("room", create=True)
@@ -115,9 +114,8 @@ def test_a_survivor_becomes_a_cluster_of_its_own(started, tmp_path: Path) -> Non
         assert store.space("room").read() == b"good" and store.space("held").load() == "good"
 
 
-@pytest.mark.full
 def test_the_archive_goes_on_across_a_recovery(started) -> None:
-    cluster = started(nodes=1)
+    cluster = started()
     with connect(*cluster.endpoints) as store:
         room = store.space("room", create=True)
         for text in (b"then", b"kept"):
@@ -139,7 +137,6 @@ def test_the_archive_goes_on_across_a_recovery(started) -> None:
         assert (until(lambda: read(quiet)), until(lambda: read("lvc:1"))) == (b"kept", b"then")
 
 
-@pytest.mark.full
 def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
     """The same command again ends it, or says that it has ended."""
     tars.unpack(STORED, tmp_path)

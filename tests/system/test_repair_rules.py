@@ -172,7 +172,7 @@ async def test_of_two_runs_at_once_one_is_refused(store):
 
 @pytest.mark.parametrize("has_archive", [False, True])
 async def test_a_save_that_the_undo_log_has_lost_is_not_made_again(started, around, has_archive):
-    cluster = started(nodes=1, settings={"undo_records_max": 2} | ({} if has_archive else {"archive_bytes": 0}))
+    cluster = started(settings={"undo_records_max": 2} | ({} if has_archive else {"archive_bytes": 0}))
     async with lastgood.connect(cluster.endpoints) as store:
         for is_written in (True, False):
             scene = await Scene(store).begin(1)
@@ -415,9 +415,8 @@ def test_wrong_commands(running, tmp_path, words, code, why):
     assert why in User(running, tmp_path).run("repair", *words.split(), code=code)
 
 
-@pytest.mark.full
 async def test_a_token_that_only_reads_is_enough_for_a_dry_run(started, tmp_path):
-    cluster = started(nodes=1, secure=True, settings={"undo_records_max": 2})  # the steps are in the archive
+    cluster = started(secure=True, settings={"undo_records_max": 2})  # the steps are in the archive
     trust, token_file = cluster.trust("write"), f"{cluster.folder}/token.read"
     reader = User(cluster, tmp_path, LASTGOOD_TOKEN_FILE=token_file, LASTGOOD_CACERT=str(trust.cafile))
     async with lastgood.connect(cluster.endpoints, token=trust.token, cafile=trust.cafile) as store:
@@ -436,7 +435,7 @@ async def test_a_token_that_only_reads_is_enough_for_a_dry_run(started, tmp_path
 
 
 async def test_in_a_fleet(started, tmp_path):
-    clusters = {name: started(nodes=1) for name in "ab"}
+    clusters = {name: started() for name in "ab"}
     user = User(clusters["b"], tmp_path)
     await asyncio.to_thread(
         user.run, "fleet", "create", *(f"{name}={one.endpoints[0]}" for name, one in clusters.items())

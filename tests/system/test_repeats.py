@@ -16,6 +16,7 @@ from tests.system.contract_client import Client, Reply
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 OPAQUE = Duration(seconds=17)
 DAY = datetime.date(2026, 12, 21)
 
@@ -96,7 +97,7 @@ def test_only_a_name_that_no_other_client_has_counts(api: Client, place: str) ->
         assert api.ask("PUT", f"{place}/state?tx_id={drawn}", 17, If_Match=f'{uid}-{epoch}-{lvc}"').status == 412
 
 
-@pytest.mark.parametrize("length", [1, pytest.param(3 << 20, marks=pytest.mark.full)])
+@pytest.mark.parametrize("length", [1, pytest.param(3 << 20, marks=pytest.mark.slow)])
 def test_a_key_compares_the_request(api: Client, place: str, length: int) -> None:
     python_saves(api, place, {"gold": {7: 17}})
     saved, key = {"gold": {"7": 117}, "map": "x" * length}, {"Idempotency_Key": place}
@@ -121,9 +122,8 @@ def test_a_fork_is_answered_again_after_its_origin_has_gone(api: Client, place: 
     assert api.good("PUT", f"{place}-fork", fork, Idempotency_Key=place) == first
 
 
-@pytest.mark.full
 def test_repeats_outlast_an_upgrade(started) -> None:
-    cluster = started(settings={"level_max": SAVE_KEYS - 1})
+    cluster = started(nodes=3, settings={"level_max": SAVE_KEYS - 1})
     api, place = Client({node.id: node.http for node in cluster.nodes}), "/v1/spaces/room"
     api.good("PUT", place, {})
     target, tag = f"{place}/state?tx_id={uuid.uuid4()}", tag_of(api, place)

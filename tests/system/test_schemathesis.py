@@ -24,12 +24,11 @@ from schemathesis.specs.openapi.checks import (
 )
 
 from lastgood_server.tools.local import free_ports
-from tests.effort import effort
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
-EXAMPLES = int(os.environ.get("LASTGOOD_SCHEMA_EXAMPLES", effort(2, 3)))  # for each operation and mode
+EXAMPLES = int(os.environ.get("LASTGOOD_SCHEMA_EXAMPLES", 3))  # for each operation and mode
 CHECKS = [not_a_server_error, status_code_conformance, content_type_conformance, response_schema_conformance]
 CONFIG = schemathesis.Config.from_dict(
     {"checks": {"not_a_server_error": {"expected-statuses": ["2xx", "3xx", "4xx", "501"]}}}

@@ -513,7 +513,7 @@ def reprs(cluster) -> str:
 async def test_tokens_alone_hold_on_loopback_and_nodes_still_pass_on(started, tmp_path):
     table = tmp_path / "tokens"
     table.write_text(f"read {hashlib.sha256(b'r').hexdigest()} r\nwrite {hashlib.sha256(b'w').hexdigest()} w\n")
-    made = started(env={"LASTGOOD_TOKEN_FILE": str(table)})
+    made = started(nodes=3, env={"LASTGOOD_TOKEN_FILE": str(table)})
     for number, url in enumerate(made.endpoints):
         async with lastgood.connect([url], token="w") as store:
             await (await store.space("a", create=True)).write(0, b"x")

@@ -21,7 +21,7 @@ from lastgood_server.node.log.levels import SELECTIVE
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import get_json, send, with_a_leader
-from tests.waiting import until
+from tests.waiting import PATIENT, until
 
 pytestmark = pytest.mark.cluster
 ROOMS, BAD = 60, 20
@@ -54,7 +54,7 @@ class Player(threading.Thread):
 def test_nobody_loses_a_turn_though_the_leader_is_killed(tmp_path) -> None:
     """All bad values are gone or none, whenever that happens, and whoever asks again gets what was decided."""
     rng = random.Random(7)
-    cluster = LocalCluster.create(tmp_path / "cluster")
+    cluster = LocalCluster.create(tmp_path / "cluster", settings=PATIENT)
     cluster.start()
     cluster.wait_ready()
     try:
@@ -273,7 +273,7 @@ def test_what_a_rollback_deletes_is_named(lastgood_store) -> None:
 def test_while_nodes_are_upgraded_all_is_right_or_refused(tmp_path) -> None:
     """Beside a twin that keeps the last good state of each room. One node after the other becomes one of today's."""
     rng = random.Random(11)
-    today = LocalCluster.create(tmp_path / "cluster")
+    today = LocalCluster.create(tmp_path / "cluster", settings=PATIENT)
     build = (sys.executable, "-P", "-m", "lastgood_server.chaos.builds", "--level", str(SELECTIVE - 1))
     before = LocalCluster(today.folder, command=build)
     before.start()

@@ -20,7 +20,7 @@ from tests.compat.releases import environ_of
 from tests.system.users import User, metric
 from tests.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
 # A node with the file `bug` beside its settings fails after it has deleted the space `poison`, or rolled it back.
 FAULTY = """
 import os, sys
@@ -102,7 +102,7 @@ class Day:
 
 @pytest.fixture
 def day(started, tmp_path):
-    return lambda **options: Day(started(command=COMMAND, **options), tmp_path)
+    return lambda nodes=3, **options: Day(started(nodes=nodes, command=COMMAND, **options), tmp_path)
 
 
 def test_a_write_that_the_leader_acknowledged_is_not_skipped_but_copied(day) -> None:
@@ -253,7 +253,7 @@ def test_files_that_are_renamed_by_hand_work_on_running_nodes_and_reach_a_new_on
 @pytest.mark.parametrize("faulty_release", ["new", "old"])
 def test_in_the_middle_of_an_upgrade(faulty_release: str, started, tmp_path: Path) -> None:
     """The leader runs one release, and the followers the other, which has the bug."""
-    old = started(command=COMMAND, env=environ_of("0.5.0"))  # has no `lastgood skip`
+    old = started(nodes=3, command=COMMAND, env=environ_of("0.5.0"))  # has no `lastgood skip`
     new = LocalCluster(old.folder, command=COMMAND)
     today = Day(new, tmp_path)
     try:

@@ -24,11 +24,10 @@ import pytest
 import lastgood.sqlite
 from lastgood.process.blocking import Worker
 from lastgood_server.tools.local import LocalCluster
-from tests.effort import effort
 from tests.system import sqlite_child
 from tests.system.contract_client import Client
 from tests.system.users import User
-from tests.waiting import PATIENT
+from tests.tiers import slow_after
 
 pytestmark = pytest.mark.cluster
 NODES = 3
@@ -98,9 +97,9 @@ def test_a_commit_may_change_pages_everywhere(running: LocalCluster) -> None:
         each.close()
 
 
-def test_random_sql_while_clients_and_nodes_are_killed(running: LocalCluster, tmp_path: Path) -> None:
-    for seed in range(effort(1, 3)):
-        check_kills(running, seed, tmp_path)
+@pytest.mark.parametrize("seed", slow_after(1, range(503)))
+def test_random_sql_while_clients_and_nodes_are_killed(running: LocalCluster, seed: int, tmp_path: Path) -> None:
+    check_kills(running, seed, tmp_path)
 
 
 def check_writers(cluster: LocalCluster, seed: int, folder: Path) -> None:
@@ -170,7 +169,7 @@ def test_writers_together_while_they_and_nodes_are_killed(running: LocalCluster,
     check_writers(running, 0, tmp_path)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(1_800)
 def test_writers_together_for_longer(running: LocalCluster, tmp_path: Path) -> None:
     for seed in range(1, 6):
@@ -189,7 +188,7 @@ sys.exit(main())
 
 def test_a_long_transaction_beside_many_short_ones(started) -> None:
     """Each succeeds: who writes waits for his turn, and the turn of who dies is over."""
-    cluster = started(command=(sys.executable, "-P", "-c", LONG_LEASES), settings=PATIENT)
+    cluster = started(nodes=3, command=(sys.executable, "-P", "-c", LONG_LEASES))
     with lastgood.sync.connect(cluster.endpoints) as store:
         db, other = (lastgood.sqlite.connect(store, "busy", timeout=60) for _ in range(2))
         db.execute("create table a(x)")
@@ -256,7 +255,7 @@ def test_changes_without_begin_happen_once(running: LocalCluster, tmp_path: Path
         try:
             while not all(one.read_text().count("\n") > 9 for one in told):
                 time.sleep(0.05)
-            for turn in range(1, effort(7, 40)):
+            for turn in range(1, 40):
                 one = chance.choice(writers)
                 one.send_signal(signal.SIGSTOP)
                 time.sleep(chance.choice((0.01, 0.3, 1.0)))
@@ -282,13 +281,6 @@ def test_changes_without_begin_happen_once(running: LocalCluster, tmp_path: Path
             found,
             last,
         )
-
-
-@pytest.mark.faults
-@pytest.mark.timeout(7_200)
-def test_five_hundred_seeds(running: LocalCluster, tmp_path: Path) -> None:
-    for seed in range(3, 503):
-        check_kills(running, seed, tmp_path)
 
 
 def test_an_interrupted_commit_refuses_no_later_one(running: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,6 +19,7 @@ from tests.system.contract_client import Client
 from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 GOOD = {"players": {"ann": {"gold": 20}}}
 BAD = {"players": {"ann": {"gold": -5}, "bob": {}}}
 

@@ -303,7 +303,7 @@ async def hidden(endpoints: list[str]) -> list[list[lastgood.Snapshot]]:
 
 def test_straight_into_another_cluster(user: User, started, tmp_path: Path) -> None:
     fill(user.endpoints, "i", 2, seed=7, page_size=4096)
-    other = User(started(nodes=1), tmp_path)
+    other = User(started(), tmp_path)
     there = ("--to", ",".join(other.endpoints))
     user.run("send", "i@one", *there)
     assert user.json("send", "i@two", "--from", "@one", *there)["pages"] < 30

@@ -25,7 +25,7 @@ PATIENCE_S = 60
 
 @pytest.fixture
 def games(started) -> LocalCluster:
-    return started()
+    return started(nodes=3)
 
 
 def test_lost_machines_halt_and_clients_stay_with_the_successor(games: LocalCluster) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.local import LocalCluster
-from tests.waiting import PATIENT, until
+from tests.waiting import until
 
 pytest.importorskip("opentelemetry.sdk", reason="the extra `tracing` is not installed")
 from opentelemetry import trace
@@ -63,7 +63,7 @@ def collector() -> Iterator[Collector]:
 
 @pytest.fixture
 def cluster(collector: Collector, started) -> LocalCluster:
-    return started(settings={**PATIENT, "trace_to": f"http://127.0.0.1:{collector.server_port}/", "trace_ratio": 0.0})
+    return started(nodes=3, settings={"trace_to": f"http://127.0.0.1:{collector.server_port}/", "trace_ratio": 0.0})
 
 
 async def test_a_write_shows_where_it_waited(cluster: LocalCluster, collector: Collector) -> None:

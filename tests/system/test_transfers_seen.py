@@ -14,7 +14,7 @@ from lastgood_server.chaos.scenarios.base import SMALL
 from lastgood_server.tools.cli.main import cli as main
 from tests.system.contract_client import Client, get_json
 from tests.system.users import metric
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 pytestmark = pytest.mark.cluster
 MIB = 1 << 20
@@ -26,7 +26,7 @@ CODECS = ("raw", "lz4", "zstd")
 
 @pytest.fixture
 def world(tmp_path):
-    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=SMALL).up() as cluster:
+    with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=PATIENT | SMALL).up() as cluster:
         yield cluster, fabric
 
 
@@ -115,7 +115,6 @@ def open_to_one(cluster, fabric, victim, other):
     fabric.partition([victim.id], [other.id], listeners=["bulk"])
 
 
-@pytest.mark.full
 async def test_an_install_that_writes_outrun_says_so_and_ends_when_they_stop(world):
     """While the first state is on its way all of it is written anew, and the journal is cut: another install follows,
     which has to bring as much. Only one node ever serves it: another one would go on with a newer state instead."""

@@ -19,7 +19,7 @@ from tests.system.recovering import edit, recover, set_cluster
 from tests.system.users import COMMAND
 from tests.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
 
 
 def run(*words: object) -> str:
@@ -30,7 +30,7 @@ def run(*words: object) -> str:
 
 @pytest.fixture
 def games(started) -> LocalCluster:
-    return started()
+    return started(nodes=3)
 
 
 def state(url: str, space: str) -> Any:

@@ -123,7 +123,7 @@ def test_down_stops_no_cluster_that_is_not_meant(folder, tmp_path, monkeypatch):
 
 
 def test_a_node_that_lost_its_disk_is_shown_as_down(started):
-    cluster = started()
+    cluster = started(nodes=3)
     cluster.kill("n3")
     shutil.rmtree(cluster.node("n3").data)
     cluster.start()
@@ -159,7 +159,6 @@ def test_in_the_foreground_it_ends_when_somebody_stops_the_cluster(folder):
         assert process.returncode == 0
 
 
-@pytest.mark.full
 def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
     with foreground(folder, 2) as process:
         process.stdout.readline()
@@ -195,7 +194,6 @@ def test_ctrl_c_during_a_detached_start_stops_the_nodes(folder, monkeypatch):
     assert LocalCluster(folder).running() == []
 
 
-@pytest.mark.full
 def test_a_state_folder_that_cant_be_written_does_not_matter_to_up(folder, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", "/proc/nowhere")
     done = run("up", "--detach", "--data", folder, "--nodes", 1, *ports())

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.cluster
 @pytest.fixture
 def stopped(started) -> LocalCluster:
     """One node that ran, took 40 pages of random bytes and a snapshot, and was stopped."""
-    made = started(nodes=1, settings={"checkpoint_interval_ms": 100})
+    made = started(settings={"checkpoint_interval_ms": 100})
     assert verify(made.node("n1").data).exit_code == 1  # in use
     with lastgood.sync.connect(made.endpoints) as store:
         room = store.space("room", create=True)

@@ -156,7 +156,7 @@ def asked(name: str, step: int, changes: dict[str, dict[str, str]], minute: int,
 
 @pytest.mark.parametrize(
     ("cases", "step"),
-    [pytest.param(CASES, 1, id="minutes"), pytest.param(LONG_CASES, 5, id="days", marks=pytest.mark.full)],
+    [pytest.param(CASES, 1, id="minutes"), pytest.param(LONG_CASES, 5, id="days", marks=pytest.mark.slow)],
 )
 def test_each_alert_fires_when_it_must_and_only_then(tmp_path: Path, cases: dict, step: int) -> None:
     if shutil.which("promtool") is None:

@@ -13,7 +13,7 @@ from lastgood_server.node.log.results import Refusal, Replayed, SpacesRolledBack
 from lastgood_server.node.tables import bulk
 from tests.compat.random_log import RandomLog
 from tests.compat.replay import Replay
-from tests.effort import FULL
+from tests.tiers import slow_after
 
 BACK = ops.RollbackSpacesOp("@good", "room-")
 
@@ -93,10 +93,13 @@ def test_a_table_that_is_full_of_open_updates_takes_no_more() -> None:
     assert [one.state for one in node.apply(ops.AbortUpdateOp(1), ops.ConfirmUpdateOp(2))] == ["aborted", "confirmed"]
 
 
+@pytest.mark.parametrize("seed_count", slow_after(1, [6, 40]))
 @pytest.mark.parametrize("level", range(WIDE, LEVEL))
-def test_random_logs_with_a_small_table_never_fail(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_logs_with_a_small_table_never_fail(
+    level: int, seed_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     refused = rolled_back = 0
-    for seed in range(40 if FULL else 6):
+    for seed in range(seed_count):
         monkeypatch.setattr(bulk, "OPERATIONS_MAX", (6, 10, 16)[seed % 3])
         node = RandomLog(seed, level, Screened()).fill(200)
         refused += node.refused

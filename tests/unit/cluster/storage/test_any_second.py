@@ -25,7 +25,7 @@ from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads.at_time import nearest
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
 from tests.unit.node.undo.trails import followed
 
@@ -184,7 +184,7 @@ async def test_the_nearest_state_before_a_thinned_second(tmp_path, monkeypatch, 
     world.archivist.stop()
 
 
-@pytest.mark.parametrize("seed", first(2, range(12)))
+@pytest.mark.parametrize("seed", slow_after(2, range(12)))
 @pytest.mark.parametrize("name", ["archive.sqlite", "changes.sqlite"])
 async def test_power_fails_while_the_archive_commits(tmp_path, seed, name):
     """The end of the commit is missing, or one sector of it. The undo log still has what it was to store."""

@@ -12,7 +12,7 @@ from lastgood_server.node.archive import deltas
 from lastgood_server.node.archive.shelves import MINUTE_MS, SPANS_MS
 from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
 
 DAY_MS = 24 * HOUR_MS
@@ -110,7 +110,7 @@ class Days:
         return max(made[lvc][0] - at_ms, at_ms - until_ms)
 
 
-@pytest.mark.parametrize("seed", first(2, range(8)))
+@pytest.mark.parametrize("seed", slow_after(2, range(8)))
 async def test_played_days(seed: int, tmp_path: Path, monkeypatch) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(deltas, "PAGES_MAX", 8)

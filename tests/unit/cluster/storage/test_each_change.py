@@ -32,7 +32,7 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.undo import window
 from lastgood_server.wal.checks import FailStop
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.cluster.storage.archiving import HOUR_MS, World
 from tests.unit.node.undo.trails import followed
 
@@ -119,7 +119,7 @@ class Play:
         await self.world.go_on(0)
 
 
-@pytest.mark.parametrize("seed", first(3, range(20)))
+@pytest.mark.parametrize("seed", slow_after(3, range(20)))
 async def test_each_small_state_and_each_author_is_kept_whatever_happens(tmp_path, monkeypatch, seed):
     """Also of a space that is small only at times. Nodes are killed, and writes come in the middle of a period."""
     monkeypatch.setattr(recorder, "SPACES_AT_ONCE", 2)
@@ -273,7 +273,7 @@ async def test_levels_expire_by_age_also_of_spaces_that_rest(tmp_path):
     play.world.archivist.stop()
 
 
-@pytest.mark.parametrize("size", [1_000, pytest.param(5_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("size", [1_000, pytest.param(5_000, marks=pytest.mark.slow)])
 async def test_a_full_archive_forgets_the_oldest_of_all_and_spares_the_quiet(tmp_path, monkeypatch, size):
     monkeypatch.setattr(worker, "LEAST_BYTES", 1 << 10)
     play = Play(tmp_path, total_bytes=20 * 3_000 * size)

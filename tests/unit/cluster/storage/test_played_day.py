@@ -302,8 +302,7 @@ async def test_a_short_day(tmp_path):
     await play(tmp_path, Day(quiet=50, games=1, bursts=1, burst_s=4, archive_bytes=8 << 20, moments=100))
 
 
-@pytest.mark.full
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(1_200)  # minutes of computing, beside other tests
 async def test_a_day_of_a_service(tmp_path):
     await play(tmp_path, Day(quiet=1_000, games=3, bursts=2, burst_s=6, archive_bytes=70 << 20, moments=1_000))

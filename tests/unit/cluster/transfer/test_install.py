@@ -17,7 +17,7 @@ from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Purg
 from lastgood_server.node.log.levels import LEVEL, Build, NewerLevel
 from lastgood_server.node.rollback.undo_records import slots_to_undo
 from lastgood_server.wal.checks import Corrupt
-from tests.effort import first, some
+from tests.tiers import slow_after, slow_except
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live, same
 from tests.unit.node.durable import DurableNode, Story
 
@@ -27,7 +27,7 @@ def play(story, node, steps):
         story.step(node)
 
 
-@pytest.mark.parametrize("seed", first(1, range(4)))
+@pytest.mark.parametrize("seed", slow_after(1, range(4)))
 async def test_an_empty_node_becomes_the_senders_equal_and_stays_so(world, tmp_path, calls, seed):
     story = Story(seed)
     first = DurableNode(str(tmp_path / "first"), [])
@@ -85,7 +85,7 @@ async def goes_on_alike(tmp_path, story, first, second):
     same(again, first)
 
 
-@pytest.mark.parametrize("seed", first(1, range(4, 8)))
+@pytest.mark.parametrize("seed", slow_after(1, range(4, 8)))
 async def test_a_node_that_lags_gets_what_it_lacks(world, tmp_path, calls, seed):
     story = Story(seed)
     first = DurableNode(str(tmp_path / "first"), [])
@@ -422,7 +422,7 @@ class Cut(BaseException):
     """The process is killed here."""
 
 
-@pytest.mark.parametrize("step", some(STEPS))
+@pytest.mark.parametrize("step", slow_except(STEPS[::4], STEPS))
 async def test_a_kill_at_any_step_of_the_commit_leaves_the_old_state_or_the_new(world, tmp_path, calls, step):
     story = Story(21)
     first = DurableNode(str(tmp_path / "first"), [])

@@ -10,7 +10,7 @@ import pytest
 
 from lastgood_server.cluster.transfer.manifest import META
 from lastgood_server.cluster.transfer.wire import TransferSettings, TransferSocket
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.cluster.transfer.fetching import fetch
 
 MIB = 1 << 20
@@ -29,7 +29,7 @@ def only_row(registry):
     return row
 
 
-@pytest.mark.parametrize("percent", first(1, [50, 10, 90]))
+@pytest.mark.parametrize("percent", slow_after(1, [50, 10, 90]))
 def test_a_cut_costs_at_most_a_mebibyte(world, percent):
     source = world.source().fill(32)
     held = source.publish()

@@ -10,7 +10,7 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk, SimFile
 from lastgood_server.cluster.transfer.manifest import META
-from tests.effort import some
+from tests.tiers import slow_except
 from tests.unit.cluster.transfer.durable_receiver import Receiver
 
 
@@ -22,7 +22,7 @@ def held(world):
     return source, source.publish(meta=b"m" * 3000)
 
 
-@pytest.mark.parametrize("cut", some(range(60)))
+@pytest.mark.parametrize("cut", slow_except(range(0, 60, 4), range(60)))
 def test_the_power_goes_while_the_progress_file_is_written_anew(held, world, cut):
     """Before any effect of it: what was durable is there after, in the old file or in the new one."""
     source, checkpoint = held

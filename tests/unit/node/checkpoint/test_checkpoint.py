@@ -26,7 +26,7 @@ from lastgood_server.node.state import freeze as node_freeze
 from lastgood_server.node.undo import window
 from lastgood_server.wal.checks import Corrupt, FailStop, InvariantViolation
 from lastgood_server.wal.disk import RealDisk
-from tests.effort import first, some
+from tests.tiers import slow_after, slow_except
 from tests.unit.node.durable import DurableNode, Story, everything, same
 
 
@@ -34,7 +34,7 @@ def write(name: str, offset: int, text: bytes) -> Tx:
     return Tx(name, [(offset, memoryview(text))])
 
 
-@pytest.mark.parametrize("seed", first(1, range(6)))
+@pytest.mark.parametrize("seed", slow_after(1, range(6)))
 def test_recovers_what_a_fresh_replay_gives(tmp_path, seed):
     """Checkpoints at random moments, crashes at random moments; each life goes on where the last one stopped."""
     story, log = Story(seed), []
@@ -60,7 +60,7 @@ class Cut(BaseException):
     """The power goes here."""
 
 
-@pytest.mark.parametrize("step", some(STEPS))
+@pytest.mark.parametrize("step", slow_except(STEPS[::4], STEPS))
 def test_the_power_goes_at_every_step(tmp_path, step):
     """Heaps and undo log lose what was not synced, LMDB has what it has committed; writes go on meanwhile."""
     story, log, disk = Story(7), [], SimDisk(7)

@@ -36,7 +36,7 @@ from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.rollback.count import changes_since
 from lastgood_server.node.rollback.many_spaces import TOO_LATE, at_bulk_snapshot
 from lastgood_server.node.snapshots.take import PREPARING_MS
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 
@@ -112,7 +112,7 @@ class World:
 
 
 @pytest.mark.parametrize("many", [1, 1_024])
-@pytest.mark.parametrize("seed", first(4, range(12)))
+@pytest.mark.parametrize("seed", slow_after(4, range(12)))
 def test_all_are_what_they_were(seed: int, many: int) -> None:
     world = World(seed, many)
     rig, rng = world.rig, world.rng

@@ -35,7 +35,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, SpacesRolledBack, UpdateInfo
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 
@@ -320,8 +320,8 @@ class Life:
         return str(next((part.snapshot for part in info.parts if part.space == name), found[0] if found else 0))
 
 
-@pytest.mark.parametrize("many", first(1, [2, 0, 1_024]))
-@pytest.mark.parametrize("seed", first(1, range(2)))
+@pytest.mark.parametrize("many", slow_after(1, [2, 0, 1_024]))
+@pytest.mark.parametrize("seed", slow_after(1, range(2)))
 def test_all_that_is_decided_at_once_is_what_a_copy_says(seed, many, tmp_path):
     life = Life(seed, many, tmp_path)
     for _ in range(250):

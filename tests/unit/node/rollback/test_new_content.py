@@ -26,7 +26,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.damage import LocalCorruption
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 from tests.unit.node.rot import Rotter, slot_of
@@ -46,7 +46,7 @@ def room(spaces: list[Replacement]) -> dict[int, int]:
     return {PAGE: sum(len(one.pages) for one in spaces)}
 
 
-@pytest.mark.parametrize("seed", first(4, range(16)))
+@pytest.mark.parametrize("seed", slow_after(4, range(16)))
 def test_as_a_dict_would_do_it(seed: int) -> None:
     """Random writes, replacements and ways back; each space follows at some time, and nobody can tell when."""
     rig, rng = Rig(), random.Random(seed)

@@ -22,7 +22,7 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.rollback.catch_up import CatchUp
 from lastgood_server.node.state.audit import space_digest
 from lastgood_server.node.state.packed import stored_images
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
 
 POLICIES = {
@@ -65,7 +65,7 @@ def used_slots(node: DurableNode) -> int:
     return heap.used_slots
 
 
-@pytest.mark.parametrize("seed", first(1, range(5)))
+@pytest.mark.parametrize("seed", slow_after(1, range(5)))
 def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
     rng, followed, follow_packed = Random(seed), list[bool](), CatchUp.follow_packed
     short, long = (DurableNode(str(tmp_path / one), [], limits=StateLimits(update_spaces_max=0)) for one in "sl")

@@ -13,7 +13,7 @@ import lastgood_server.node.state.freeze_ahead
 from lastgood_server.node.log.commands import Audit, CreateSpaceOp, DeleteSpaceOp, Key, OpenSessionOp, Seat, Tick, Tx
 from lastgood_server.node.pages.heap import COLLECTED_LEAVES
 from lastgood_server.node.state import idempotency
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, Looks, Story, everything, same
 
 
@@ -25,7 +25,7 @@ def little_at_a_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
 
 
-@pytest.mark.parametrize("seed", first(1, range(6)))
+@pytest.mark.parametrize("seed", slow_after(1, range(6)))
 def test_a_node_that_prepares_comes_back_as_one_that_replays(tmp_path, seed):
     """Parts of the freeze at random moments, entries between them, checkpoints, audits and restarts."""
     story, log, rng = Story(seed), [], Random(seed)
@@ -50,7 +50,7 @@ def test_a_node_that_prepares_comes_back_as_one_that_replays(tmp_path, seed):
     same(here, DurableNode(str(tmp_path / "fresh"), list(log)))
 
 
-@pytest.mark.parametrize("seed", first(1, range(4)))
+@pytest.mark.parametrize("seed", slow_after(1, range(4)))
 def test_a_whole_state_that_was_prepared_is_the_present_one(tmp_path, seed):
     """Whatever was written, made ahead for checkpoints, frozen and audited since its images were made."""
     story, rng = Story(seed), Random(seed)

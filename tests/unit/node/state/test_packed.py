@@ -28,7 +28,7 @@ from lastgood_server.node.reads.pinned import pin_live
 from lastgood_server.node.state.audit import Auditor
 from lastgood_server.node.state.packed import small_digest
 from lastgood_server.node.state.space_cache import UNPACKED_MAX
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, Story, everything
 
 THIRD = Build(PACKED, "0.3.0")
@@ -63,7 +63,7 @@ def installs(node: DurableNode) -> None:
     packs(node)
 
 
-@pytest.mark.parametrize("seed", first(1, range(12)))
+@pytest.mark.parametrize("seed", slow_after(1, range(12)))
 def test_a_machine_that_packs_all_the_time_is_one_that_never_does(tmp_path, seed):
     """Checkpoints, prepared and whole freezes, audits and restarts come in between on the one that packs."""
     story, rng, log = Story(seed), Random(seed), []

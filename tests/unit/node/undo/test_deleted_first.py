@@ -22,7 +22,7 @@ from lastgood_server.node.reads.at_time import Unwritten, lvc_at
 from lastgood_server.node.reads.long_reads import at_once
 from lastgood_server.node.state.registry import FRESH_MS
 from lastgood_server.node.undo import window
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, same
 from tests.unit.node.rig import Rig
 
@@ -103,7 +103,7 @@ def test_one_slice_evicts_from_few_spaces():
     assert left == [68, 36, 4] and not any(records(rig).values())
 
 
-@pytest.mark.parametrize("seed", first(2, range(8)))
+@pytest.mark.parametrize("seed", slow_after(2, range(8)))
 def test_a_node_that_restarts_and_packs_evicts_the_same(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(window, "DELETED_MAX", 2)
     rng, now_ms = random.Random(seed), 0

@@ -25,7 +25,7 @@ from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.frame import HEAD_BYTES
 from lastgood_server.wal.undo_log import OFFSET_BITS
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, Story, everything
 
 SPARE = "/node/undo/spare"
@@ -273,7 +273,7 @@ class Follower:
             assert left[part] == right[part], part
 
 
-@pytest.mark.parametrize("seed", first(1, [10, 12, 13, 15]))
+@pytest.mark.parametrize("seed", slow_after(1, [10, 12, 13, 15]))
 def test_living_bytes_are_those_of_the_windows(tmp_path, seed):
     """Found here: a copy forward that met a full disk after it had let the originals go (10, 15), and half of an
     entry that was stepped on beside the state that had been installed meanwhile (12, 13).

@@ -22,7 +22,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import THIS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.writes.small_writes import is_small
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
 
 PAGE = 4096
@@ -49,7 +49,7 @@ def some_tx(rng: Random, space, ident: Seat | None = None) -> Tx:
     )
 
 
-@pytest.mark.parametrize("seed", first(2, range(20)))
+@pytest.mark.parametrize("seed", slow_after(2, range(20)))
 def test_both_ways_give_the_same(tmp_path, monkeypatch, seed):
     """Alone and with others in an entry, some of them twice; undo windows reach each of their bounds."""
     rng, small, seq = Random(seed), 0, 0

@@ -21,7 +21,7 @@ from lastgood.api.operation import TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.arena import Arena, ArenaBusy, ArenaDamaged, ArenaError, SyncArena
 from lastgood.arena.link import transactions
 from lastgood.errors import Conflict, LastgoodError, NoLeader, StaleEpoch, UnknownOutcome
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.sdk.arena.linked import PAGES, made
 from tests.unit.sdk.arena.tracking import BOTH
 from tests.unit.sdk.fake_cluster import PAGE, FakeCluster
@@ -477,7 +477,7 @@ async def test_a_write_beside_a_load_is_committed(room: Room, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("tracking", BOTH)
-@pytest.mark.parametrize("seed", first(1, range(4)))
+@pytest.mark.parametrize("seed", slow_after(1, range(4)))
 async def test_beside_a_thread_that_writes_all_the_time(room: Room, tracking: str, seed: int) -> None:
     """Random snapshots, rollbacks, commits and loads, with more runs of pages than the kernel collects at a time."""
     chance, count = random.Random(seed), 1400
@@ -522,7 +522,7 @@ async def test_beside_a_thread_that_writes_all_the_time(room: Room, tracking: st
             writer.join()
 
 
-@pytest.mark.parametrize("seed", first(5, range(20)))
+@pytest.mark.parametrize("seed", slow_after(5, range(20)))
 async def test_against_plain_bytes(room: Room, seed: int, tmp_path: Path) -> None:
     """Random writes, commits with lost answers, rollbacks here and there, restarts: no mixture ever."""
     chance = random.Random(seed)

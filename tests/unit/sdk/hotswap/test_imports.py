@@ -14,8 +14,6 @@ from lastgood.hotswap import Host
 from tests.unit.sdk.hotswap import plugins
 from tests.unit.sdk.hotswap.hosts import PATIENT, swap
 
-pytestmark = pytest.mark.full
-
 NAMES = ("fighting", "weaponry", "counting", "little_game", "its_server", "_lastgood_")
 
 

@@ -28,7 +28,7 @@ from lastgood_server.tools.backups.objects import FolderObjects
 from lastgood_server.tools.backups.repository import PUT_MAX, STALE, Repository
 from lastgood_server.tools.backups.retention import Keep
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
-from tests.effort import first
+from tests.tiers import slow_after
 from tests.unit.tools.streams.stored import (
     LAST,
     NOW,
@@ -59,7 +59,7 @@ def test_an_id_is_for_one_stream_alone() -> None:
     assert backup_id(msgspec.structs.replace(one, pins=["x"], expires="later"), None) in ids
 
 
-@pytest.mark.parametrize("block", first(1, range(4)))
+@pytest.mark.parametrize("block", slow_after(1, range(4)))
 async def test_builders_and_deleters_at_once(block: int) -> None:
     for seed in range(block * 100, block * 100 + 100):
         chance = random.Random(seed)

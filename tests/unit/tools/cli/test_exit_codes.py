@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import socket
 import subprocess
@@ -176,7 +177,7 @@ def test_a_label_that_the_terminal_cant_show(run: Run, process: Run) -> None:
 )
 def test_a_full_or_closed_stdout(run: Run, url: str, tmp_path: Path, stdout: str, code: int, says: str) -> None:
     run("space", "create", "room")
-    command = f"{sys.executable} -m lastgood_server.tools.cli.main space list --endpoints {url} >{stdout}"
+    command = f"{shlex.quote(sys.executable)} -m lastgood_server.tools.cli.main space list --endpoints {url} >{stdout}"
     environ = dict(os.environ, PYTHONPATH=os.pathsep.join([str(ROOT / "src"), str(ROOT)]))
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, env=environ, timeout=60, cwd=tmp_path)
     assert (done.returncode, done.stderr) == (code, says)
