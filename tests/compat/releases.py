@@ -16,8 +16,15 @@ from tests.system.contract_client import get
 from tests.waiting import until
 
 WHEELS: Final = {path.name.split("-")[1]: path for path in Path(__file__).parent.glob("*/*.whl")}
+VERSIONS: Final = sorted(WHEELS, key=lambda release: tuple(map(int, release.split("."))))
+LAST: Final = VERSIONS[-1]
 MANUAL: Final = Path(__file__).parents[2] / "docs" / "operations.md"
 UNPACKED: Final = Path(__file__).parents[2] / ".pytest_cache" / "releases"
+
+
+def releases_since(first: str) -> list[str]:
+    """Returns `first` and all later releases, oldest first."""
+    return VERSIONS[VERSIONS.index(first) :]
 
 
 def environ_of(release: str) -> dict[str, str]:

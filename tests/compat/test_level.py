@@ -6,10 +6,6 @@ tests/compat/make_level.py makes the data of the present one.
 from __future__ import annotations
 
 import asyncio
-import json
-import sys
-import tarfile
-import time
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -18,16 +14,7 @@ import pytest
 
 import lastgood
 from lastgood_server.node.log.levels import LEVEL
-from tests.compat.stored import compare, opened
-
-NODE = """
-import sys
-from dataclasses import replace
-from lastgood_server.cluster import runtime, system
-from lastgood_server.cluster.node_main import main
-runtime.real_system = lambda: replace(system.real_system(), wall_ms=lambda: system.wall_ms() - {behind_ms})
-sys.exit(main())
-"""
+from tests.compat.stored import compare, node_command_at, opened, read_facts
 
 
 @pytest.mark.cluster
@@ -35,10 +22,9 @@ sys.exit(main())
 def test_what_a_level_stored_goes_on(level: int, tmp_path: Path) -> None:
     """The nodes start an hour after they were stopped: the archive keeps single seconds for a day."""
     files = Path(__file__).parent / f"level-{level}"
-    with tarfile.open(files / "data.tar.xz") as archive:
-        facts = json.load(archive.extractfile("facts.json"))
-    behind_ms = round((time.time() - datetime.fromisoformat(max(facts["moments"])).timestamp() - 3_600) * 1_000)
-    with opened(files, tmp_path, command=(sys.executable, "-c", NODE.format(behind_ms=behind_ms))) as (_, cluster):
+    facts = read_facts(files)
+    stopped_s = datetime.fromisoformat(max(facts["moments"])).timestamp()
+    with opened(files, tmp_path, command=node_command_at(stopped_s + 3_600)) as (_, cluster):
         for endpoint in cluster.endpoints:
             asyncio.run(compare(endpoint, facts))
             asyncio.run(look_back(endpoint, facts["moments"]))
