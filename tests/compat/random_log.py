@@ -31,6 +31,7 @@ KEYS: Final = (
     FLEET_MAP,
 )
 AUTHORS: Final = (Author("ops", "lastgood", "10.0.0.1"), Author(None, "game 1.0", "::1"), Author(None, "", ""))
+SESSION_IDS: Final = ops.DRAWN_SESSIONS[:3]  # few, so that they collide
 SMALL_LIMITS: Final = {
     "undo_bytes_total": 60_000,
     "undo_records_max": 6,
@@ -71,11 +72,14 @@ class RandomLog:
             self.end_update, self.keys, self.rollback_keys, self.rare,
         ]  # fmt: skip
         self.weights = [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds]
-        self.kinds_of_level_4 = [
-            self.take_over, self.write_as_owner, self.write_as_owner, self.delete_copy, self.prepare_packed,
-            self.replace_spaces, self.undo_keys,
-        ]  # fmt: skip
-        self.kinds_of_level_5 = [self.demand_conditions, self.write_if_match, self.replace_parts, self.resume]
+        self.kinds_added_by_level = {
+            4: [
+                self.take_over, self.write_as_owner, self.write_as_owner, self.delete_copy, self.prepare_packed,
+                self.replace_spaces, self.undo_keys,
+            ],
+            5: [self.demand_conditions, self.write_if_match, self.replace_parts, self.resume],
+            6: [self.delete_if_match, self.save_unchanged, self.open_random_session, self.write_in_random_session],
+        }  # fmt: skip
 
     def fill(self, entries: int) -> Replay:
         """Adds about so many entries, and audits between them."""
@@ -87,16 +91,11 @@ class RandomLog:
         for _ in range(rng.choice((0, 0, 20))):  # a past at level 2
             self.entry([rng.choice((self.write, self.create, self.snapshots, self.delete, self.keys))()])
         replay.apply(ops.RaiseLevel(Build(3, "0.3.0")))
-        if self.level >= 4:
-            self.add(rng.choice((0, 0, 40)))  # a past at level 3
-            replay.apply(ops.RaiseLevel(Build(4, "0.4.0")))
-            self.kinds += self.kinds_of_level_4
-            self.weights += [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds_of_level_4]
-        if self.level >= 5:
-            self.add(rng.choice((0, 0, 40)))  # a past at level 4
-            replay.apply(ops.RaiseLevel(Build(5, "0.5.0")))
-            self.kinds += self.kinds_of_level_5
-            self.weights += [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds_of_level_5]
+        for level in range(4, self.level + 1):
+            self.add(rng.choice((0, 0, 40)))  # history at the previous level
+            replay.apply(ops.RaiseLevel(Build(level, f"0.{level}.0")))
+            self.kinds += self.kinds_added_by_level[level]
+            self.weights += [rng.choice((0.2, 1, 1, 3)) for _ in self.kinds_added_by_level[level]]
         self.add(entries)
         replay.apply(ops.Audit())
         return replay
@@ -164,6 +163,11 @@ class RandomLog:
 
     def space(self, name: str) -> SpaceState | None:
         return self.registry.by_name.get(name)
+
+    def etag(self, name: str) -> tuple[int, int, int]:
+        """Returns the ETag of the space, sometimes with a stale epoch or version."""
+        uid, epoch, lvc = (getattr(self.space(name), field, 1) for field in ("uid", "epoch", "lvc"))
+        return uid, self.maybe(1, 0.2) or epoch, self.maybe(1, 0.2) or lvc
 
     def snapshot(self, name: str) -> str:
         newest = getattr(self.space(name), "snapshot_seq", 3)
@@ -374,8 +378,7 @@ class RandomLog:
 
     def write_if_match(self) -> ops.LogOperation:
         name = self.name()
-        uid, epoch, lvc = (getattr(self.space(name), field, 1) for field in ("uid", "epoch", "lvc"))
-        etag = (uid, self.maybe(1, 0.2) or epoch, self.maybe(1, 0.2) or lvc)
+        etag = self.etag(name)
         return ops.Tx(name, self.writes(), self.ident(), etag=etag)
 
     def replace_parts(self) -> ops.LogOperation:
@@ -389,3 +392,21 @@ class RandomLog:
         wall_ms = replay.now_ms + replay.ahead_ms
         replay.apply_raw(ops.encode_command([ops.Tick()], stamp_ms=ops.RESUMED, wall_ms=wall_ms))
         return ops.Tick()
+
+    # ------------------------------------------------------------ operations of level 6
+
+    def delete_if_match(self) -> ops.LogOperation:
+        name = self.name()
+        return ops.DeleteUnchangedOp(name, self.caller(), etag=self.etag(name))
+
+    def save_unchanged(self) -> ops.LogOperation:
+        name = self.name()
+        return ops.Tx(name, [], self.ident(), size=getattr(self.space(name), "size", 0))
+
+    def open_random_session(self) -> ops.LogOperation:
+        return ops.OpenDrawnSessionOp(number=self.rng.choice(SESSION_IDS))
+
+    def write_in_random_session(self) -> ops.LogOperation:
+        index = self.replay.index
+        request_id = ops.Seat(self.rng.choice(SESSION_IDS), index + self.rng.randrange(5), max(0, index - 9))
+        return ops.Tx(self.name(), self.writes(), request_id)
