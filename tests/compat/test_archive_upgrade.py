@@ -1,4 +1,4 @@
-"""The archive that real nodes of 0.5.0 have filled is read after an upgrade, a downgrade, and another upgrade."""
+"""The archive that released nodes have filled is read after an upgrade, a downgrade, and another upgrade."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 
 import lastgood.sync
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import change, downgrades, environ_of, lead, today
+from tests.compat.releases import change, downgrades, environ_of, lead, releases_since, today
 from tests.system.contract_client import get_json, send
 from tests.waiting import until
 
@@ -180,3 +180,18 @@ def test_nothing_stored_is_lost(tmp_path: Path) -> None:
             answers = game.read(node, later_s=0)
             for before in (of_old, of_new, of_downgraded):
                 check_kept(game, before[node], answers)
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("release", releases_since("0.6.0"))
+def test_every_change_survives_upgrade_and_downgrade(release: str, tmp_path: Path) -> None:
+    """Since 0.6.0 the archive keeps every change, so both releases must return each version exactly."""
+    settings = {"level_max": downgrades()[release][0]}
+    created = LocalCluster.create(tmp_path / "c", nodes=1, settings=settings, env=environ_of(release))
+    with created.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
+        game = Game(old, store)
+        game.play(3, tuple(SIZES))
+        for cluster in (new, old, new):
+            change(cluster, "n1")
+            game.play(3)
+            assert game.read("n1", later_s=0) == {moment: moment.lvc for moment in game.moments("n1")}

@@ -1,4 +1,4 @@
-"""Beside nodes of 0.5.0 no condition is ignored, and a new node recognizes the saves that they have stored."""
+"""A cluster of mixed releases ignores no condition, and a new node recognizes the saves that old nodes stored."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import change, environ_of, today
+from tests.compat.releases import change, environ_of, releases_since, today
 from tests.system.contract_client import Client, with_a_leader
 from tests.waiting import until
 
@@ -17,8 +17,10 @@ ROOM = "/v1/spaces/room"
 
 
 @pytest.mark.cluster
-def test_whichever_release_leads(tmp_path: Path) -> None:
-    with LocalCluster.create(tmp_path / "c", env=environ_of("0.5.0")).up() as old, today(old) as new:
+@pytest.mark.parametrize("release", releases_since("0.5.0"))
+def test_whichever_release_leads(release: str, tmp_path: Path) -> None:
+    stale_delete_statuses = (400, 409) if release == "0.5.0" else (412,)  # 0.5.0 has no conditional delete
+    with LocalCluster.create(tmp_path / "c", env=environ_of(release)).up() as old, today(old) as new:
         change(new, "n1")
         at_new, at_old = (Client({name: old.node(name).http}) for name in ("n1", "n2"))
         at_old.good("PUT", ROOM, {})
@@ -33,5 +35,5 @@ def test_whichever_release_leads(tmp_path: Path) -> None:
             at_old.good("PUT", f"{ROOM}/state", {})
             for api in (at_new, at_old):
                 delete = partial(api.raw, "DELETE", ROOM, None, {"If-Match": tag})
-                assert with_a_leader(delete, ROOM, 60).status in (400, 409)
+                assert with_a_leader(delete, ROOM, 60).status in stale_delete_statuses
             assert at_old.good("GET", f"{ROOM}/state") == {}

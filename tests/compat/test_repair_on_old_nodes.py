@@ -1,4 +1,4 @@
-"""Today's client repairs states on a node of 0.5.0, whose log of a state can't end at a version."""
+"""Today's client repairs states on released nodes. In 0.5.0, the log of a state cannot end at a version."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import environ_of
+from tests.compat.releases import environ_of, releases_since
 
 
 @pytest.mark.cluster
-def test_a_repair_with_steps_and_its_undo(tmp_path: Path) -> None:
-    made = LocalCluster.create(tmp_path / "c", nodes=1, env=environ_of("0.5.0"))
+@pytest.mark.parametrize("release", releases_since("0.5.0"))
+def test_a_repair_with_steps_and_its_undo(release: str, tmp_path: Path) -> None:
+    made = LocalCluster.create(tmp_path / "c", nodes=1, env=environ_of(release))
     with made.up() as old, lastgood.sync.connect(old.endpoints) as store:
         room = store.space("room", create=True)
         for gold in (1, 2, 3, 3, 4, 5):

@@ -18,12 +18,11 @@ import lastgood
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.node.log.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import MANUAL, WHEELS, change, downgrades, environ_of, lead, today
+from tests.compat.releases import LAST, MANUAL, WHEELS, change, downgrades, environ_of, lead, releases_since, today
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
 from tests.waiting import until
 
-LAST: Final = max(WHEELS, key=lambda release: tuple(map(int, release.split("."))))
 COMMAND: Final = (sys.executable, "-P", "-c", "import lastgood_server; lastgood_server.main()")
 WRITER: Final = """
 import itertools, sys, lastgood.sync
@@ -37,7 +36,7 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(
-    ("release", "client"), [("0.2.0", "0.1.0"), ("0.3.0", "0.3.0"), ("0.4.0", "0.4.0"), ("0.5.0", "0.5.0")]
+    ("release", "client"), [("0.2.0", "0.1.0"), *((release, release) for release in releases_since("0.3.0"))]
 )
 def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
     """Nodes of 0.1.0 can't run beside others (CHANGELOG.md)."""
@@ -87,19 +86,20 @@ def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.cluster
-def test_nodes_of_the_last_release_and_of_this_one_copy_each_other(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", releases_since("0.5.0"))
+def test_snapshot_transfers_between_released_and_current_nodes(release: str, tmp_path: Path) -> None:
     settings = {"journal_bytes_max": 256 << 10, "checkpoint_bytes": 64 << 10, "checkpoint_interval_ms": 200}
-    made = LocalCluster.create(tmp_path / "c", settings=settings, env=environ_of(LAST))
+    made = LocalCluster.create(tmp_path / "c", settings=settings, env=environ_of(release))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         rooms = [store.space(f"room-{number}", create=True) for number in range(4)]
-        for sender, receiver, release in (("n1", "n3", new), ("n3", "n2", old)):
+        for sender, receiver, receiving_cluster in (("n1", "n3", new), ("n3", "n2", old)):
             lead(old, sender)
             old.stop([receiver])
             for _ in range(48):
                 lvc = rooms[0].write(0, content := os.urandom(64 << 10)).lvc
             rooms[0].write(0, b"later")
-            release.start([receiver])
-            release.wait_ready(node_ids=[receiver], installed=True)
+            receiving_cluster.start([receiver])
+            receiving_cluster.wait_ready(node_ids=[receiver], installed=True)
             with lastgood.sync.connect(old.node(receiver).http) as there:
                 assert [row.state for row in there.transfers() if row.direction == "in"][:1] == ["done"]
             api = Client({receiver: old.node(receiver).http})
@@ -114,7 +114,7 @@ def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", [LAST, "0.4.0"])  # the second has settings to remove
+@pytest.mark.parametrize("release", releases_since("0.4.0"))  # 0.4.0 has settings to remove
 def test_an_upgrade_a_downgrade_and_a_recovery_by_the_manual(release: str, tmp_path: Path) -> None:
     level, to_remove = downgrades()[release]
     made = LocalCluster.create(tmp_path / "c", env=environ_of(release))

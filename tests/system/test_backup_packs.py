@@ -20,7 +20,7 @@ from lastgood_server.tools.backups import objects as storage
 from lastgood_server.tools.backups.cut import Cutter
 from lastgood_server.tools.backups.pack_format import decode_pack
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import environ_of
+from tests.compat.releases import environ_of, releases_since
 from tests.system.users import User
 from tests.unit.tools.streams.stored import Memory
 
@@ -326,19 +326,15 @@ def test_a_terminal_gets_a_summary(game):
     os.close(theirs)
 
 
-@pytest.fixture
-def release():
-    return environ_of("0.5.0")
-
-
-def test_the_last_release_shares_a_repository(game, release):
+def test_a_release_without_packs_shares_a_repository(game):
     def old(command, *words, code=0):
         process = earlier.start("backup", command, "repo", *words, stderr=subprocess.STDOUT)
         said = process.communicate(timeout=120)[0].decode()
         assert process.returncode == code, said
         return said
 
-    earlier, rules = User(game.user, game.user.folder, **release), ("--prefix", game.prefix, "--keep-last", "2")
+    earlier = User(game.user, game.user.folder, **environ_of("0.5.0"))
+    rules = ("--prefix", game.prefix, "--keep-last", "2")
     for turn in (1, 3):
         game.play(turn)
         old("run", *rules)
@@ -355,10 +351,30 @@ def test_the_last_release_shares_a_repository(game, release):
     assert game.turns() == [4] * 40
 
 
-def test_nodes_of_the_last_release_are_backed_up_and_take_packs(game, release, tmp_path):
+@pytest.mark.parametrize("release", releases_since("0.6.0"))
+def test_released_and_current_commands_restore_each_others_packs(game, release):
+    released_user = User(game.user, game.user.folder, **environ_of(release))
+
+    def released_backup(command, *words):
+        process = released_user.start("backup", command, "repo", *words, stderr=subprocess.STDOUT)
+        output = process.communicate(timeout=120)[0].decode()
+        assert process.returncode == 0, output
+
+    for turn, writer, reader in ((1, released_backup, game.backup), (2, game.backup, released_backup)):
+        game.play(turn)
+        writer("run", "--prefix", game.prefix)
+        assert len(game.packs()) == turn
+        game.play(-1)
+        reader("verify")
+        reader("restore", "--all", "--prefix", game.prefix, "--replace")
+        assert game.turns() == [turn] * 40
+
+
+@pytest.mark.parametrize("release", releases_since("0.5.0"))
+def test_released_nodes_are_backed_up_and_take_packs(game, release, tmp_path):
     game.play(1)
     game.back_up()
-    with LocalCluster.create(tmp_path / "c", nodes=1, env=release).up() as cluster:
+    with LocalCluster.create(tmp_path / "c", nodes=1, env=environ_of(release)).up() as cluster:
         game.user = User(cluster, tmp_path)
         game.backup("restore", "--all")
         assert (game.turns(), len(game.saved())) == ([1] * 40, 40)

@@ -31,6 +31,10 @@ ROOT = Path(__file__).resolve().parents[2]
 GO, JAVASCRIPT = TODAY = [ROOT / "examples/clients/lastgood.go", ROOT / "examples/clients/lastgood.mjs"]
 # People have copied the released ones, so these must keep working unchanged. Equal files run once.
 RELEASED = sorted({path.read_bytes(): path for path in sorted(ROOT.glob("tests/compat/*/clients/*"))}.values())
+# Tests of behaviour that was added after 0.5.0 also run with each later released client that differs from today's.
+SINCE_0_6 = list({path.read_bytes(): path for path in (*RELEASED, *TODAY) if path.parts[-3] != "bd6bc719"}.values())
+GO_SINCE_0_6 = [path for path in SINCE_0_6 if path.suffix == GO.suffix]
+JAVASCRIPT_SINCE_0_6 = [path for path in SINCE_0_6 if path.suffix == JAVASCRIPT.suffix]
 NAMES = (f"room-{number}" for number in itertools.count(1))
 LOAD, SAVE = "^GET .*/state", "^PUT .*/state"
 
@@ -198,7 +202,7 @@ def trusting(cluster: LocalCluster, role: str = "admin") -> dict[str, str]:
     return {"TOKEN": trust.token, "NODE_EXTRA_CA_CERTS": trust.cafile, "SSL_CERT_FILE": trust.cafile}
 
 
-@clients(*TODAY)
+@clients(*SINCE_0_6)
 def test_a_token_that_only_reads_loads_and_watches(command, fleet):
     cluster, name = fleet[0], next(NAMES)
     with (
@@ -211,7 +215,7 @@ def test_a_token_that_only_reads_loads_and_watches(command, fleet):
         assert "forbidden" in reader("earn")[0]
 
 
-@clients(*TODAY)
+@clients(*SINCE_0_6)
 def test_a_wrong_setting_is_named_and_is_no_unknown_outcome(command, fleet, whole):
     secure, (plain, *_), dead = fleet[0].endpoints[0], whole.endpoints, f"https://{HOST}:{free_ports(1)[0]}"
     for urls, env, words in [
@@ -229,7 +233,7 @@ def test_a_wrong_setting_is_named_and_is_no_unknown_outcome(command, fleet, whol
         assert do("load earn") == ["0", "1"]
 
 
-@clients(*TODAY)
+@clients(*SINCE_0_6)
 def test_a_refusal_that_lasts_is_not_repeated(do, meddler, room):
     for rule, word in [
         (refuse(507, "storage_full"), "storage_full"),
@@ -244,7 +248,7 @@ def test_a_refusal_that_lasts_is_not_repeated(do, meddler, room):
     assert room.load().body == {"gold": 1}
 
 
-@clients(*TODAY)
+@clients(*SINCE_0_6)
 def test_a_save_with_an_unknown_outcome_can_be_repeated(do, meddler, room):
     meddler.once(SAVE, lose_answer())
     meddler.once(SAVE, refuse(507, "storage_full"))  # true of this attempt only
@@ -258,7 +262,7 @@ def repeat_as_before_0_6(request):
     return dataclasses.replace(request, target=request.target.partition("?")[0]).send()
 
 
-@clients(*TODAY)
+@clients(*SINCE_0_6)
 def test_a_client_asks_after_each_412_who_has_saved(do, meddler, room):
     meddler.once(SAVE, repeat_as_before_0_6)
     assert do("earn earn") == ["2", "3"]
@@ -267,7 +271,7 @@ def test_a_client_asks_after_each_412_who_has_saved(do, meddler, room):
     assert do("earn load") == ["unknown", "4"]
 
 
-@clients(*TODAY)
+@clients(*SINCE_0_6)
 def test_a_weakened_tag_is_sent_as_the_node_made_it(do, meddler, room):
     def weaken(request):
         reply = request.send()
@@ -279,7 +283,7 @@ def test_a_weakened_tag_is_sent_as_the_node_made_it(do, meddler, room):
     assert do("load earn") == ["1", "2"] and made in meddler.requests[-1].headers.values()
 
 
-@clients(*TODAY)
+@clients(*SINCE_0_6)
 def test_a_room_is_deleted_only_if_it_is_unchanged(do, meddler, room):
     room.save({"gold": 10})
     assert do("delete load") == ["conflict", "10"]
@@ -291,13 +295,13 @@ def test_a_room_is_deleted_only_if_it_is_unchanged(do, meddler, room):
     assert room.api.ask("GET", room.path).status == 404
 
 
-@clients(*TODAY)
+@clients(*SINCE_0_6)
 def test_a_load_waits_for_the_rollback_of_a_guard_whose_abort_failed(do, meddler):
     meddler.once("/abort", refuse(403, "forbidden"))
     assert do("guard earn fail load earn") == ["guarded", "2", "failed", "1", "2"]
 
 
-@clients(GO)
+@clients(*GO_SINCE_0_6)
 def test_a_guard_rolls_back_if_its_context_ends_or_its_block_panics(do, meddler, room):
     for words, told in [("cancel fail", "failed"), ("cancel end", "canceled"), ("panic", "panicked")]:
         assert do(f"guard earn {words}")[-1] == told
@@ -315,7 +319,7 @@ def test_a_guard_rolls_back_if_its_context_ends_or_its_block_panics(do, meddler,
     assert [one for one in room.api.good("GET", f"{room.path}/updates") if one["state"] == "open"] == []
 
 
-@clients(GO)
+@clients(*GO_SINCE_0_6)
 def test_a_cancelled_call_says_so_and_whether_it_may_have_happened(do, meddler):
     assert do("cancel load earn guard renew load") == ["ok", "canceled", "canceled", "canceled", "ok", "1"]
 
@@ -361,7 +365,7 @@ def random_numbers(count: int) -> list[str]:
     ]
 
 
-@clients(*TODAY)
+@clients(*SINCE_0_6)
 def test_each_number_is_saved_as_it_was_loaded(do, meddler, command):
     if command[0] != "node":
         assert do("use-number") == ["ok"]
@@ -371,7 +375,7 @@ def test_each_number_is_saved_as_it_was_loaded(do, meddler, command):
         assert copy(do, meddler, text) == exact(text)
 
 
-@clients(JAVASCRIPT)
+@clients(*JAVASCRIPT_SINCE_0_6)
 def test_javascript_has_other_types_only_for_what_no_number_holds(do, meddler):
     meddler.once(LOAD, loading("[17, 0.1, 123450000000000000000, 76561198000000001, 99999999999999.99]"))
     assert do("types") == [
@@ -381,7 +385,7 @@ def test_javascript_has_other_types_only_for_what_no_number_holds(do, meddler):
     assert do("types") == [f"BigInt:{10**21} Number:1e+21"]
 
 
-@clients(GO)
+@clients(*GO_SINCE_0_6)
 def test_go_does_not_save_a_number_that_it_has_rounded(do, meddler):
     for number in LONG:
         assert f"rounded: load {number} into" in copy(do, meddler, f'["\\"", {{"n": {number}}}]')

@@ -16,7 +16,7 @@ from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.localfiles import note_last
 from lastgood_server.tools.probe import ready, ready_checks
 from lastgood_server.wal.disk import RealDisk
-from tests.compat.releases import environ_of
+from tests.compat.releases import environ_of, releases_since
 from tests.system.users import User, metric
 from tests.waiting import until
 
@@ -251,9 +251,10 @@ def test_files_that_are_renamed_by_hand_work_on_running_nodes_and_reach_a_new_on
 
 
 @pytest.mark.parametrize("faulty_release", ["new", "old"])
-def test_in_the_middle_of_an_upgrade(faulty_release: str, started, tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", releases_since("0.5.0"))
+def test_in_the_middle_of_an_upgrade(release: str, faulty_release: str, started, tmp_path: Path) -> None:
     """The leader runs one release, and the followers the other, which has the bug."""
-    old = started(nodes=3, command=COMMAND, env=environ_of("0.5.0"))  # has no `lastgood skip`
+    old = started(nodes=3, command=COMMAND, env=environ_of(release))  # 0.5.0 has no `lastgood skip`
     new = LocalCluster(old.folder, command=COMMAND)
     today = Day(new, tmp_path)
     try:
