@@ -17,15 +17,21 @@ import pytest
 from lastgood_server.node.checkpoint.verify import verify
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.wal.disk import RealDisk
+from tests.system.contract_client import get_json
 from tests.system.users import Writer, metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
-NODES = 3
 WRITERS = 6
 BLOCKED_DRAIN_MS = 60_000
 # A leader that hears nobody would step down after some seconds, and end the write that its drain is to wait for.
-NODE_SETTINGS = {"drain_ms": BLOCKED_DRAIN_MS, "leader_fallback_ms": BLOCKED_DRAIN_MS}
+SETTINGS = {"drain_ms": BLOCKED_DRAIN_MS, "leader_fallback_ms": BLOCKED_DRAIN_MS}
+
+
+@pytest.fixture
+def running(started) -> LocalCluster:
+    """Each test has its own cluster, so that no other client affects the count of open requests."""
+    return started(nodes=3, settings=SETTINGS)
 
 
 def test_a_rolling_restart_fails_no_request_and_loses_no_write(running: LocalCluster) -> None:
@@ -57,6 +63,7 @@ def test_a_stopped_node_has_nothing_to_replay(started) -> None:
 
 async def test_while_it_drains_and_when_it_is_told_twice(running: LocalCluster) -> None:
     leader = until(running.leader, "nobody leads")
+    get_json(f"{running.node(leader).http}/v1/spaces/w0", {}, "PUT")
     where = urlsplit(running.node(leader).http)
     kept = http.client.HTTPConnection(where.hostname or "", where.port, timeout=60)
     assert ask(kept, "/readyz")[0] == 200

@@ -21,11 +21,10 @@ from tests.system.users import metric
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
-NODES = 3
 PAGE = 4096
 PAGES = 48
 ROTTEN = 20  # fewer than half: more would be taken for another heap file
-NODE_SETTINGS = {
+SETTINGS = {
     "checkpoint_interval_ms": 100,
     "ballast_bytes": 0,
     "segment_bytes": 1 << 20,
@@ -89,6 +88,12 @@ def has_repaired(url: str, pages: float) -> None:
 
 def flipped(page: bytes) -> bytes:
     return page[:1000] + bytes([page[1000] ^ 16]) + page[1001:]
+
+
+@pytest.fixture
+def running(started) -> LocalCluster:
+    """Each test has its own cluster, because it counts repairs and their events."""
+    return started(nodes=3, settings=SETTINGS)
 
 
 @pytest.fixture
