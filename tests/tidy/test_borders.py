@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.tidy.syntax import nodes_of
+
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = {"sdk/lastgood": "lastgood"} | {
     name: f"lastgood_server.{name}" for name in ("wal", "node", "cluster", "tools")
@@ -30,7 +32,7 @@ def inside(*parts):
 def read(name):
     """Returns the modules that a module imports, and the names and attributes that it uses."""
     modules, words = set(), set()
-    for node in ast.walk(ast.parse(FILES[name].read_text())):
+    for node in nodes_of(FILES[name].read_text()):
         if isinstance(node, ast.ImportFrom):
             modules |= {full if (full := f"{node.module}.{one.name}") in FILES else node.module for one in node.names}
         elif isinstance(node, ast.Import):

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.tidy.syntax import nodes_of
+
 NODE = Path(__file__).resolve().parents[2] / "node"
 KNOW = {"levels.py", "recovery.py"}  # the second refuses the state of a newer cluster
 OF_THE_BUILD = {"LEVEL", "RELEASE", "THIS", "levels", "require_level"}
@@ -14,7 +16,7 @@ OF_THE_BUILD = {"LEVEL", "RELEASE", "THIS", "levels", "require_level"}
 
 def taken(source: str) -> set[str]:
     """Names that tell what this build can do, as far as the source imports them."""
-    imports = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Import | ast.ImportFrom)]
+    imports = [node for node in nodes_of(source) if isinstance(node, ast.Import | ast.ImportFrom)]
     return {name.name.rpartition(".")[2] for node in imports for name in node.names} & OF_THE_BUILD
 
 

@@ -6,6 +6,7 @@ import ast
 from pathlib import Path
 
 from tests.portable import may_lack
+from tests.tidy.syntax import nodes_of
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("sdk/lastgood", "wal", "node", "cluster", "tools", "chaos", "deploy", "examples")
@@ -14,7 +15,7 @@ FOLDERS = ("sdk/lastgood", "wal", "node", "cluster", "tools", "chaos", "deploy",
 def needed(source: str) -> list[str]:
     """Names that may be missing, unless the source asks for them by `hasattr`."""
     used: list[tuple[str, str]] = []
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
             used.append((node.value.id, node.attr))
         elif isinstance(node, ast.ImportFrom):

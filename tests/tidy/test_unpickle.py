@@ -10,6 +10,7 @@ import pytest
 
 from lastgood_server.cluster.consensus import guard
 from lastgood_server.wal.checks import FailStop
+from tests.tidy.syntax import nodes_of
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = sorted(
@@ -20,10 +21,10 @@ CALLS = {"eval", "exec", "__import__"}
 LOADERS = {("np", "load"), ("numpy", "load"), ("pandas", "read_pickle")}
 
 
-def runs_foreign_bytes(tree: ast.AST) -> list[str]:
+def runs_foreign_bytes(source: str) -> list[str]:
     """Where a module could turn bytes into objects of any kind, or run them."""
     found = []
-    for node in ast.walk(tree):
+    for node in nodes_of(source):
         if isinstance(node, ast.Import | ast.ImportFrom):
             names = [name.name for name in node.names] + [getattr(node, "module", None) or ""]
             found += [f"line {node.lineno} imports {name}" for name in names if name.split(".")[-1] in MODULES]
@@ -43,7 +44,7 @@ ALLOWED = {"cluster/consensus/guard.py": 1, "tools/desired.py": 1}
 
 
 def test_no_module_can_unpickle() -> None:
-    found = {str(path.relative_to(ROOT)): runs_foreign_bytes(ast.parse(path.read_text())) for path in SOURCES}
+    found = {str(path.relative_to(ROOT)): runs_foreign_bytes(path.read_text()) for path in SOURCES}
     assert {name: len(ways) for name, ways in found.items() if ways} == ALLOWED, found
 
 
@@ -59,7 +60,7 @@ def test_the_check_sees_each_way() -> None:
     code = (
         "import pickle\nfrom pysyncobj import pickle\nimport marshal as m\neval('1')\nnp.load(f, allow_pickle=True)\n"
     )
-    assert len(runs_foreign_bytes(ast.parse(code))) == 6
+    assert len(runs_foreign_bytes(code)) == 6
 
 
 @pytest.mark.parametrize("name", ["loads", "load", "Unpickler", "dumps"])
