@@ -134,3 +134,33 @@ class Solo(Host):
 
 def puts(start: int, stop: int, term: int = 1) -> list[tuple[bytes, int, int]]:
     return [(b"v%d" % index, index, term) for index in range(start, stop)]
+
+
+def follower_of_b(peers: str = "bc") -> Solo:
+    """Returns node `a` as a follower in term 1. Its log ends at index 3, and is synced, committed and applied."""
+    solo = Solo(peers=tuple(peers))
+    founding = solo.init_command({name: f"{name}-1" for name in "a" + peers})
+    solo.append("b", 1, (1, 0), [(founding, 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.sync()
+    solo.tick()
+    solo.sent.clear()
+    return solo
+
+
+def established_leader(peers: str = "bc") -> Solo:
+    """Returns node `a` as the leader of term 2. Its log ends at index 4, and is synced, committed and applied."""
+    solo = follower_of_b(peers)
+    solo.lead(*peers)
+    solo.sync()
+    for peer in peers:
+        solo.acknowledge(peer, 4)
+    solo.tick()
+    assert (solo.core.term, solo.log.last_index, solo.core.engine.applied) == (2, 4, 4)
+    solo.sent.clear()
+    return solo
+
+
+def propose(leader: Solo, command: bytes = b"write") -> int:
+    """Appends a command to the leader's log without syncing it, and returns its index."""
+    leader.core.propose(command, lambda outcome: None)
+    return leader.log.last_index

@@ -26,7 +26,8 @@ class Replica:
         self.rounds.append(done)
 
 
-def barrier_over(replica, request_timeout_ms):
-    machine = SimpleNamespace(waits_for=None)
+def barrier_over(replica, request_timeout_ms, *, busy=False):
+    machine = SimpleNamespace(waits_for=None, busy=busy)
+    lost_state = SimpleNamespace(reason="corrupt checkpoint")
     config = SimpleNamespace(request_timeout_ms=request_timeout_ms, repair_wait_ms=0)
-    return built(Barrier, SimpleNamespace(replica=replica, machine=machine, config=config, repairs=None))
+    return built(Barrier, SimpleNamespace(replica=replica, machine=machine, config=config, lost_state=lost_state))

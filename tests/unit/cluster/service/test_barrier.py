@@ -2,10 +2,12 @@
 
 import asyncio
 import weakref
+from types import SimpleNamespace
 
 import pytest
 
 from lastgood_server.cluster.service.pace import TICK_S
+from lastgood_server.cluster.service.reading.barrier import behind_barrier
 from tests.unit.cluster.service.read_index import WAIT_S, Replica, barrier_over
 
 
@@ -87,3 +89,91 @@ async def test_a_round_leaves_nothing_for_the_garbage_collector():
     await asked(replica)
     replica.rounds.pop()(7)
     assert left() is None
+
+
+def start_read(barrier, consistency="linearizable"):
+    """Returns a list that receives "read" when the read runs, or the error code if it is refused."""
+    results = []
+    barrier.run(consistency, lambda: results.append("read"), lambda refusal: results.append(refusal.body["code"]))
+    return results
+
+
+def barrier_with_stopped_clock():
+    replica = Replica()
+    replica.now = lambda: 100.0
+    return barrier_over(replica, 60_000), replica
+
+
+@pytest.mark.parametrize(("index", "expected"), [(7, "read"), (None, "no_leader")])
+async def test_round_serves_only_the_reads_that_arrived_before_it_started(index, expected):
+    barrier, replica = barrier_with_stopped_clock()
+    early_reads = [start_read(barrier), start_read(barrier)]
+    await asyncio.sleep(0)
+    late_read = start_read(barrier)
+    await asyncio.sleep(0)
+    end_first_round, end_second_round = replica.rounds
+    assert early_reads == [[], []]
+    end_first_round(index)
+    assert late_read == []
+    end_second_round(8)
+    assert (early_reads, late_read) == ([[expected], [expected]], ["read"])
+
+
+@pytest.mark.parametrize(
+    ("condition", "value", "consistency", "expected"),
+    [
+        ("installing", False, "stale", "read"),
+        ("installing", True, "stale", "read"),
+        ("installing", True, "linearizable", "installing"),
+        ("state_invalid", True, "stale", "installing"),
+        ("state_invalid", True, "linearizable", "installing"),
+    ],
+)
+async def test_stale_and_refused_reads_start_no_round(condition, value, consistency, expected):
+    barrier, replica = barrier_with_stopped_clock()
+    setattr(replica, condition, value)
+    read = start_read(barrier, consistency)
+    await asyncio.sleep(0)
+    assert (read, replica.rounds) == ([expected], [])
+
+
+@pytest.mark.parametrize(("loses_state", "expected"), [(False, "read"), (True, "installing")])
+async def test_no_read_sees_a_partly_applied_entry(loses_state, expected):
+    barrier, replica = barrier_with_stopped_clock()
+    replica.job_running = True
+    reads = [start_read(barrier), start_read(barrier, "stale")]
+    (await asked(replica))(7)
+    assert reads == [[], []] and not barrier.is_free()
+    replica.job_running, replica.state_invalid = False, loses_state
+    async with asyncio.timeout(WAIT_S):
+        while not barrier.is_free():
+            await asyncio.sleep(0)
+    assert reads == [[expected], [expected]]
+    assert start_read(barrier, "stale") == [expected]
+
+
+async def test_barrier_is_not_free_while_the_state_machine_is_busy():
+    assert not barrier_over(Replica(), 60_000, busy=True).is_free()
+
+
+async def test_round_stays_open_until_its_deadline(monkeypatch):
+    monkeypatch.setattr("lastgood_server.cluster.service.reading.barrier.INSTALL_POLL_S", 0)
+    barrier, replica = barrier_with_stopped_clock()
+    read = start_read(barrier)
+    await asked(replica)
+    for now, expected in [(lambda: 159.99, []), (lambda: 160.0, ["no_leader"])]:
+        replica.now = now
+        for _ in range(3):
+            await asyncio.sleep(0)
+        assert read == expected
+
+
+async def test_decorated_and_awaited_reads_need_confirmation_too():
+    barrier, replica = barrier_with_stopped_clock()
+    responses, handler = [], behind_barrier(lambda service, request: "read")
+    handler(SimpleNamespace(_barrier=barrier), SimpleNamespace(consistency="linearizable"), responses.append)
+    assert responses == []
+    replica.read_barrier = lambda done: done(None)
+    responses.append(await barrier.passed("linearizable"))
+    assert [response.body["code"] for response in responses] == ["no_leader", "no_leader"]
+    assert await barrier.passed("stale") is None

@@ -196,3 +196,15 @@ def test_pages_whose_sync_failed_are_not_called_durable_by_the_next_sync(held, w
     receiver.store.fresh.write_back()
     receiver.store.sync()
     assert not receiver.store._pools[4096].durable.any()
+
+
+def test_synced_pages_survive_a_power_cut_that_loses_all_unsynced_writes(held, world):
+    source, checkpoint = held
+    disk = SimDisk(1)
+    Receiver(disk, world).run(checkpoint)
+    disk.power_cut()
+    disk.restart(keep=0, torn=0)
+    restarted = Receiver(disk, world)
+    restarted.run(checkpoint)
+    assert restarted.asked == []
+    assert restarted.image(checkpoint.manifest) == world.image_of(source)
