@@ -2,6 +2,8 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+# Tests with real nodes spend much of their time waiting, so four workers keep two cores busy.
+WORKERS ?= 4
 SEEDS ?= 0:100
 SCENARIO ?= partition-leader
 SECONDS ?= 20
@@ -10,7 +12,6 @@ TRUST_SEEDS ?= 0:3000
 TRUST_ARCHIVE_SEEDS ?= 0:1000
 TRUST_NEMESES ?= 1 2 3
 TRUST_SECONDS ?= 1800
-TRUST_TESTS ?= long
 TRUST_FUZZ_SECONDS ?= 60
 SEED ?= 1
 STAMP := $(VENV)/.installed
@@ -25,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo "make demo    a game room on three nodes survives a bad update and lost nodes (under 90 s)"
-	@echo "make test    sets up and runs the tests that tell soon whether all is well (5 minutes); .ci/run runs all"
+	@echo "make test    sets up and runs a test of each promise (5 minutes); .ci/run and .ci/full run more"
 	@echo "make lint    format, style, types;  make check  also layers, unit, contract, golden: what one runs all day"
 	@echo "make sim     SEED=n replays one seed of the whole-cluster simulation, SEEDS=a:b runs a range (NODES=3, PLANT=name)"
 	@echo "make chaos   SCENARIO=$(SCENARIO) SECONDS=$(SECONDS) SEED=$(SEED)"
@@ -56,14 +57,14 @@ demo: $(RUNS)
 # The tests compile what they import, which is a small part of their tools.
 test: export PIP_COMPILE := false
 test: setup
-	@$(BIN)/python -m tests.run
+	@$(BIN)/python -m pytest -q -n $(WORKERS)
 
 lint: setup
 	@$(BIN)/ruff format --check . && $(BIN)/ruff check .
 	@$(BIN)/mypy
 
 check: lint
-	@$(BIN)/python -m tests.run tests/tidy tests/unit tests/contract
+	@$(BIN)/python -m pytest -q -n $(WORKERS) -m "not slow" tests/tidy tests/unit tests/contract
 
 sim: setup
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster $(if $(filter command line,$(origin SEED)),--trace $(SEED),--seeds $(SEEDS)) \
@@ -74,7 +75,7 @@ chaos: setup
 
 fuzz: setup
 	@$(BIN)/python -m lastgood_server.chaos.fuzz all --seconds $(SECONDS)
-	@TESTS=full HYPOTHESIS_PROFILE=random $(BIN)/python -m pytest -q tests/fuzz tests/unit/wal tests/unit/node/test_twin.py
+	@HYPOTHESIS_PROFILE=random $(BIN)/python -m pytest -q tests/fuzz tests/unit/wal tests/unit/node/test_twin.py
 
 # The partition experiment on docker-compose.yml; needs root, an engine and the image.
 compose-partition: setup
@@ -82,7 +83,7 @@ compose-partition: setup
 
 faults: setup
 	@$(BIN)/lastgood chaos run nemesis --seconds $(if $(filter command line environment,$(origin SECONDS)),$(SECONDS),$(FAULT_SECONDS)) --seed $(SEED) $(NODES:%=--nodes %)
-	@$(BIN)/python -m pytest -q tests/root -m faults
+	@$(BIN)/python -m pytest -q tests/root
 
 trust: setup
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --seeds $(TRUST_SEEDS) --nodes 3 --jobs 2
@@ -96,7 +97,6 @@ trust: setup
 	  $(BIN)/lastgood chaos report results/nemesis-$$seed && [ $$status = 0 ] || exit 1; \
 	done
 	@$(BIN)/python -m lastgood_server.chaos.fuzz all --seconds $(TRUST_FUZZ_SECONDS)
-	@$(if $(TRUST_TESTS),$(BIN)/python -m tests.run rest -m "$(TRUST_TESTS)",true)
 
 bench: setup
 	@$(BIN)/python -m benchmarks

@@ -33,7 +33,8 @@ def main(folder: str, *extras: str) -> int:
     print(f"installing {what} in {venv}: once, a minute or two, longer on a slow line or a busy machine", flush=True)
     begun = time.monotonic()
     pip = [str(python), "-m", "pip", "install", "--disable-pip-version-check", "--no-input", "--progress-bar", "off"]
-    packages = ["-c", str(ROOT / "constraints.txt"), "-e", f"{ROOT}[{','.join(extras or ('server',))}]"]
+    pip += ["-c", str(ROOT / "constraints.txt")]
+    packages = ["-e", f"{ROOT}[{','.join(extras or ('server',))}]"]
     commands = {
         f"making {venv}": [sys.executable, "-m", "venv", str(venv)],
         # An isolated build would install setuptools anew, several times.

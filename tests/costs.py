@@ -22,9 +22,9 @@ TICKS: Final = os.sysconf("SC_CLK_TCK")
 PR_SET_CHILD_SUBREAPER: Final = 36
 
 
-def spent(item: pytest.Item) -> int:
+def spent(item: pytest.Item, *, is_last: bool) -> int:
     """Ticks of this process and of those that it waited for; with real nodes also of all that live below it."""
-    if item.get_closest_marker("cluster") is None:
+    if item.get_closest_marker("cluster") is None and not is_last:
         return int(sum(os.times()[:4]) * TICKS)
     ticks, below = {}, {}
     for process in process_ids():
@@ -41,10 +41,12 @@ def spent(item: pytest.Item) -> int:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Iterator[object]:
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Iterator[object]:
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # what outlives its parent is found below this process
-    before, began = spent(item), time.monotonic()
+    is_last = nextitem is None  # Its teardown reaps processes that earlier tests have used.
+    before, began = spent(item, is_last=is_last), time.monotonic()
     result = yield
     with FILE.open("a") as file:
-        file.write(f"{(spent(item) - before) / TICKS:.2f} {time.monotonic() - began:.1f} {item.nodeid}\n")
+        cpu_s = (spent(item, is_last=is_last) - before) / TICKS
+        file.write(f"{cpu_s:.2f} {time.monotonic() - began:.1f} {item.nodeid}\n")
     return result

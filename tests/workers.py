@@ -1,8 +1,12 @@
-"""Configures the workers of pytest-xdist: their hash seed, their ports, and what happens when one crashes."""
+"""Configures the workers of pytest-xdist: hash seed, ports, signals, crashes, and tests that must run alone."""
 
 from __future__ import annotations
 
+import fcntl
 import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 import pytest
@@ -44,8 +48,25 @@ def pytest_xdist_setupnodes() -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     os.environ.pop("PYTHONHASHSEED", None)  # Real nodes must agree even though their hashes differ.
+    # Both signals must unwind the fixtures, which stop the nodes. A shell's background job starts with SIGINT ignored,
+    # and commands that tests interrupt would inherit that.
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signal_number, signal.default_int_handler)
     if worker := getattr(config, "workerinput", None):
         from lastgood_server.tools import local  # The SDK's tests also run where the server is not installed.
 
         number = int(worker["workerid"].removeprefix("gw"))
         local.FREE_PORTS = testing.PORTS = ports_of_worker(number, worker["workercount"])
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Keeps all other workers idle during a test of elections. Waiting does not count towards a test's timeout."""
+    if not hasattr(item.config, "workerinput"):
+        return (yield)
+    with Path(item.config.option.basetemp).with_name("workers.lock").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX if item.get_closest_marker("elections") else fcntl.LOCK_SH)
+        try:
+            return (yield)
+        finally:
+            fcntl.flock(lock, fcntl.LOCK_UN)  # Closing is not enough if a fork has inherited the file.

@@ -17,7 +17,7 @@ import lastgood.sync
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import change, downgrades, environ_of, lead, releases_since, today
 from tests.system.contract_client import get_json, send
-from tests.waiting import until
+from tests.waiting import PATIENT, until
 
 RELEASE: Final = "0.5.0"  # the last one that sampled all states
 SIZES: Final = {"small": 1_000, "large": 40_000, "resting-small": 1_000, "resting-large": 40_000}
@@ -136,9 +136,10 @@ def fill(game: Game, old: LocalCluster) -> dict[str, Answers] | None:
     return found if has_later and fewest >= 3 else None
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_nothing_stored_is_lost(tmp_path: Path) -> None:
-    made = LocalCluster.create(tmp_path / "c", env=environ_of(RELEASE))
+    made = LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ_of(RELEASE))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         game, level_max = Game(old, store), f"level_max = {downgrades()[RELEASE][0]}\n"
         files = {node: old.folder / node / "node.toml" for node in old.ids}

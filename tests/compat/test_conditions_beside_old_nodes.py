@@ -9,18 +9,19 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import change, environ_of, releases_since, today
+from tests.compat.releases import LAST, change, environ_of, releases_since, today
 from tests.system.contract_client import Client, with_a_leader
-from tests.waiting import until
+from tests.tiers import slow_except
+from tests.waiting import PATIENT, until
 
 ROOM = "/v1/spaces/room"
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", releases_since("0.5.0"))
+@pytest.mark.parametrize("release", slow_except([LAST], releases_since("0.5.0")))
 def test_whichever_release_leads(release: str, tmp_path: Path) -> None:
     stale_delete_statuses = (400, 409) if release == "0.5.0" else (412,)  # 0.5.0 has no conditional delete
-    with LocalCluster.create(tmp_path / "c", env=environ_of(release)).up() as old, today(old) as new:
+    with LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ_of(release)).up() as old, today(old) as new:
         change(new, "n1")
         at_new, at_old = (Client({name: old.node(name).http}) for name in ("n1", "n2"))
         at_old.good("PUT", ROOM, {})

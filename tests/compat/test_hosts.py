@@ -13,6 +13,7 @@ import pytest
 import lastgood
 from lastgood import hotswap, testing
 from tests.compat.releases import WHEELS, environ_of
+from tests.tiers import slow_after, slow_except
 
 pytestmark = pytest.mark.cluster
 
@@ -39,8 +40,8 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 """
 
 
-@pytest.mark.parametrize("length", [10, 3_900, 50_000])
-@pytest.mark.parametrize("typed", [False, True])
+@pytest.mark.parametrize("length", slow_except([3_900], [10, 3_900, 50_000]))
+@pytest.mark.parametrize("typed", slow_after(1, [True, False]))
 def test_releases_and_today_take_turns(
     lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space, tmp_path: Path, typed: bool, length: int
 ) -> None:

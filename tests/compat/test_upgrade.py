@@ -21,6 +21,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import LAST, MANUAL, WHEELS, change, downgrades, environ_of, lead, releases_since, today
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
+from tests.tiers import slow_except
 from tests.waiting import until
 
 COMMAND: Final = (sys.executable, "-P", "-c", "import lastgood_server; lastgood_server.main()")
@@ -35,11 +36,10 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize(
-    ("release", "client"), [("0.2.0", "0.1.0"), *((release, release) for release in releases_since("0.3.0"))]
-)
-def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", slow_except([LAST], releases_since("0.2.0")))
+def test_a_rolling_upgrade(release: str, tmp_path: Path) -> None:
     """Nodes of 0.1.0 can't run beside others (CHANGELOG.md)."""
+    client = "0.1.0" if release == "0.2.0" else release
     released = environ_of(release)
     with opened(WHEELS[release].parent, tmp_path, env=released) as (stored, old), today(old) as new:
         facts = json.loads((stored / "facts.json").read_text())
@@ -85,6 +85,7 @@ def test_a_rolling_upgrade(release: str, client: str, tmp_path: Path) -> None:
             assert {"lastgood_audits_diverged_total 0.0", "lastgood_states_lost_total 0.0"} <= set(metrics)
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", releases_since("0.5.0"))
 def test_snapshot_transfers_between_released_and_current_nodes(release: str, tmp_path: Path) -> None:
@@ -113,6 +114,7 @@ def test_the_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
         assert named == {field.name for field in fields(NodeConfig)} - set(known), f"see Downgrade in {MANUAL}"
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", releases_since("0.4.0"))  # 0.4.0 has settings to remove
 def test_an_upgrade_a_downgrade_and_a_recovery_by_the_manual(release: str, tmp_path: Path) -> None:

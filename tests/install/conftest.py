@@ -71,6 +71,8 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A repository of its own with what is here now, committed or not."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
+    if not (ROOT / ".git").exists():
+        pytest.skip("the source directory is not a git checkout")
     folder = tmp_path_factory.mktemp("clone")
 
     def git(where: Path, *words: str) -> str:

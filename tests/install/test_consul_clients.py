@@ -10,7 +10,7 @@ import pytest
 from lastgood.testing import TestCluster
 from tests.install.conftest import Venv
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
 
 
 @pytest.mark.parametrize(

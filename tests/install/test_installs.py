@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.install.conftest import Venv
+from tests.tiers import slow_after
 
 pytestmark = pytest.mark.timeout(1800)  # a registry may be slow
 
@@ -20,6 +21,7 @@ print(lastgood.connect.__name__, importlib.util.find_spec("click"), importlib.ut
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["git", "sdk"])
 def test_the_client_alone(where: str, venv: Callable[..., Venv], clone: Path) -> None:
     made = venv("client")
@@ -30,14 +32,18 @@ def test_the_client_alone(where: str, venv: Callable[..., Venv], clone: Path) ->
         assert len(refused) == 1 and "pip install 'lastgood[server]'" in refused[0]
 
 
-def test_the_server(venv: Callable[..., Venv], clone: Path, tmp_path: Path) -> None:
+@pytest.mark.cluster
+@pytest.mark.parametrize("versions", slow_after(1, ["pinned", "newest"]))
+def test_the_server(versions: str, venv: Callable[..., Venv], clone: Path, tmp_path: Path) -> None:
     """The demo starts nodes, saves, takes back by the command line, and checks each step."""
     made = venv("server")
-    made.install(f"lastgood[server] @ git+file://localhost{clone}")
+    pins = [f"--{option}={clone / 'constraints.txt'}" for option in ("constraint", "build-constraint")]
+    made.install(f"lastgood[server] @ git+file://localhost{clone}", *(pins if versions == "pinned" else []))
     shown = made.run(made.lastgood, "demo", env={**made.environ(), "TMPDIR": str(tmp_path)})
     assert "\nevery check held" in shown.stdout
 
 
+@pytest.mark.slow
 def test_what_is_packed(venv: Callable[..., Venv], clone: Path, tmp_path: Path) -> None:
     """The source distribution has the code, and nothing else of the repository; a wheel made of it is the same one."""
     made = venv("build")

@@ -11,7 +11,7 @@ import pytest
 from lastgood.testing import TestCluster
 from tests.install.conftest import Venv
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
 
 
 def test_the_made_client(venv: Callable[..., Venv], lastgood_cluster: TestCluster, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ import pytest
 from lastgood.testing import TestCluster
 from tests.install.conftest import ROOT, Venv
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
 
 TOOLS: Final = ("hypothesis", "pytest>=9", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "uvloop")
 NEWEST_MINOR: Final = 20
@@ -41,8 +41,8 @@ def oldest(requirement: str) -> str:
 @pytest.mark.parametrize(
     ("releases", "folders"),
     [
-        pytest.param("oldest", ["."], marks=pytest.mark.slow, id="oldest"),
-        pytest.param("newest", ["."], marks=pytest.mark.slow, id="newest"),
+        pytest.param("oldest", ["."], id="oldest"),
+        pytest.param("newest", ["."], id="newest"),
         pytest.param("newest", ["connection", "memento"], id="newest-in-part"),  # these use aiohttp and msgspec most
     ],
 )

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", ["a_mapped_file_of_a_node", "an_arena"])
 def test_a_full_btrfs_takes_changes_of_what_is_there(name: str, inside: Callable[..., None]) -> None:

@@ -1,7 +1,4 @@
-"""Runs with real faults hold, and a node that acknowledges before its disk has it is found by a power cut.
-
-A slice runs with `.ci/run`; every scenario and a longer nemesis with `make faults`.
-"""
+"""Runs with real faults hold, and a node that acknowledges before its disk has it is found by a power cut."""
 
 from __future__ import annotations
 
@@ -43,6 +40,7 @@ def holds(status, broken, document):
     assert (status, broken) == (0, {}), document
 
 
+@pytest.mark.slow
 def test_a_slice_of_the_nemesis_holds(run, tmp_path):
     status, broken, document = run("nemesis", 8, seed=5)
     holds(status, broken, document)
@@ -53,6 +51,7 @@ def test_a_slice_of_the_nemesis_holds(run, tmp_path):
     assert json.loads((tmp_path / "result" / "run.json").read_text())["again"].startswith("lastgood chaos run nemesis")
 
 
+@pytest.mark.slow
 def test_a_power_cut_finds_who_acknowledges_too_early(run):
     _, broken, document = run("power-cut-all", 4, "--plant", "no-barrier")
     assert {"linearizable", "acknowledged writes are there"} & set(broken), document

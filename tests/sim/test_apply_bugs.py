@@ -13,6 +13,7 @@ from lastgood_server.node.state.idempotency import IdempotencyBook
 from tests.tiers import slow_after
 
 
+@pytest.mark.promise(of="detection")
 @pytest.mark.parametrize("at_deadline", [False, True], ids=["write", "deadline"])
 @pytest.mark.parametrize("faulty", [1, 2, 3])
 @pytest.mark.parametrize("seed", slow_after(1, range(6)))

@@ -86,6 +86,7 @@ def test_every_plant_still_finds_its_place_in_the_product(name: str) -> None:
         PLANTS[name].plant(stack)
 
 
+@pytest.mark.promise(of="detection")
 @pytest.mark.parametrize("name", slow_except(["no-barrier", "next-author"], RULES))
 def test_a_planted_bug_is_found(name: str) -> None:
     """Any change of the product shifts the seeds. Another one then shows the bug, or this one shows it otherwise."""

@@ -7,6 +7,8 @@ import pytest
 from lastgood_server.chaos.sim.cluster.run import run_seed
 from tests.tiers import slow_after
 
+pytestmark = pytest.mark.promise(of="history")
+
 
 @pytest.mark.parametrize("seed", range(100, 102))
 def test_three_nodes_hold(seed: int) -> None:
@@ -26,12 +28,14 @@ def test_old_moments_hold_on_one_node(seed: int) -> None:
     assert not run_seed(seed, 1, archive=True).violations
 
 
+@pytest.mark.slow
 def test_old_moments_hold_on_three_nodes_and_a_seed_is_one_run() -> None:
     verdict = run_seed(2, 3, archive=True)
     assert not verdict.violations and verdict.counts["went back"]
     assert run_seed(2, 3, archive=True) == verdict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [256, 338])
 def test_old_moments_hold_in_seeds_that_have_shown_a_fault(seed: int) -> None:
     assert not run_seed(seed, 3, archive=True).violations

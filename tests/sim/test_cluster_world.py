@@ -27,6 +27,7 @@ def hashes(*seeds: int) -> dict[str, str]:
     return dict(line.split() for line in run.stdout.splitlines())
 
 
+@pytest.mark.slow
 def test_one_seed_is_one_run_whatever_ran_before() -> None:
     together, alone = hashes(7, 8), hashes(8)
     assert together["8"] == alone["8"] != together["7"]

@@ -14,6 +14,7 @@ def test_a_copy_makes_progress_or_says_why_not_and_holds_nothing(fault: str) -> 
     assert run_copy(1, fault) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "owner", "method", "missed"),
     [("lost_receiver", Pins, "sweep", "no state"), ("overtaking_log", Fetcher, "_check_needed", "given up")],

@@ -3,6 +3,7 @@
 from itertools import product
 
 import msgspec
+import pytest
 
 from lastgood.api.operation import Author
 from lastgood_server.chaos.sim.cluster.older_copy import _ask
@@ -10,6 +11,8 @@ from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.service.saved.states import States
 from lastgood_server.cluster.service.writing.writes import Writes
+
+pytestmark = pytest.mark.promise(of="retries")
 
 
 def played(monkeypatch, put_usual):

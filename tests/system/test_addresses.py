@@ -43,6 +43,7 @@ def lead(user: User, node_id: str) -> None:
     until(lambda: user.invoke("leader", "move", node_id).exit_code == 0)
 
 
+@pytest.mark.slow
 def test_a_restart_is_safe_only_if_those_who_stay_reach_each_other(tmp_path: Path) -> None:
     with Fabric() as fabric, fabric.cluster(tmp_path / "cluster", settings=PATIENT).up() as cluster:
         user = User(cluster, tmp_path)

@@ -36,6 +36,7 @@ async def test_updates_and_a_kill(running, tmp_path):
             assert (await answer.json())["version"] == "v2"
 
 
+@pytest.mark.slow
 async def test_the_page_in_a_real_browser(running, tmp_path):
     """It shows the players, and a click updates the game."""
     path = browser.find()

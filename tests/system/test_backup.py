@@ -220,6 +220,7 @@ def test_only_what_changed_is_backed_up(user: User) -> None:
     assert not [one for name in first for one in user.json("snapshot", "list", name) if one["label"] == "backup"]
 
 
+@pytest.mark.slow
 def test_a_bucket_that_dies_half_way(user: User, bucket: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lastgood_server.tools.backups.parts.PART_FRAMES", 2)
     fill(user.endpoints, "d", 10, seed=3)  # 5 frames of pages: three parts
@@ -399,6 +400,7 @@ def test_of_deleted_spaces_the_last_backup_stays_until_somebody_deletes_it(user:
     assert len(user.json("backup", "verify", "bk")) == 2
 
 
+@pytest.mark.slow
 def test_several_spaces_are_backed_up_as_they_are_at_one_moment(
     user: User, bucket: BucketServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -492,6 +494,7 @@ def test_keys_are_in_it(user: User) -> None:
         store.kv.delete("", recurse=True)
 
 
+@pytest.mark.slow
 def test_all_come_back_by_an_earlier_run(user: User) -> None:
     """The last one has saved what a bad version left."""
     moments = []

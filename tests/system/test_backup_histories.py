@@ -25,7 +25,7 @@ from tests.system.recovering import recover
 from tests.system.users import User
 from tests.unit.tools.streams.stored import Memory
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ROOMS = ("room-a", "room-b", "room-c")
 SCOPES = (("--prefix", ""), ("--prefix", ""), ("--prefix", "room-"), ("room-a",))
 

@@ -80,6 +80,7 @@ def game(running, tmp_path):
     return Game(User(running, tmp_path))
 
 
+@pytest.mark.promise(of="features")
 def test_rooms_share_objects_and_come_back(game):
     game.play(1)
     with lastgood.sync.connect(game.user.endpoints) as store:
@@ -213,6 +214,7 @@ def test_a_damaged_index_costs_nothing_and_is_mended(game):
     game.backup("verify")
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_after_a_kill_at_any_request(game, monkeypatch):
     objects, requests, went_on = {}, 1_000, 0
     monkeypatch.setattr("lastgood_server.tools.backups.packs.PACK_BYTES", 10_000)
@@ -326,6 +328,7 @@ def test_a_terminal_gets_a_summary(game):
     os.close(theirs)
 
 
+@pytest.mark.slow
 def test_a_release_without_packs_shares_a_repository(game):
     def old(command, *words, code=0):
         process = earlier.start("backup", command, "repo", *words, stderr=subprocess.STDOUT)
@@ -370,6 +373,7 @@ def test_released_and_current_commands_restore_each_others_packs(game, release):
         assert game.turns() == [turn] * 40
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", releases_since("0.5.0"))
 def test_released_nodes_are_backed_up_and_take_packs(game, release, tmp_path):
     game.play(1)

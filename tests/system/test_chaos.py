@@ -36,22 +36,26 @@ def hurt(name, seconds, tmp_path, seed=3, plant=None, hear=lambda line: None, **
     return report, {row.name for row in report.findings if not row.holds}, told
 
 
+@pytest.mark.promise(of="durability")
 def test_holds(tmp_path):
     report, broken, told = hurt("mixed", 5, tmp_path)
     assert report.holds and not broken, told
 
 
+@pytest.mark.slow
 def test_all_is_there_when_all_are_killed_on_a_slow_disk(tmp_path):
     _, broken, told = hurt("kill-all", 4, tmp_path, **slow_disk())
     assert not broken, told
 
 
+@pytest.mark.slow
 def test_a_leader_that_reads_without_asking_is_found(tmp_path):
     """It is cut off until the next leader has acknowledged writes, and does not step down by itself meanwhile."""
     _, broken, told = hurt("partition-leader", 4, tmp_path, plant="stale-read", LASTGOOD_LEADER_FALLBACK_MS="60s")
     assert "linearizable" in broken, told
 
 
+@pytest.mark.slow
 def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path, monkeypatch):
     """The disks hang before the first client writes, and all are killed after an acknowledgement."""
     # A planted node may never come back. These waits follow the first write after the restart.
@@ -76,6 +80,7 @@ def slow_disk():
     return {"PYTHONPATH": path, "SLOW_DISK_MS": "30"}
 
 
+@pytest.mark.slow
 def test_the_command_says_it_by_its_exit_status(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     call = [sys.executable, "-c", "from lastgood_server.chaos.cli import chaos; chaos()", "run"]

@@ -215,6 +215,7 @@ def test_a_token_that_only_reads_loads_and_watches(command, fleet):
         assert "forbidden" in reader("earn")[0]
 
 
+@pytest.mark.slow
 @clients(*SINCE_0_6)
 def test_a_wrong_setting_is_named_and_is_no_unknown_outcome(command, fleet, whole):
     secure, (plain, *_), dead = fleet[0].endpoints[0], whole.endpoints, f"https://{HOST}:{free_ports(1)[0]}"
@@ -400,6 +401,7 @@ def example(language: str) -> str:
     return (ROOT / "docs/clients.md").read_text(encoding="utf-8").partition(f"```{language}\n")[2].partition("```")[0]
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_manual_earn_a_coin_and_close_empty_rooms(whole, room, tmp_path):
     node, empty, played = whole.endpoints[0], Room(room.api), Room(room.api)
     for one, players in ((empty, []), (played, ["ann"])):

@@ -28,6 +28,7 @@ sys.exit(main())
 STEP_S = 4.0  # a busy machine takes a second for a question
 
 
+@pytest.mark.slow
 def test_a_length_of_time_by_every_door(started, tmp_path):
     cluster = started(nodes=3, command=(sys.executable, "-c", NODE))
     user = User(cluster, tmp_path)

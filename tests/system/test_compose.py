@@ -226,6 +226,7 @@ def as_the_manual_says(page: str, after: str, folder: Path) -> str:
     return run("bash", "-ec", f"cd {shlex.quote(str(folder))}{script}")
 
 
+@pytest.mark.slow
 def test_up_kill_partition_heal_down_up(engine: None, tmp_path: Path) -> None:
     run(*compose(), "up", "-d", "--no-build")
     for node in ("n1", "n2", "n3"):
@@ -284,6 +285,7 @@ def image_of_release(name: str, folder: Path) -> str:
     return f"lastgood:{name}"
 
 
+@pytest.mark.slow
 def test_upgrade_one_by_one_renew_certificates_and_go_on_after_a_halt(
     engine: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -325,6 +327,7 @@ def test_upgrade_one_by_one_renew_certificates_and_go_on_after_a_halt(
         assert int(decided("GET", f"{nodes['n3']}/v1/spaces/box/data?offset={number * 4096}&length=16")[1]) == number
 
 
+@pytest.mark.slow
 def test_full_volumes(engine: None, tmp_path: Path) -> None:
     """Nobody has to start anything again: deleting is enough."""
     options = {"type": "tmpfs", "device": "tmpfs", "o": "size=256m,uid=10001"}

@@ -133,6 +133,7 @@ async def test_the_space_that_was_changed_last_is_found_by_a_click(page, endpoin
         await page.until("document.querySelector('tbody tr a')?.innerText === 'loft-59'")
 
 
+@pytest.mark.slow
 async def test_a_space_goes_back_to_before_its_undo_window_by_clicks(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         # A fork has no empty state, which would be the earliest or not, depending on when the first save comes.
@@ -172,6 +173,7 @@ async def test_a_space_shows_its_snapshots_counters_and_who_wrote(page, endpoint
     assert any("full: 10 pages" in row for row in rows)
 
 
+@pytest.mark.slow
 async def test_open_updates_are_ended_by_clicks(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         room = await store.space("room-19", create=True)
@@ -254,6 +256,7 @@ async def test_a_release_moves_its_route_alone_and_is_taken_back_by_clicks(page,
         assert (await store.routes.get("hall")).rules == first.rules
 
 
+@pytest.mark.slow
 async def test_who_has_not_seen_the_console_finds_what_went_wrong_and_takes_it_back(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         for number in range(3):
@@ -380,6 +383,7 @@ async def test_only_what_is_bad_is_taken_back_by_clicks(page, endpoint):
     assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
 
 
+@pytest.mark.slow
 async def test_the_button_goes_back_to_the_moment_that_was_shown(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         ally = await store.space("ally-1", create=True)
@@ -413,6 +417,7 @@ async def test_the_button_goes_back_to_the_moment_that_was_shown(page, endpoint)
         assert told == "0 spaces rolled back. Deleted, as made since: 1. Restored: 0."
 
 
+@pytest.mark.slow
 async def test_the_space_that_a_line_tells_of_is_brought_back(page, endpoint):
     for program in ("first", "second"):
         async with lastgood.connect(endpoint, token=TOKENS["write"], program=program) as store:
@@ -430,6 +435,7 @@ async def test_the_space_that_a_line_tells_of_is_brought_back(page, endpoint):
         assert await (await store.space("shed")).load() == "first"
 
 
+@pytest.mark.slow
 async def test_no_step_of_a_fleet_is_ended_or_undone_in_one_cluster(page, tmp_path):
     with LocalCluster.create(tmp_path / "a", nodes=1).up() as a, LocalCluster.create(tmp_path / "b", nodes=1).up() as b:
         words = ["fleet", "create", f"a={a.endpoints[0]}", f"b={b.endpoints[0]}"]
@@ -455,6 +461,7 @@ async def test_no_step_of_a_fleet_is_ended_or_undone_in_one_cluster(page, tmp_pa
             assert await page.value("document.querySelector('dialog button.danger').disabled")
 
 
+@pytest.mark.slow
 async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
     full = lastgood.DiskStatus("/data", 3 << 30, 90 << 30, 5 << 30, full=True)
     soon = replace(full, full=False, full_in_s=3 * 3600)
@@ -496,6 +503,7 @@ async def test_it_warns_of_what_the_command_warns_of(page, endpoint):
     await page.until(shown(kept))
 
 
+@pytest.mark.slow
 async def test_a_key_goes_back_to_what_it_was(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         for value in (MARKUP, "green"):
@@ -513,6 +521,7 @@ async def test_a_key_goes_back_to_what_it_was(page, endpoint):
     assert await page.value("[document.images.length, typeof hurt]") == [0, "undefined"]
 
 
+@pytest.mark.slow
 async def test_the_dialog_counts_rows_of_a_database(page, endpoint):
     with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
         farm = store.space("farm.db", create=True)
@@ -527,6 +536,7 @@ async def test_the_dialog_counts_rows_of_a_database(page, endpoint):
         await page.until("document.querySelector('#dry-run')?.innerText.includes('3 rows would change in cows.')")
 
 
+@pytest.mark.slow
 async def test_the_address_names_any_moment(page, endpoint):
     with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
         room = store.space("lately", create=True)
@@ -555,6 +565,7 @@ async def test_the_address_names_any_moment(page, endpoint):
     await page.until(shown("Another space had this name then."))
 
 
+@pytest.mark.slow
 async def test_numbers_are_shown_with_all_their_digits(page, endpoint):
     with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
         room = store.space("bank", create=True)
@@ -566,6 +577,7 @@ async def test_numbers_are_shown_with_all_their_digits(page, endpoint):
         await page.until(shown(text))
 
 
+@pytest.mark.slow
 async def test_a_token_that_only_reads_sees_rows_and_is_offered_no_way_back(page, endpoint):
     with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
         shop = store.space("shop.db", create=True)
@@ -616,6 +628,7 @@ async def hold(page, part):
     await intercept(page, part, "held.then(() => ask(url, how))")
 
 
+@pytest.mark.slow
 async def test_a_node_that_hangs_is_not_called_well(page, tmp_path):
     with LocalCluster.create(tmp_path / "cluster", nodes=1).up() as cluster:
         await page.open(f"{cluster.endpoints[0]}/ui/")
@@ -650,6 +663,7 @@ async def test_spaces_that_go_bad_after_the_preview_stay(page, endpoint):
         assert await page.value(shown("Not rolled back: mine-3"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("view", ["spaces", "happened"])
 async def test_a_rollback_of_everything_that_has_outgrown_its_preview_asks_again(page, endpoint, view):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
@@ -674,6 +688,7 @@ async def test_a_rollback_of_everything_that_has_outgrown_its_preview_asks_again
         assert [await (await store.space(room.name)).load() for room in rooms] == ["old", "old"]
 
 
+@pytest.mark.slow
 async def test_an_outdated_preview_of_one_space_cannot_be_confirmed(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         room = await store.space("attic", create=True)
@@ -691,6 +706,7 @@ async def test_an_outdated_preview_of_one_space_cannot_be_confirmed(page, endpoi
         await page.until(shown("2 fields would change"))
 
 
+@pytest.mark.slow
 async def test_a_quick_enter_opens_the_space_that_was_typed(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         for name in ("abbey", "old-zoo", "zoo"):
@@ -716,6 +732,7 @@ async def test_the_search_field_and_the_count_are_those_of_the_list(page, endpoi
     assert not await page.value(shown(f"1 {view[:-1]}"))
 
 
+@pytest.mark.slow
 async def test_keys_beyond_one_answer_are_counted_and_opened(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         for number in range(30):
@@ -725,6 +742,7 @@ async def test_keys_beyond_one_answer_are_counted_and_opened(page, endpoint):
     await page.until("document.querySelector('section h2').innerText === 'heavy/29'")
 
 
+@pytest.mark.slow
 async def test_a_busy_key_does_not_hide_its_parents_history(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
 
@@ -745,6 +763,7 @@ async def test_a_busy_key_does_not_hide_its_parents_history(page, endpoint):
         await page.until(shown("Earlier changes may be missing"))
 
 
+@pytest.mark.slow
 async def test_a_live_database_is_followed_and_a_long_table_is_called_cut(page, endpoint):
     with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
         db = lastgood.sqlite.connect(store, store.space("hive.db", create=True))
@@ -764,6 +783,7 @@ async def test_a_live_database_is_followed_and_a_long_table_is_called_cut(page, 
         await page.until(shown("7 bees"))
 
 
+@pytest.mark.slow
 async def test_a_difference_that_is_not_followed_says_so(page, endpoint):
     async with lastgood.connect(endpoint, token=TOKENS["write"]) as store:
         room = await store.space("atlas", create=True)
@@ -777,6 +797,7 @@ async def test_a_difference_that_is_not_followed_says_so(page, endpoint):
         await page.until(shown("/dragons"))
 
 
+@pytest.mark.slow
 async def test_lists_longer_than_a_page_are_whole_or_called_cut(page, tmp_path):
     with LocalCluster.create(tmp_path / "cluster", nodes=1).up() as cluster:
         async with lastgood.connect(cluster.endpoints) as store:
@@ -795,6 +816,7 @@ async def test_lists_longer_than_a_page_are_whole_or_called_cut(page, tmp_path):
         await page.until(shown("Older updates that have ended are not shown."))
 
 
+@pytest.mark.slow
 async def test_without_a_majority_it_shows_what_this_node_knows(page, running):
     async with lastgood.connect(running.endpoints) as store:
         await (await store.space("cave", create=True)).save({"bats": 17})

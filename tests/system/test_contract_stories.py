@@ -224,6 +224,7 @@ def test_events_as_a_stream_go_on_where_they_stopped(api, contract_cluster, room
     assert all(int(number) == event["seq"] for number, event in everywhere[0])
 
 
+@pytest.mark.slow
 def test_a_long_answer_is_of_one_version(api, room):
     """Reads of 3 MiB while every byte changes again and again: none may show two writes."""
     size = 3 * 1024 * 1024

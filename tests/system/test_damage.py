@@ -7,7 +7,7 @@ import pytest
 from lastgood_server.chaos.damage.bench import Bench
 from lastgood_server.chaos.damage.kinds import KINDS, resolve
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="integrity")]
 
 CASES = (
     ("checkpoint/data.mdb", "older", {"repaired"}),

@@ -16,7 +16,7 @@ from lastgood_server.chaos.demo.story import TRY
 from lastgood_server.tools.local import LocalCluster
 from tests.waiting import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 DEMO = [sys.executable, "-m", "lastgood_server.tools.cli.main", "demo"]
 
 

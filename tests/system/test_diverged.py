@@ -15,7 +15,7 @@ from tests.system.contract_client import get
 from tests.system.users import metric
 from tests.waiting import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="replicas")]
 
 
 @pytest.fixture

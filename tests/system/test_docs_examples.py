@@ -32,6 +32,7 @@ import lastgood
 from lastgood.testing import TestCluster
 from lastgood_server.cluster.config import load_config
 from lastgood_server.tools.cli.main import cli
+from tests.tiers import slow_after
 
 pytestmark = pytest.mark.cluster
 ROOT = Path(__file__).resolve().parents[2]
@@ -167,19 +168,13 @@ def reading_order() -> list[Path]:
 
 
 @pytest.fixture(scope="module")
-def unread(lastgood_store: lastgood.sync.Store) -> list[Path]:
-    """Pages that have not run yet. Spaces and keys of other tests are deleted once, before the first page."""
-    lastgood_store.kv.delete("", recurse=True)
-    for found in lastgood_store.spaces():
-        space = lastgood_store.space(found.name)
-        for snapshot in space.snapshots():
-            for holder in snapshot.pins:
-                space.unpin(snapshot, holder)
-        space.delete()
+def unread() -> list[Path]:
+    """Pages that have not run yet."""
     return reading_order()
 
 
-@pytest.mark.parametrize("page", reading_order(), ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.promise(of="features")
+@pytest.mark.parametrize("page", slow_after(2, reading_order()), ids=lambda page: str(page.relative_to(ROOT)))
 async def test_examples_run_in_reading_order(
     page: Path,
     unread: list[Path],

@@ -163,6 +163,7 @@ def test_the_client_under_uvloop(lastgood_cluster: testing.TestCluster, lastgood
     assert sorted(uvloop.run(work())) == list(range(1, 201))
 
 
+@pytest.mark.slow
 def test_a_killed_node_comes_back(lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space) -> None:
     before = {node["id"]: node["pid"] for node in lastgood_cluster.nodes}
     lastgood_cluster.kill("n2")

@@ -16,7 +16,7 @@ import lastgood
 from lastgood_server.chaos.network.proxied import Fabric
 from tests.waiting import PATIENT, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.elections]
 TIMING = lastgood.Timing(timeout_s=600, heartbeat_s=120, connect_s=120, stall_s=120, unreachable_s=120)
 SETTINGS = {"election_ms_max": 1500, "leader_fallback_ms": 60_000, "request_timeout_ms": 60_000}
 SOON_S = 30

@@ -425,6 +425,7 @@ async def test_changes_are_told_by_all_clusters(fleet):
         await events.aclose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_undo", [True, False])
 def test_a_backup_of_many_rooms_is_not_misled_by_a_later_run(fleet, tmp_path, monkeypatch, by_undo):
     real, names = Cutter.cut, []
@@ -535,6 +536,7 @@ async def test_what_is_written_down_is_not_called_unsent(fleet, monkeypatch):
                 await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 async def test_a_cluster_that_is_down(fleet, monkeypatch, tmp_path, caplog):
     """A rollback reaches it when it comes back, or is set aside. Snapshots and updates name it and change nothing."""
     monkeypatch.setattr("lastgood.fleet.steps.ABANDONED_S", 0.7)  # the lock is held for longer

@@ -26,7 +26,7 @@ from lastgood_server.tools.cli.output import Output
 from lastgood_server.tools.local import LocalCluster
 from tests.system import games
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ROOMS = 40
 KINDS = "rollback", "confirm", "abort", "snapshot"
 VICTIMS = "a", "b", "c", "program", "program", ""

@@ -115,6 +115,7 @@ async def fill(room: lastgood.Space, blocks: int) -> tuple[int, ...]:
     return (blocks,)
 
 
+@pytest.mark.promise(of="overload")
 @pytest.mark.parametrize("mount", [mount_tmpfs, pytest.param(mount_xfs, marks=pytest.mark.slow)], ids=["tmpfs", "xfs"])
 async def test_writes_are_refused_and_a_delete_makes_room(small_disks: LocalCluster) -> None:
     async with lastgood.connect(small_disks.endpoints) as store:
@@ -142,6 +143,7 @@ async def test_writes_are_refused_and_a_delete_makes_room(small_disks: LocalClus
     assert small_disks.running() == small_disks.ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["confirm", "abort"])
 async def test_what_is_deleted_during_an_update_makes_room_when_it_is_confirmed(
     small_disks: LocalCluster, end: str
@@ -207,7 +209,14 @@ COMBINATIONS = {
 }
 
 
-@pytest.mark.parametrize(("full", "mount"), COMBINATIONS.items(), ids=COMBINATIONS)
+@pytest.mark.promise(of="overload")
+@pytest.mark.parametrize(
+    ("full", "mount"),
+    [
+        pytest.param(full, mount, id=full, marks=[pytest.mark.slow] * (full != "leader"))
+        for full, mount in COMBINATIONS.items()
+    ],
+)
 async def test_each_combination_of_full_disks_under_load(small_disks: LocalCluster, full: str) -> None:
     cluster = small_disks
     acknowledged: list[tuple[int, int]] = []

@@ -243,6 +243,7 @@ def sold(engine: sqlalchemy.Engine) -> list[int]:
         return [row[0] for row in connection.exec_driver_sql("select id from sold")]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_nobody_brings_back_what_was_rolled_back(running) -> None:
     began = time.monotonic()

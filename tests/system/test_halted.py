@@ -89,6 +89,7 @@ def test_a_request_that_halts_every_node_can_be_left_out(started) -> None:
             room.write(0, b"after!")
 
 
+@pytest.mark.slow
 def test_a_halted_node_says_why_at_every_start_until_it_is_allowed(started, tmp_path: Path) -> None:
     broken = tmp_path / "broken"
     cluster = started(command=(sys.executable, "-c", NODE, str(broken)))

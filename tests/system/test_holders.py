@@ -154,6 +154,7 @@ def test_whoever_starts_after_a_kill_gets_the_good_state(whole: LocalCluster, ro
         assert json.loads(json.dumps(store.space(room.name).load())) == GOOD
 
 
+@pytest.mark.slow
 async def test_so_does_who_starts_after_a_guard_of_a_whole_service(whole: LocalCluster) -> None:
     """Of more spaces than an update lists."""
     async with lastgood.connect(whole.endpoints, timeout_s=60, unreachable_s=60) as store:
@@ -231,6 +232,7 @@ async def test_a_busy_process_keeps_its_guard(whole: LocalCluster) -> None:
         assert update.state == "confirmed" and await room.load() == GOOD
 
 
+@pytest.mark.slow
 def test_by_http(started) -> None:
     """Another language: a holder that says by itself that it lives, until it does not any more."""
     cluster = started(nodes=3, settings={"request_timeout_ms": 30_000})
@@ -250,6 +252,7 @@ def test_by_http(started) -> None:
     assert (found["state"], found["reason"]) == ("aborted", "its holder go-1 was not heard of for 4.5 s")
 
 
+@pytest.mark.slow
 def test_killed_at_any_moment(whole: LocalCluster) -> None:
     check_kills(whole, "killed", 1, 4)
 

@@ -52,6 +52,7 @@ class Game:
         child.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arena", [False, True], ids=["room", "arena"])
 def test_killed_at_any_moment(running: LocalCluster, tmp_path: Path, arena: bool) -> None:
     chance = random.Random(3)

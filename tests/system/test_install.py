@@ -1,6 +1,6 @@
 """A follower that must install, and what may happen meanwhile. Bytes are counted by the proxies.
 
-A slice runs with `make test`, every case with `make faults`. The power cut of a receiver is in tests/root.
+The power cut of a receiver is in tests/root.
 """
 
 from contextlib import asynccontextmanager
@@ -14,13 +14,13 @@ from lastgood_server.chaos.drill import ArenaDrill
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.chaos.transfer_cuts.cases import CASES, run_case
 from lastgood_server.chaos.transfer_cuts.lag import MIB, SETTINGS, Lag, resent_bytes_max
+from tests.tiers import slow_except
 from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
 CASE_BYTES = 96 * MIB
 RATE = 48 * MIB
 FIRST_BYTE_S_MAX = 30.0  # the goal is 1 s on a quiet machine; tests run on busy ones
-SLICE = {"receiver-killed": (), "cut-in-50": pytest.mark.slow, "sender-killed": pytest.mark.slow}
 
 
 @pytest.fixture
@@ -53,6 +53,7 @@ async def lagging(world, kind=Lag):
         assert not arena.failures, said
 
 
+@pytest.mark.promise(of="transfers")
 @pytest.mark.parametrize("mib", [64, pytest.param(256, marks=pytest.mark.slow)])
 async def test_one_install_cut_at_10_50_and_90_percent(world, mib):
     async with lagging(world, HeldBack) as lag:
@@ -70,7 +71,7 @@ async def test_one_install_cut_at_10_50_and_90_percent(world, mib):
         assert len(await lag.roots()) == 1
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=SLICE.get(name, pytest.mark.slow)) for name in CASES])
+@pytest.mark.parametrize("name", slow_except(["receiver-killed"], CASES))
 async def test_an_install_goes_on_where_it_was(world, name, record_property):
     case = CASES[name]
     async with lagging(world) as lag:

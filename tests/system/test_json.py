@@ -55,6 +55,7 @@ def read(api: Client, name: str, rest: str = "") -> Any:
     return value_of(reply.content)
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None, suppress_health_check=list(HealthCheck))
 @given(kept=VALUES, part=VALUES, length=st.sampled_from([0, 0, 3_900, 20_000]))
 @example(kept=f"[{POT},1e-400,{10**30}]", part=POT, length=0)

@@ -76,6 +76,7 @@ async def test_a_correct_store_holds(running, pieces):
     assert sum(op.outcome == "fail" for op in ops) > 10, "conditions must fail now and then"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pieces", [1, 6])
 async def test_a_correct_store_whose_answers_get_lost_holds(running, pieces):
     ops, _, findings = await run(Lying(running, silence=0.1), pieces, 400)

@@ -18,7 +18,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.system.users import User
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="features")]
 NODES = 3
 
 

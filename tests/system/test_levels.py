@@ -55,6 +55,7 @@ def test_a_new_cluster_is_ready_when_it_takes_writes_at_its_level(tmp_path) -> N
         cluster.stop()
 
 
+@pytest.mark.slow
 def test_a_rolling_upgrade(clusters: tuple[LocalCluster, LocalCluster]) -> None:
     old, new = clusters
     api = Client({node.id: node.http for node in old.nodes})
@@ -119,6 +120,7 @@ def up(cluster: LocalCluster) -> str:
     return done.stderr
 
 
+@pytest.mark.slow
 def test_up_upgrades_a_cluster_that_serves(started) -> None:
     old = started(nodes=3, command=OLD)
     api = Client({node.id: node.http for node in old.nodes})
@@ -132,6 +134,7 @@ def test_up_upgrades_a_cluster_that_serves(started) -> None:
     assert up(old) == ""
 
 
+@pytest.mark.slow
 def test_up_leaves_nodes_of_a_newer_level(clusters: tuple[LocalCluster, LocalCluster]) -> None:
     old, new = clusters
     api = Client({node.id: node.http for node in old.nodes})

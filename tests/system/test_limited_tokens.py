@@ -183,6 +183,7 @@ async def test_each_operation_with_a_foreign_name_in_each_member_at_each_door(cl
         assert (shown["spaces"], shown["keys"]) == (["room-", "repair.game-"], ["game/", "route/game/"])
 
 
+@pytest.mark.promise(of="access")
 async def test_an_update_that_covers_the_shop_too_is_out_of_reach(cluster, ops, game):
     await (await ops.space("room-1")).take_over()
     holder = requests.UpdateHolder("deploy", 3_600)

@@ -88,6 +88,7 @@ def checks(cluster: LocalCluster, node_id: str) -> dict[str, Any]:
     return {check["name"]: check for check in reply.body}
 
 
+@pytest.mark.promise(of="members")
 def test_three_five_three_under_load(three: LocalCluster) -> None:
     asyncio.run(_grow_and_shrink(three))
 
@@ -222,6 +223,7 @@ def test_a_node_with_an_older_journal_stands_in_for_nobody(three: LocalCluster) 
     assert refused.status == 409 and "n3 acknowledges nothing" in refused.body["detail"]
 
 
+@pytest.mark.slow
 def test_a_node_keeps_what_the_others_have_lost_until_it_joins_them_anew(three: LocalCluster) -> None:
     """All were down, and n2 came back with an older copy of its disk beside n3, which was away at the last writes."""
     api, data = at(three, "n1"), three.node("n2").data
@@ -257,6 +259,7 @@ def test_a_node_keeps_what_the_others_have_lost_until_it_joins_them_anew(three: 
     assert patiently(api, "GET", "/v1/spaces/room/data").body == b"old"
 
 
+@pytest.mark.promise(of="members")
 def test_one_becomes_two_and_one_again(started) -> None:
     cluster = started()
     cluster.add_node()

@@ -131,6 +131,7 @@ def test_a_node_that_joined_lately_knows_what_was_before(started):
         assert abs(store.space("room").load()["turn"] - 3) <= 1 / STEP_S
 
 
+@pytest.mark.slow
 def test_many_spaces_go_back_to_a_time_while_others_write(started, tmp_path):
     user = User(started(nodes=3), tmp_path)
     with lastgood.sync.connect(user.endpoints) as store:

@@ -14,7 +14,7 @@ from tests.system.contract_client import get_json
 from tests.system.users import metric
 from tests.waiting import PATIENT, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="overload")]
 STREAMS = 32
 SECONDS = 4.0
 # Slow links and small batches set the capacity, because a machine's own speed changes from one second to the next.

@@ -14,7 +14,7 @@ from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.probe import cluster_view, leader_of
 from tests.waiting import PATIENT, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.elections, pytest.mark.cluster, pytest.mark.promise(of="durability")]
 SPACE = "/v1/spaces/room"
 numbers = itertools.count(1)
 

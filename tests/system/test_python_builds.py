@@ -39,6 +39,7 @@ with Arena(None, 1 << 20) as arena:
 """
 
 
+@pytest.mark.slow
 def test_nodes_serve_without_the_names_of_linux(started, python_with):
     cluster = started(nodes=3, env=python_with(LACKS))
     with lastgood.sync.connect(cluster.endpoints) as store:
@@ -55,6 +56,7 @@ def test_an_arena_is_shared_without_the_names_of_linux(python_with, tmp_path):
     assert done.stdout == "gold\n", done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["TCP_NOTSENT_LOWAT", "TCP_USER_TIMEOUT"], ids=["before the hello", "at the hello"])
 def test_up_shows_an_unexpected_error_of_a_link(name, python_with, tmp_path):
     planted = f"import lastgood_server.cluster.api.connections, lastgood.linux\ndel lastgood.linux.{name}"

@@ -137,6 +137,7 @@ def test_the_archive_goes_on_across_a_recovery(started) -> None:
         assert (until(lambda: read(quiet)), until(lambda: read("lvc:1"))) == (b"kept", b"then")
 
 
+@pytest.mark.slow
 def test_the_power_fails_between_two_steps(tmp_path: Path) -> None:
     """The same command again ends it, or says that it has ended."""
     tars.unpack(STORED, tmp_path)

@@ -173,6 +173,7 @@ class Counter:
                 self.epochs.add((house, done.epoch))
 
 
+@pytest.mark.slow
 async def test_a_thousand_users_write_while_releases_fail_go_well_and_are_taken_back(running: LocalCluster) -> None:
     """Whoever dies: each space has one version at a time, what the good one wrote stays, and what is undone is told."""
     versions = [Counter(running, name) for name in ("v1", "v2", "v3", "v4")]
@@ -270,6 +271,7 @@ def tick(state):
 """
 
 
+@pytest.mark.promise(of="releases")
 async def test_a_host_saves_nothing_while_another_version_serves_its_room(running: LocalCluster, tmp_path) -> None:
     (tmp_path / "rules.py").write_text(RULES)
     async with lastgood.connect(running.endpoints, **PATIENT) as store:
@@ -310,6 +312,7 @@ async def until(store: lastgood.Store, service: str, percent: float) -> lastgood
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.promise(of="releases")
 async def test_one_way_back_ends_a_release_and_keeps_what_the_old_version_writes(running: LocalCluster) -> None:
     async with lastgood.connect(running.endpoints, **PATIENT) as store:
         await (await store.space("bank-1", create=True)).save({"gold": 17})
@@ -345,6 +348,7 @@ async def test_one_way_back_ends_a_release_and_keeps_what_the_old_version_writes
         assert await (await store.space("bank-1")).load() == {"gold": 17, "bought": "sword"}
 
 
+@pytest.mark.promise(of="releases")
 async def test_users_meet_the_version_that_serves_their_space(running: LocalCluster) -> None:
     users = [f"user{number}" for number in range(40)]
     async with lastgood.connect(running.endpoints, **PATIENT) as store:
@@ -414,6 +418,7 @@ async def test_nobody_keeps_a_version_that_failed_and_nobody_meets_one_that_is_b
         assert (after.version, after.rules) == ("v1", lastgood.routes.Rules("v1"))
 
 
+@pytest.mark.promise(of="releases")
 async def test_a_release_is_taken_back_long_after_it_ended_well(running: LocalCluster) -> None:
     async with lastgood.connect(running.endpoints, **PATIENT) as store:
         for number in range(5):
@@ -537,6 +542,7 @@ async def test_a_paused_release_stays_and_is_watched(running: LocalCluster) -> N
         assert [step.percent for step in steps] == [10, 10, 100]
 
 
+@pytest.mark.slow
 async def test_the_shop_behind_the_gateway(running: LocalCluster) -> None:
     await demo(running.endpoints)
 

@@ -20,7 +20,7 @@ from tests.system.contract_client import get, get_json
 from tests.system.users import metric
 from tests.waiting import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="integrity")]
 PAGE = 4096
 PAGES = 48
 ROTTEN = 20  # fewer than half: more would be taken for another heap file

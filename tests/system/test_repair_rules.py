@@ -116,6 +116,7 @@ def cut_at(number, *, is_written):
 # ------------------------------------------------------------ at most once
 
 
+@pytest.mark.promise(of="repairs")
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize("number", range(3), ids=["announcement", "save", "record"])
 async def test_a_run_that_is_cut_off_at_any_write_is_repeated(store, around, number, is_written):
@@ -131,6 +132,7 @@ async def test_a_run_that_is_cut_off_at_any_write_is_repeated(store, around, num
             assert await scene.gold() == [right]
 
 
+@pytest.mark.promise(of="repairs")
 @pytest.mark.parametrize("second", ["repairs", "leaves"])
 async def test_a_run_that_stalls_before_its_save_and_one_that_overtakes_it(store, around, second):
     scene, stalled, go_on = await Scene(store).begin(1), asyncio.Event(), asyncio.Event()

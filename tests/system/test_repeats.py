@@ -15,7 +15,7 @@ from lastgood_server.node.log.levels import SAVE_KEYS
 from tests.system.contract_client import Client, Reply
 from tests.waiting import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="retries")]
 NODES = 3
 OPAQUE = Duration(seconds=17)
 DAY = datetime.date(2026, 12, 21)
@@ -122,6 +122,7 @@ def test_a_fork_is_answered_again_after_its_origin_has_gone(api: Client, place: 
     assert api.good("PUT", f"{place}-fork", fork, Idempotency_Key=place) == first
 
 
+@pytest.mark.slow
 def test_repeats_outlast_an_upgrade(started) -> None:
     cluster = started(nodes=3, settings={"level_max": SAVE_KEYS - 1})
     api, place = Client({node.id: node.http for node in cluster.nodes}), "/v1/spaces/room"

@@ -31,6 +31,7 @@ async def room(store: lastgood.Store, request: pytest.FixtureRequest) -> lastgoo
     return await store.space(f"{request.node.originalname}-{time.monotonic_ns()}"[-100:], create=True)
 
 
+@pytest.mark.promise(of="features")
 async def test_the_main_job(store: lastgood.Store, room: lastgood.Space, tmp_path: Path) -> None:
     content = os.urandom((3 << 20) + 77)
     (tmp_path / "in").write_bytes(content)

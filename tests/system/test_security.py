@@ -93,6 +93,7 @@ async def test_sdk_and_command_line_work_through_every_node(cluster, reading):
     assert (await asyncio.to_thread(reading.json, "space", "show", "room"))["lvc"] == 6
 
 
+@pytest.mark.slow
 async def test_a_reader_reads_as_much_as_there_is_and_of_one_moment(cluster, reading, tmp_path):
     before, now = os.urandom((3 << 20) + 5), os.urandom((3 << 20) + 5)
     async with connect(cluster, "write") as writer, connect(cluster, "read") as reader:
@@ -177,6 +178,7 @@ async def test_who_changed_what_is_in_one_log_and_in_the_events(cluster):
     assert changes_logged(cluster, "audited") == {"n1": [deleted], "n2": [], "n3": []}
 
 
+@pytest.mark.slow
 async def test_an_install_comes_over_tls(cluster):
     leader = await eventually(cluster.leader)
     victim = next(node_id for node_id in cluster.ids if node_id != leader)
@@ -202,6 +204,7 @@ async def test_an_install_comes_over_tls(cluster):
 # ---------------------------------------------------------------- those who may not
 
 
+@pytest.mark.promise(of="access")
 async def test_every_operation_of_every_node_by_every_role(cluster):
     trust = ssl.create_default_context(cafile=cluster.trust().cafile)
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=trust)) as http:
@@ -290,6 +293,7 @@ def strangers(cluster, tmp_path):
     }
 
 
+@pytest.mark.promise(of="access")
 async def test_nobody_speaks_as_a_node_without_its_certificate(cluster, strangers):
     failed = (await counted(cluster, "tls_handshakes_failed_total"))[0]
     first = cluster.node("n1")
@@ -401,6 +405,7 @@ async def counted_more(cluster, name, before):
     await eventually(check)
 
 
+@pytest.mark.slow
 async def test_tokens_certificates_and_the_authority_change_without_a_failed_request(cluster):
     old, new = cluster.trust("write").token, "an unusual token, ".replace(" ", "~").replace(",", "%") + "\u00fc\u20ac"
     table = cluster.folder / "tokens"
@@ -459,6 +464,7 @@ async def test_a_broken_file_is_refused_and_what_was_there_stays(cluster):
 # ---------------------------------------------------------------- secrets
 
 
+@pytest.mark.promise(of="access")
 def test_secrets_are_nowhere(cluster):
     """Last: after all that was refused, changed and logged above."""
     secrets = [cluster.trust(role).token for role in ROLES]

@@ -51,6 +51,7 @@ class Player(threading.Thread):
             self.error = error
 
 
+@pytest.mark.slow
 def test_nobody_loses_a_turn_though_the_leader_is_killed(tmp_path) -> None:
     """All bad values are gone or none, whenever that happens, and whoever asks again gets what was decided."""
     rng = random.Random(7)
@@ -270,6 +271,7 @@ def test_what_a_rollback_deletes_is_named(lastgood_store) -> None:
     assert "agg-invoices" in newest
 
 
+@pytest.mark.slow
 def test_while_nodes_are_upgraded_all_is_right_or_refused(tmp_path) -> None:
     """Beside a twin that keeps the last good state of each room. One node after the other becomes one of today's."""
     rng = random.Random(11)

@@ -134,6 +134,7 @@ def test_a_write_that_the_leader_acknowledged_is_not_skipped_but_copied(day) -> 
     user.run("skip", entry, "--copy", "--without", faulty[0])
 
 
+@pytest.mark.slow
 def test_a_member_that_was_left_out_follows_the_skip(day) -> None:
     today = day()
     cluster = today.cluster
@@ -167,6 +168,7 @@ def test_a_write_that_was_acknowledged_before_an_upgrade_is_not_skipped(day) -> 
 
 
 # A command's event loop may end before its TLS connection has.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning")
 @pytest.mark.parametrize("options", [{"secure": True}, {"settings": {"level_max": 4}}], ids=["secure", "level 4"])
 def test_one_skip_is_enough_for_a_client_that_retries_and_a_node_added_later(day, options) -> None:
@@ -202,6 +204,7 @@ def test_one_skip_is_enough_for_a_client_that_retries_and_a_node_added_later(day
     gc.collect()
 
 
+@pytest.mark.slow
 def test_an_update_that_cannot_be_rolled_back_is_named(day) -> None:
     today = day()
     cluster, user = today.cluster, today.user
@@ -250,6 +253,7 @@ def test_files_that_are_renamed_by_hand_work_on_running_nodes_and_reach_a_new_on
     today.serves()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faulty_release", ["new", "old"])
 @pytest.mark.parametrize("release", releases_since("0.5.0"))
 def test_in_the_middle_of_an_upgrade(release: str, faulty_release: str, started, tmp_path: Path) -> None:

@@ -165,15 +165,9 @@ def check_writers(cluster: LocalCluster, seed: int, folder: Path) -> None:
     sqlite_child.check_history(cluster.endpoints, name, seed, str(folder / f"together-{seed}.db"))
 
 
-def test_writers_together_while_they_and_nodes_are_killed(running: LocalCluster, tmp_path: Path) -> None:
-    check_writers(running, 0, tmp_path)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1_800)
-def test_writers_together_for_longer(running: LocalCluster, tmp_path: Path) -> None:
-    for seed in range(1, 6):
-        check_writers(running, seed, tmp_path)
+@pytest.mark.parametrize("seed", slow_after(1, range(6)))
+def test_writers_together_while_they_and_nodes_are_killed(running: LocalCluster, seed: int, tmp_path: Path) -> None:
+    check_writers(running, seed, tmp_path)
 
 
 # A node whose write leases outlast the time for which a busy machine stops a client.
@@ -186,6 +180,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.slow
 def test_a_long_transaction_beside_many_short_ones(started) -> None:
     """Each succeeds: who writes waits for his turn, and the turn of who dies is over."""
     cluster = started(nodes=3, command=(sys.executable, "-P", "-c", LONG_LEASES))
@@ -240,6 +235,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_changes_without_begin_happen_once(running: LocalCluster, tmp_path: Path) -> None:
     """Pauses or kills the writer, another one, or the leader meanwhile."""
     chance = random.Random(1)
@@ -283,6 +279,7 @@ def test_changes_without_begin_happen_once(running: LocalCluster, tmp_path: Path
         )
 
 
+@pytest.mark.slow
 def test_an_interrupted_commit_refuses_no_later_one(running: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-C, or a time limit by a signal: that commit may still be on its way, and is nobody else's."""
     pauses_s = (turn % 10 / 2000 for turn in range(150))

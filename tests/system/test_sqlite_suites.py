@@ -18,7 +18,7 @@ import pytest
 from lastgood_server.tools.local import LocalCluster
 from tests import tars
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
 
 def unexplained(found: str, pattern: str, reasons: dict[str, str]) -> list[str]:
@@ -134,7 +134,7 @@ def source(name: str, folder: Path, release: str | None = None) -> Path:
 @pytest.mark.parametrize(
     ("release", "parts", "least"),
     [
-        pytest.param(None, ("backends", "transactions", "schema", "migrations"), 1000, marks=pytest.mark.slow),
+        pytest.param(None, ("backends", "transactions", "schema", "migrations"), 1000),
         ("4.2.30", ("transactions",), 50),
     ],
 )
@@ -172,14 +172,12 @@ def on_spaces(folder: Path, running: LocalCluster, *, beside: str = "") -> str:
     return run("-m", "pytest", "tests", *options, folder=folder, PYTHONPATH=paths, SPACES=running.endpoints[0], CI="1")
 
 
-@pytest.mark.slow
 def test_those_of_alembic(running: LocalCluster, tmp_path: Path) -> None:
     found = on_spaces(source("alembic", tmp_path), running)
     assert int(re.findall(r"(\d+) passed", found)[0]) > 1900, found
     assert unexplained(found, r"^(?:FAILED|ERROR) (\S+)", ALEMBIC) == []
 
 
-@pytest.mark.slow
 def test_those_of_sqlite_utils(running: LocalCluster, tmp_path: Path) -> None:
     folder, needs = source("sqlite-utils", tmp_path, "4.4"), tmp_path / "needs"
     said = run("-m", "pip", "install", "--no-deps", "--target", needs, "sqlite-utils==4.4", *NEEDS, folder=tmp_path)

@@ -31,6 +31,7 @@ def space(api: Client, request: pytest.FixtureRequest) -> str:
     return name
 
 
+@pytest.mark.promise(of="features")
 def test_over_http(api: Client, space: str) -> None:
     place = f"/v1/spaces/{space}/state"
     nothing = api.ask("GET", place)
@@ -65,6 +66,7 @@ def space_uid(api: Client, space: str) -> int:
     return api.good("GET", f"/v1/spaces/{space}")["uid"]
 
 
+@pytest.mark.promise(of="features")
 def test_a_key_decides_once_whatever_the_space_holds_by_then(api: Client, space: str) -> None:
     place, key = f"/v1/spaces/{space}/state", {"Idempotency_Key": f"{space}-1"}
     first = api.good("PUT", place, GOOD, **key)
@@ -75,6 +77,7 @@ def test_a_key_decides_once_whatever_the_space_holds_by_then(api: Client, space:
     assert api.ask("PUT", place, 17, **key).status == 409
 
 
+@pytest.mark.promise(of="features")
 def test_a_chain_of_saves_ends_at_a_rollback(api: Client, space: str) -> None:
     place = f"/v1/spaces/{space}/state"
     tags = [api.ask("GET", place).headers["etag"]]
@@ -90,6 +93,7 @@ def test_a_chain_of_saves_ends_at_a_rollback(api: Client, space: str) -> None:
     assert api.good("GET", place) == []
 
 
+@pytest.mark.promise(of="features")
 def test_a_policy_refuses_writes_without_a_condition(api: Client, space: str) -> None:
     base = f"/v1/spaces/{space}"
     epoch = api.good("PUT", f"{base}/state", GOOD)["epoch"]
@@ -126,6 +130,7 @@ def test_keys_and_holders_take_an_idempotency_key(api: Client, space: str) -> No
     api.good("POST", f"/v1/updates/{update}/confirm")
 
 
+@pytest.mark.promise(of="features")
 def test_a_prefix_has_a_limit(api: Client) -> None:
     for body in ({"prefix": "x" * 513}, {"prefix": "x", "fence": "x" * 513}):
         refused = api.ask("POST", "/v1/rollbacks", {"to": "@good", **body})

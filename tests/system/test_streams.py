@@ -79,6 +79,7 @@ def test_what_a_space_was_at_a_time(user: User) -> None:
         assert [space.name for space in store.spaces(".")] == []
 
 
+@pytest.mark.promise(of="features")
 def test_full_then_incremental(user: User) -> None:
     content = fill(user.endpoints, "a", 3)
     user.run("send", "a@one", "one.lgs")
@@ -270,6 +271,7 @@ def test_two_senders_to_one_file_do_not_write_into_each_other(user: User) -> Non
     assert user.root("k2") == done["root"]
 
 
+@pytest.mark.slow
 def test_what_is_sent_may_go_meanwhile_and_a_killed_sender_holds_nothing_for_long(user: User) -> None:
     mib = 16  # more than what waits in the pipe and in the sender
     fill(user.endpoints, "j", mib, seed=8)

@@ -16,7 +16,7 @@ from tests.system.contract_client import Client, get_json
 from tests.system.users import metric
 from tests.waiting import PATIENT, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 MIB = 1 << 20
 BYTES = 16 * MIB
 RATE = MIB

@@ -19,7 +19,7 @@ from tests.system.recovering import edit, recover, set_cluster
 from tests.system.users import COMMAND
 from tests.waiting import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def run(*words: object) -> str:

@@ -108,6 +108,7 @@ def test_up_again_and_down(folder):
     until(nobody_lags)
 
 
+@pytest.mark.slow
 def test_down_stops_no_cluster_that_is_not_meant(folder, tmp_path, monkeypatch):
     chosen = ports()
     assert run("up", "--data", folder, "--detach", "--nodes", 1, *chosen).returncode == 0
@@ -151,6 +152,7 @@ def test_in_the_foreground_a_signal_stops_the_nodes(folder, number):
     assert cluster.running() == []
 
 
+@pytest.mark.slow
 def test_in_the_foreground_it_ends_when_somebody_stops_the_cluster(folder):
     with foreground(folder, 1) as process:
         process.stdout.readline()
@@ -159,6 +161,7 @@ def test_in_the_foreground_it_ends_when_somebody_stops_the_cluster(folder):
         assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_in_the_foreground_it_goes_on_when_somebody_restarts_the_nodes(folder):
     with foreground(folder, 2) as process:
         process.stdout.readline()
@@ -194,6 +197,7 @@ def test_ctrl_c_during_a_detached_start_stops_the_nodes(folder, monkeypatch):
     assert LocalCluster(folder).running() == []
 
 
+@pytest.mark.slow
 def test_a_state_folder_that_cant_be_written_does_not_matter_to_up(folder, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", "/proc/nowhere")
     done = run("up", "--detach", "--data", folder, "--nodes", 1, *ports())
@@ -237,6 +241,7 @@ def test_a_node_that_does_not_start_is_an_error_with_its_reason(folder, monkeypa
     assert "n1 has ended with status 2: " in refused.stderr and "heartbeat_ms" in refused.stderr.splitlines()[0]
 
 
+@pytest.mark.slow
 def test_a_secured_fleet(tmp_path, state):
     """Every command finds all clusters, with one token and one CA."""
     folder, rooms = tmp_path / "fleet", [f"room-{number}" for number in range(8)]

@@ -91,6 +91,7 @@ async def test_the_leader_dies_at_the_confirmation(
     assert await everywhere(running, room) == {b"new!"}
 
 
+@pytest.mark.promise(of="features")
 async def test_the_leader_dies_before_the_deadline(
     running: LocalCluster, store: lastgood.Store, room: lastgood.Space
 ) -> None:
@@ -210,6 +211,7 @@ async def wrong_on(endpoint: str, expected: dict[str, bytes]) -> dict[str, bytes
     return {name: data for name, data in found.items() if data != expected[name]}
 
 
+@pytest.mark.slow
 async def test_a_whole_service_goes_back_whatever_dies(running: LocalCluster, store: lastgood.Store) -> None:
     async def join(name: str) -> None:
         await (await store.space(name, create=True)).write(0, GOOD)

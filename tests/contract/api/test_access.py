@@ -23,6 +23,8 @@ from lastgood_server.cluster.security.tokens import parse_tokens
 from tests.contract.api.scripted import from_node, running
 from tests.contract.api.tokens import GAME, bearer, table
 
+pytestmark = pytest.mark.promise(of="access")
+
 RANK = {None: 0, "read": 1, "write": 2, "admin": 3}
 
 

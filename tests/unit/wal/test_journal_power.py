@@ -10,7 +10,6 @@ import pytest
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.journal import JournalConfig, RaftJournal, SyncMark
-from tests.tiers import slow_after
 from tests.unit.wal.twin import SMALL, Twin, differences, random_step
 
 
@@ -54,7 +53,7 @@ def recover(disk: SimDisk, story: Story) -> Twin:
     return state
 
 
-@pytest.mark.parametrize("seed", slow_after(2, range(6)))
+@pytest.mark.parametrize("seed", range(6))
 def test_cut_after_every_effect(seed):
     total = SimDisk(seed)
     Story(seed, total, [Twin()]).run(45)

@@ -10,7 +10,6 @@ from decimal import Decimal
 import pytest
 
 from lastgood_server.cluster.sandbox.where import ConditionError, is_query, parse
-from tests.tiers import slow_after
 
 SIGNS = {"<": operator.lt, "<=": operator.le, "==": operator.eq, "!=": operator.ne, ">=": operator.ge, ">": operator.gt}
 
@@ -34,7 +33,7 @@ def draw(rng: random.Random, names: list[str], depth: int = 0):
     )
 
 
-@pytest.mark.parametrize("seed", slow_after(5, range(50)))
+@pytest.mark.parametrize("seed", range(50))
 def test_as_python_sees_it(seed: int) -> None:
     rng = random.Random(seed)
     for _ in range(100):

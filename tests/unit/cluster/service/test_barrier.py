@@ -10,6 +10,8 @@ from lastgood_server.cluster.service.pace import TICK_S
 from lastgood_server.cluster.service.reading.barrier import behind_barrier
 from tests.unit.cluster.service.read_index import WAIT_S, Replica, barrier_over
 
+pytestmark = pytest.mark.promise(of="durability")
+
 
 def reading(replica, request_timeout_ms=60_000):
     """A read that is on its way: a future of what it is answered."""

@@ -13,6 +13,8 @@ from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.service.saved.decoding import Decoders
 from lastgood_server.cluster.service.saved.states import States
 
+pytestmark = pytest.mark.promise(of="retries")
+
 TX_ID, OTHER_TX_ID = str(UUID(int=1)), str(UUID(int=2))
 
 

@@ -15,6 +15,8 @@ from tests.compat.random_log import RandomLog
 from tests.compat.replay import Replay
 from tests.tiers import slow_after
 
+pytestmark = pytest.mark.promise(of="replicas")
+
 BACK = ops.RollbackSpacesOp("@good", "room-")
 
 

@@ -43,7 +43,7 @@ def some_change(world: World, rng: random.Random, name: str) -> None:
         world.change(name, RollbackOp(name, snapshot=str(rng.choice(snapshots).id)))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slow_after(1, range(3)))
 async def test_every_second_of_hours_is_kept(tmp_path, seed):
     """Spaces that change all the time, now and then, and hardly ever; the node starts anew, also after a crash."""
     rng = random.Random(seed)

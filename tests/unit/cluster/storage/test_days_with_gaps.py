@@ -110,7 +110,7 @@ class Days:
         return max(made[lvc][0] - at_ms, at_ms - until_ms)
 
 
-@pytest.mark.parametrize("seed", slow_after(2, range(8)))
+@pytest.mark.parametrize("seed", slow_after(1, range(8)))
 async def test_played_days(seed: int, tmp_path: Path, monkeypatch) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(deltas, "PAGES_MAX", 8)

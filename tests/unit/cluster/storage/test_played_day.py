@@ -298,6 +298,7 @@ async def test_a_node_without_an_archive_gets_the_old_room_of_a_name_from_anothe
         node.archivist.stop()
 
 
+@pytest.mark.slow
 async def test_a_short_day(tmp_path):
     await play(tmp_path, Day(quiet=50, games=1, bursts=1, burst_s=4, archive_bytes=8 << 20, moments=100))
 

@@ -125,6 +125,7 @@ async def test_a_delta_of_a_space_that_lags_costs_hardly_more_than_what_changed(
     assert sent <= 1.02 * most + 40_000
 
 
+@pytest.mark.slow
 async def test_undo_records_that_are_here_do_not_travel_again(world, tmp_path, calls):
     """A window of eight mebibytes, to which a few records have come: those travel, with digests for the pages."""
     rng = random.Random(4)

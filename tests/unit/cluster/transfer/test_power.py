@@ -13,6 +13,8 @@ from lastgood_server.cluster.transfer.manifest import META
 from tests.tiers import slow_except
 from tests.unit.cluster.transfer.durable_receiver import Receiver
 
+pytestmark = pytest.mark.promise(of="transfers")
+
 
 @pytest.fixture
 def held(world):

@@ -104,6 +104,7 @@ def test_journal_frames_are_checked(folder):
     assert damage.path == str(segment)
 
 
+@pytest.mark.slow
 def test_rows_of_the_checkpoint_are_checked(folder):
     """Any byte of the LMDB file: a damage is named, or the byte belongs to nothing that is in use."""
     path = folder / "checkpoint" / "data.mdb"

@@ -9,11 +9,10 @@ import pytest
 from lastgood_server.node.log.commands import CreateSpaceOp, RaiseLevel, RecallOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.rollback.count import rolled_back
-from tests.tiers import slow_after
 from tests.unit.node.rig import Rig
 
 
-@pytest.mark.parametrize("seed", slow_after(8, range(200)))
+@pytest.mark.parametrize("seed", range(200))
 def test_changes_are_counted_as_a_person_does(seed: int) -> None:
     rig, rng = Rig(), random.Random(seed)
     rig.one(RaiseLevel(Build(LEVEL, "new")))

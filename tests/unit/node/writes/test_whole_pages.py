@@ -9,7 +9,6 @@ import pytest
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.writes.transact import touch_page
 from lastgood_server.node.writes.whole_pages import image_of, replace_pages
-from tests.tiers import slow_after
 from tests.unit.node.rig import Rig
 
 PAGE = 4096
@@ -29,7 +28,7 @@ def with_history(seed: int) -> Rig:
     return rig
 
 
-@pytest.mark.parametrize("seed", slow_after(2, range(8)))
+@pytest.mark.parametrize("seed", range(8))
 def test_replaced_together_or_touched_one_by_one(seed):
     block = random.Random(seed).randbytes(PAGES * PAGE)
     seen = []

@@ -81,6 +81,7 @@ async def race(seed):
     assert any(ends) or left == {"named", "plain"}, seed
 
 
+@pytest.mark.slow
 async def test_clients_that_join_erase_read_and_die_at_once_lose_nothing():
     for seed in range(300):
         await race(seed)
