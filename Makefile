@@ -15,7 +15,7 @@ TRUST_SECONDS ?= 1800
 TRUST_FUZZ_SECONDS ?= 60
 SEED ?= 1
 STAMP := $(VENV)/.installed
-RUNS := $(VENV)/.runs
+SERVER_STAMP := $(VENV)/.runs
 INSTALL := deploy/install.py constraints.txt pyproject.toml
 
 # Hundreds of node processes are started: without bytecode each of them would compile everything anew.
@@ -44,13 +44,13 @@ setup: $(STAMP)
 # With the tools of the tests, and without: who only wants to see it run need not wait for them.
 $(STAMP): $(INSTALL)
 	@$(PYTHON) deploy/install.py $(VENV) dev
-	@touch $(STAMP) $(RUNS)
+	@touch $(STAMP) $(SERVER_STAMP)
 
-$(RUNS): $(INSTALL)
+$(SERVER_STAMP): $(INSTALL)
 	@$(PYTHON) deploy/install.py $(VENV)
-	@touch $(RUNS)
+	@touch $(SERVER_STAMP)
 
-demo: $(RUNS)
+demo: $(SERVER_STAMP)
 	@$(BIN)/lastgood demo
 	@echo; echo "Or watch 1,000 players in a browser while their game is updated:"; echo; echo "  make example"
 
@@ -110,14 +110,14 @@ bench-hotupdate: setup
 	@$(BIN)/python -m benchmarks hotupdate --page docs/benchmarks.md $(RUNS:%=--runs %) $(PLAYERS:%=--players %) $(FOLDER:%=--folder %)
 
 # A game room with PLAYERS= players whose code is updated five times.
-example: $(RUNS)
+example: $(SERVER_STAMP)
 	@$(BIN)/python -m examples.arena_server $(PLAYERS:%=--players %) $(FOLDER:%=--folder %)
 
 # 100,000 people play while a bad version of their game is taken back; PLAYERS=n.
-players: $(RUNS)
+players: $(SERVER_STAMP)
 	@$(BIN)/python -m examples.players $(PLAYERS:%=--players %)
 
-up: $(RUNS)
+up: $(SERVER_STAMP)
 	@$(BIN)/lastgood up
 
 # Every file of a node's folder × every kind of damage, on a real cluster; ROUNDS= more nodes, ONLY= a part of the names.
