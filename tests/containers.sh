@@ -5,9 +5,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 for tool in dockerd docker docker-compose iptables ip unshare dpkg; do
-  command -v "$tool" >/dev/null || { echo "skipped: containers: no $tool"; exit; }
+  command -v "$tool" >/dev/null || { echo "cannot test containers: $tool is not installed" >&2; exit 1; }
 done
-[ "$(id -u)" = 0 ] || { echo "skipped: containers: not root"; exit; }
+[ "$(id -u)" = 0 ] || { echo "cannot test containers: root is required" >&2; exit 1; }
 if [ -z "${LASTGOOD_ENGINE:-}" ]; then
   make wheels
   LASTGOOD_ENGINE=$(mktemp -d) exec unshare --net "$0" "$@"

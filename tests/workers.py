@@ -5,7 +5,9 @@ from __future__ import annotations
 import fcntl
 import os
 import signal
+import socket
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,12 +18,20 @@ from lastgood import testing
 
 # Workers must not share ports, or one could take the port of a node that another has just killed and will restart.
 # Commands that tests start use the ranges in tools/local.py.
-PORTS: Final = range(8_000, 12_000)
+PORT_RANGES: Final = [range(start, start + 400) for start in range(8_080, 11_600, 400)]
 
 
-def ports_of_worker(number: int, worker_count: int) -> range:
-    size = len(PORTS) // worker_count
-    return PORTS[number % worker_count * size :][:size]
+def reserve_ports(reservation: socket.socket) -> range | None:
+    """Reserves a range by binding its first port, which also excludes the workers of concurrent runs.
+
+    Returns the other ports of the range, or None if all ranges are taken. Port 10080, which browsers refuse to use, is
+    the first of its range and is therefore never returned.
+    """
+    for ports in PORT_RANGES:
+        with suppress(OSError):
+            reservation.bind(("127.0.0.1", ports[0]))
+            return ports[1:]
+    return None
 
 
 class RunOnceScheduling(LoadFileScheduling):
@@ -52,11 +62,12 @@ def pytest_configure(config: pytest.Config) -> None:
     # and commands that tests interrupt would inherit that.
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signal_number, signal.default_int_handler)
-    if worker := getattr(config, "workerinput", None):
+    if hasattr(config, "workerinput"):
         from lastgood_server.tools import local  # The SDK's tests also run where the server is not installed.
 
-        number = int(worker["workerid"].removeprefix("gw"))
-        local.FREE_PORTS = testing.PORTS = ports_of_worker(number, worker["workercount"])
+        reservation = socket.socket()
+        config.add_cleanup(reservation.close)
+        local.FREE_PORTS = testing.PORTS = reserve_ports(reservation) or local.FREE_PORTS
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

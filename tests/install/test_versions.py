@@ -38,25 +38,15 @@ def oldest(requirement: str) -> str:
     return requirement.partition(",")[0].replace(">=", "==")
 
 
-@pytest.mark.parametrize(
-    ("releases", "folders"),
-    [
-        pytest.param("oldest", ["."], id="oldest"),
-        pytest.param("newest", ["."], id="newest"),
-        pytest.param("newest", ["connection", "memento"], id="newest-in-part"),  # these use aiohttp and msgspec most
-    ],
-)
-def test_the_client(
-    releases: str, folders: list[str], venv: Callable[..., Venv], clone: Path, lastgood_cluster: TestCluster
-) -> None:
+@pytest.mark.parametrize("releases", ["oldest", "newest"])
+def test_the_client(releases: str, venv: Callable[..., Venv], clone: Path, lastgood_cluster: TestCluster) -> None:
     """The two ends of what is supported: all as old as it may be, and all as new as it is, Python too."""
     made = venv("service", python=sys.executable if releases == "oldest" else newest_python())
     project = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
     needed = [*project["dependencies"], *chain.from_iterable(project["optional-dependencies"].values())]
     old = map(oldest, needed) if releases == "oldest" else []
     made.install(f"{clone / 'sdk'}[arena,protobuf,sqlite]", *TOOLS, *old)
-    tests = [Path("tests/unit/sdk", folder) for folder in folders]
-    command = (made.python, "-m", "pytest", "-q", "-m", "not slow", "-o", "filterwarnings=default", *tests)
+    command = (made.python, "-m", "pytest", "-q", "-m", "not slow", "-o", "filterwarnings=default", "tests/unit/sdk")
     # Slow tests exercise our code rather than its dependencies, so they run only in the main environment.
     made.run(*command, cwd=clone, env={**made.environ(), "PYTHONPATH": ""})
     program = clone / "tests" / "compat" / "d816ac3" / "program.py"

@@ -12,6 +12,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -102,7 +103,7 @@ def start(command: Sequence[str], *, env: Mapping[str, str], stdout: int, **more
     return Forked(command[2:], env, stdout)
 
 
-def serve(questions: socket.socket) -> None:
+def serve(questions: socket.socket, children: set[int]) -> None:
     """Until nobody asks any more. A number asks how that child ended, null while it runs."""
     while True:
         message, fds, _, _ = socket.recv_fds(questions, MESSAGE_BYTES_MAX, 1)
@@ -112,11 +113,13 @@ def serve(questions: socket.socket) -> None:
         if isinstance(question, int):
             pid, status = os.waitpid(question, os.WNOHANG)
             answer = os.waitstatus_to_exitcode(status) if pid else None
+            children.discard(pid)
         else:
             answer = os.fork()
             if answer == 0:
                 become(*question, log=fds[0])
             os.close(fds[0])
+            children.add(answer)
         questions.send(json.dumps(answer).encode())
 
 
@@ -152,4 +155,9 @@ if __name__ == "__main__":
     openapi_json()  # most tests ask for it
     gc.collect()
     gc.freeze()
-    serve(socket.socket(fileno=int(sys.argv[1])))
+    unreaped_pids: set[int] = set()
+    try:
+        serve(socket.socket(fileno=int(sys.argv[1])), unreaped_pids)
+    finally:
+        for unreaped_pid in unreaped_pids:  # An interrupted or crashed worker has not stopped its nodes.
+            os.kill(unreaped_pid, signal.SIGKILL)

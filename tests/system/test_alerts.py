@@ -25,7 +25,7 @@ from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.probe import ask
 from tests.system.filling import take_all
 from tests.system.forks import FROM_SCRATCH
-from tests.waiting import until
+from tests.waiting import PATIENT, until
 
 ROOT = Path(__file__).parents[2]
 SECONDS = {"m": 4, "h": 1, "d": 24}
@@ -56,7 +56,9 @@ class Watched:
             level = {"LASTGOOD_LEVEL_MAX": "1"} if node_id in self.old else {}
             return command, {**environ, **level, **self.pages[node_id].environment(library, "/nowhere")}
 
-        self.cluster = LocalCluster.create(folder / "cluster", secure=True, launch=launch, command=FROM_SCRATCH)
+        self.cluster = LocalCluster.create(
+            folder / "cluster", secure=True, settings=PATIENT, launch=launch, command=FROM_SCRATCH
+        )
         self.trust = self.cluster.trust()
         self.mounted: list[str] = []
         for node in self.cluster.nodes:

@@ -400,7 +400,6 @@ def test_of_deleted_spaces_the_last_backup_stays_until_somebody_deletes_it(user:
     assert len(user.json("backup", "verify", "bk")) == 2
 
 
-@pytest.mark.slow
 def test_several_spaces_are_backed_up_as_they_are_at_one_moment(
     user: User, bucket: BucketServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -494,7 +493,6 @@ def test_keys_are_in_it(user: User) -> None:
         store.kv.delete("", recurse=True)
 
 
-@pytest.mark.slow
 def test_all_come_back_by_an_earlier_run(user: User) -> None:
     """The last one has saved what a bad version left."""
     moments = []

@@ -120,7 +120,6 @@ def up(cluster: LocalCluster) -> str:
     return done.stderr
 
 
-@pytest.mark.slow
 def test_up_upgrades_a_cluster_that_serves(started) -> None:
     old = started(nodes=3, command=OLD)
     api = Client({node.id: node.http for node in old.nodes})

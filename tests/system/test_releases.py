@@ -542,7 +542,6 @@ async def test_a_paused_release_stays_and_is_watched(running: LocalCluster) -> N
         assert [step.percent for step in steps] == [10, 10, 100]
 
 
-@pytest.mark.slow
 async def test_the_shop_behind_the_gateway(running: LocalCluster) -> None:
     await demo(running.endpoints)
 

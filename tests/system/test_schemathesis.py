@@ -27,6 +27,7 @@ from lastgood_server.tools.local import free_ports
 from tests.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+NODES = 3
 
 EXAMPLES = int(os.environ.get("LASTGOOD_SCHEMA_EXAMPLES", 3))  # for each operation and mode
 CHECKS = [not_a_server_error, status_code_conformance, content_type_conformance, response_schema_conformance]

@@ -178,7 +178,6 @@ async def test_who_changed_what_is_in_one_log_and_in_the_events(cluster):
     assert changes_logged(cluster, "audited") == {"n1": [deleted], "n2": [], "n3": []}
 
 
-@pytest.mark.slow
 async def test_an_install_comes_over_tls(cluster):
     leader = await eventually(cluster.leader)
     victim = next(node_id for node_id in cluster.ids if node_id != leader)
@@ -405,7 +404,6 @@ async def counted_more(cluster, name, before):
     await eventually(check)
 
 
-@pytest.mark.slow
 async def test_tokens_certificates_and_the_authority_change_without_a_failed_request(cluster):
     old, new = cluster.trust("write").token, "an unusual token, ".replace(" ", "~").replace(",", "%") + "\u00fc\u20ac"
     table = cluster.folder / "tokens"

@@ -28,7 +28,6 @@ def games(started) -> LocalCluster:
     return started(nodes=3)
 
 
-@pytest.mark.slow
 def test_lost_machines_halt_and_clients_stay_with_the_successor(games: LocalCluster) -> None:
     with lastgood.sync.connect(games.endpoints, timeout_s=PATIENCE_S, unreachable_s=PATIENCE_S) as store:
         room = store.space("room", create=True)

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections import Counter
@@ -12,10 +13,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from lastgood_server.tools.local import PROXY_PORTS
+from lastgood_server.tools.local import PROXY_PORTS, LocalCluster, free_ports
+from tests import workers
 from tests.tiers import DEFAULT_SELECTION
 from tests.waiting import until
-from tests.workers import ports_of_worker
 
 ROOT = Path(__file__).resolve().parents[2]
 PLUGINS = ("xdist.plugin", "pytest_timeout", "pytest_asyncio.plugin", "tests.tiers", "tests.workers")
@@ -66,6 +67,7 @@ def project(tmp_path):
     [
         ("", "core promise"),
         ("-n 2", "core promise"),
+        ("--lf", ""),
         ("tests/test_a.py", "ordinary promise slow"),
         ("-n 2 tests/test_a.py", "ordinary promise slow"),
         ("-k elsewhere", "elsewhere"),
@@ -81,8 +83,15 @@ def test_default_selection_applies_only_if_nothing_is_selected(project, options,
     )
     project.add("test_b.py", "def test_elsewhere(): record('elsewhere')\n")
     project.add("unit/wal/test_c.py", "def test_core(): record('core')\n")
-    project.run(*options.split())
+    project.run(*options.split(), status=0 if expected else pytest.ExitCode.NO_TESTS_COLLECTED)
     assert sorted(project.events()) == expected.split()
+
+
+def test_all_tests_of_the_working_directory_run_if_it_is_not_the_root(project):
+    project.add("test_a.py", "def test_ordinary(): record('ordinary')\n")
+    project.directory /= "tests"
+    project.run()
+    assert project.events() == ["ordinary"]
 
 
 def test_failed_and_crashed_tests_are_reported_and_never_rerun(project):
@@ -116,14 +125,21 @@ def test_it():
 """
     project.add("test_a.py", source)
     project.add("test_b.py", source)
+    first_ports = free_ports(2, PROXY_PORTS)  # The workers of the outer run may have reserved all the usual ranges.
+    ranges = [range(port, port + 10) for port in first_ports]
+    project.add("../conftest.py", f"from tests import workers\nworkers.PORT_RANGES = {ranges}\n")
     project.run("-n", "2", "tests")
-    assert len(set(project.events())) == 2
+    assert set(map(int, project.events())) == {port + 1 for port in first_ports}
 
 
-@pytest.mark.parametrize("worker_count", [1, 3, 4, 32])
-def test_port_ranges_do_not_overlap(worker_count):
-    ranges = [*(ports_of_worker(number, worker_count) for number in range(worker_count)), PROXY_PORTS]
-    assert all(ranges) and len(set().union(*ranges)) == sum(map(len, ranges))
+def test_port_range_is_reserved_until_its_owner_releases_it(monkeypatch):
+    (port,) = free_ports(1, PROXY_PORTS)
+    monkeypatch.setattr(workers, "PORT_RANGES", [range(port, port + 10)])
+    with socket.socket() as first, socket.socket() as second:
+        assert workers.reserve_ports(first) == range(port + 1, port + 10)
+        assert workers.reserve_ports(second) is None
+        first.close()
+        assert workers.reserve_ports(second) == range(port + 1, port + 10)
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGKILL])
@@ -140,6 +156,21 @@ def test_workers_of_a_killed_run_tear_down_their_fixtures(project, signal_number
         process.communicate()
     until(lambda: len(project.events()) > 1)
     assert project.events() == ["started", "stopped"]
+
+
+@pytest.mark.cluster
+def test_nodes_do_not_outlive_a_crashed_run(project):
+    project.add(
+        "test_a.py",
+        "from tests.system.conftest import nodes_start_as_forks, started\n"
+        "def test_crashes(started): record(started().folder.relative_to(os.getcwd())); os._exit(3)\n",
+    )
+    project.run("tests", status=3)
+    cluster = LocalCluster(project.directory / project.events()[0])
+    try:
+        until(lambda: not cluster.running(), "the node is still running")
+    finally:
+        cluster.stop()
 
 
 def output_lines(*command):
@@ -169,6 +200,7 @@ def test_files_that_the_default_selection_ignores_contain_no_promise():
 
 
 def test_make_test_covers_every_documented_promise():
+    """With -P, as with the `pytest` command, Python does not import from the working directory."""
     program = """
 import pytest, sys
 class Printer:
@@ -176,6 +208,6 @@ class Printer:
         print("promises:", *{mark.kwargs["of"] for item in session.items for mark in item.iter_markers("promise")})
 sys.exit(pytest.main(["-qq", "--collect-only"], plugins=[Printer()]))
 """
-    (line,) = (line for line in output_lines(sys.executable, "-c", program) if line.startswith("promises:"))
+    (line,) = (line for line in output_lines(sys.executable, "-P", "-c", program) if line.startswith("promises:"))
     table = (ROOT / "docs/testing.md").read_text().partition("## Evidence for each claim")[2].partition("\n## ")[0]
     assert set(line.split()[1:]) == set(re.findall(r"^\| `(\w+)` \|", table, re.M))

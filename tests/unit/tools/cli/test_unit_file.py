@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -19,7 +20,8 @@ def test_systemd_takes_it_and_leaves_a_node_that_must_not_go_on(tmp_path: Path) 
     done = CliRunner().invoke(cli, ["node", "--systemd-unit", "--config", "/etc/lastgood/n1.toml"])
     lines = done.output.splitlines()
     (start,) = [line for line in lines if line.startswith("ExecStart=")]
-    assert start.endswith("/bin/lastgood node --config /etc/lastgood/n1.toml")
+    program, *arguments = shlex.split(start.removeprefix("ExecStart="))
+    assert program.endswith("/bin/lastgood") and arguments == ["node", "--config", "/etc/lastgood/n1.toml"]
     assert f"RestartPreventExitStatus={EXIT_USAGE} {EXIT_FATAL}" in lines
     # With systemd's own limit of five starts in ten seconds a node would stay down after its fault has passed.
     assert "StartLimitIntervalSec=0" in lines[lines.index("[Unit]") : lines.index("[Service]")]
@@ -38,7 +40,7 @@ def test_systemd_takes_the_units_of_the_manual(tmp_path: Path) -> None:
     units = []
     for name, text in re.findall(r"^# /etc/systemd/system/(\S+)\n(.*?)```", page, re.DOTALL | re.MULTILINE):
         units.append(tmp_path / name)
-        units[-1].write_text(text.replace("/opt/lastgood/bin/lastgood", sys.executable))
+        units[-1].write_text(text.replace("/opt/lastgood/bin/lastgood", shlex.quote(sys.executable)))
     assert [unit.suffix for unit in units] == [".service", ".timer"]
     checked = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
     assert (checked.returncode, checked.stderr) == (0, "")
