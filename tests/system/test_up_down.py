@@ -43,7 +43,7 @@ def foreground(folder, nodes):
 
 def ports():
     """Each node takes the next port, so those have to be free too."""
-    firsts = (port for port in free_ports(400) if port % 10 == 1)
+    firsts = (port for port in free_ports(200) if port % 10 == 1)
     base = [port for port in firsts if all(map(_is_free, range(port, port + 9)))][:3]
     return ["--http-port", base[0], "--raft-port", base[1], "--bulk-port", base[2]]
 
