@@ -167,9 +167,7 @@ def test_a_write_that_was_acknowledged_before_an_upgrade_is_not_skipped(day) -> 
     today.serves(poison=None)
 
 
-# A command's event loop may end before its TLS connection has.
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning")
 @pytest.mark.parametrize("options", [{"secure": True}, {"settings": {"level_max": 4}}], ids=["secure", "level 4"])
 def test_one_skip_is_enough_for_a_client_that_retries_and_a_node_added_later(day, options) -> None:
     today = day(**options)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,6 +14,7 @@ from click.testing import CliRunner
 
 import lastgood
 from lastgood.connection.endpoints import Trust
+from lastgood.process.forks import OwnSocket
 from lastgood_server.tools import certs
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.localfiles import write_atomically
@@ -87,6 +89,29 @@ def test_a_file_that_cannot_be_used_changes_nothing_until_it_can(pki: Path, othe
     second = trust.now()
     assert second is not first and trust.now() is second
     assert Trust(None).now() is True
+
+
+async def test_close_releases_sockets_whose_peer_does_not_complete_the_tls_shutdown(pki: Path) -> None:
+    writers, client_addresses = [], []
+
+    async def respond_and_stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+        writer.transport.pause_reading()
+        writers.append(writer)
+        client_addresses.append(writer.get_extra_info("peername"))
+
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(pki / "n1.pem", pki / "n1.key")
+    async with await asyncio.start_server(respond_and_stall, "127.0.0.1", 0, ssl=context) as server:
+        url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with lastgood.connect(url, cafile=str(pki / "ca.pem")) as store:
+            with pytest.raises(lastgood.Unauthorized):
+                await store.space("a")
+        still_open = [sock.getsockname() for sock in gc.get_objects() if type(sock) is OwnSocket and sock.fileno() >= 0]
+        for writer in writers:
+            writer.transport.abort()
+    assert client_addresses and not set(client_addresses) & set(still_open)
 
 
 async def test_the_wrong_scheme_is_named(node: int) -> None:
