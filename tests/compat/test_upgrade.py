@@ -22,7 +22,7 @@ from tests.compat.releases import LAST, MANUAL, WHEELS, change, downgrades, envi
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
 from tests.tiers import slow_except
-from tests.waiting import until
+from tests.waiting import PATIENT, until
 
 COMMAND: Final = (sys.executable, "-P", "-c", "import lastgood_server; lastgood_server.main()")
 WRITER: Final = """
@@ -90,7 +90,7 @@ def test_a_rolling_upgrade(release: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("release", releases_since("0.5.0"))
 def test_snapshot_transfers_between_released_and_current_nodes(release: str, tmp_path: Path) -> None:
     settings = {"journal_bytes_max": 256 << 10, "checkpoint_bytes": 64 << 10, "checkpoint_interval_ms": 200}
-    made = LocalCluster.create(tmp_path / "c", settings=settings, env=environ_of(release))
+    made = LocalCluster.create(tmp_path / "c", settings=settings | PATIENT, env=environ_of(release))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         rooms = [store.space(f"room-{number}", create=True) for number in range(4)]
         for sender, receiver, receiving_cluster in (("n1", "n3", new), ("n3", "n2", old)):

@@ -7,9 +7,8 @@ import pytest
 from lastgood_server.chaos.sim.cluster.run import run_seed
 from tests.tiers import slow_after
 
-pytestmark = pytest.mark.promise(of="history")
 
-
+@pytest.mark.promise(of="durability")
 @pytest.mark.parametrize("seed", range(100, 102))
 def test_three_nodes_hold(seed: int) -> None:
     verdict = run_seed(seed, 3)
@@ -23,11 +22,13 @@ def test_five_nodes_hold() -> None:
     assert not verdict.violations and verdict.counts["acks"]
 
 
+@pytest.mark.promise(of="history")
 @pytest.mark.parametrize("seed", slow_after(1, (10, 5, 3, 7)))
 def test_old_moments_hold_on_one_node(seed: int) -> None:
     assert not run_seed(seed, 1, archive=True).violations
 
 
+@pytest.mark.promise(of="history")
 @pytest.mark.slow
 def test_old_moments_hold_on_three_nodes_and_a_seed_is_one_run() -> None:
     verdict = run_seed(2, 3, archive=True)
@@ -35,6 +36,7 @@ def test_old_moments_hold_on_three_nodes_and_a_seed_is_one_run() -> None:
     assert run_seed(2, 3, archive=True) == verdict
 
 
+@pytest.mark.promise(of="history")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [256, 338])
 def test_old_moments_hold_in_seeds_that_have_shown_a_fault(seed: int) -> None:

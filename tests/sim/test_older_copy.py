@@ -11,8 +11,6 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.wal.journal import RaftJournal, Runs
 from tests.tiers import slow_after
 
-pytestmark = pytest.mark.promise(of="durability")
-
 
 @pytest.mark.parametrize("seed", slow_after(8, range(100)))
 def test_an_acknowledged_write_survives_or_its_loss_is_reported(seed: int) -> None:

@@ -115,7 +115,6 @@ async def fill(room: lastgood.Space, blocks: int) -> tuple[int, ...]:
     return (blocks,)
 
 
-@pytest.mark.promise(of="overload")
 @pytest.mark.parametrize("mount", [mount_tmpfs, pytest.param(mount_xfs, marks=pytest.mark.slow)], ids=["tmpfs", "xfs"])
 async def test_writes_are_refused_and_a_delete_makes_room(small_disks: LocalCluster) -> None:
     async with lastgood.connect(small_disks.endpoints) as store:

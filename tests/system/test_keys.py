@@ -18,7 +18,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.system.users import User
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="features")]
+pytestmark = pytest.mark.cluster
 NODES = 3
 
 
@@ -65,6 +65,7 @@ async def test_a_wait_ends_by_itself_and_goes_on_at_another_node(running: LocalC
             running.wait_ready()
 
 
+@pytest.mark.promise(of="features")
 async def test_keys_go_back_to_a_time(running: LocalCluster) -> None:
     async with lastgood.connect(running.endpoints) as store:
         before = datetime.now(UTC)
@@ -102,6 +103,7 @@ async def test_keys_survive_a_restart_of_all(running: LocalCluster, tmp_path: Pa
         assert await store.kv.put("r/8", b"x", cas=before.entries[7].modify_index + 1) is False
 
 
+@pytest.mark.promise(of="features")
 def test_the_undo_of_a_rollback_leaves_what_other_keys_became_since(running: LocalCluster, tmp_path: Path) -> None:
     user = User(running, tmp_path)
     with lastgood.sync.connect(running.endpoints) as store:

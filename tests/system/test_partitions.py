@@ -14,7 +14,7 @@ from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.probe import cluster_view, leader_of
 from tests.waiting import PATIENT, eventually
 
-pytestmark = [pytest.mark.elections, pytest.mark.cluster, pytest.mark.promise(of="durability")]
+pytestmark = [pytest.mark.elections, pytest.mark.cluster]
 SPACE = "/v1/spaces/room"
 numbers = itertools.count(1)
 
@@ -105,6 +105,7 @@ class Net:
         raise TimeoutError(f"{node} answers no read")
 
 
+@pytest.mark.promise(of="durability")
 async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_shows_nothing_stale(net):
     old = net.leader()
     before = await net.write_through(old)
@@ -184,6 +185,7 @@ async def test_resets_are_survived(net):
     assert net.leader() in net.cluster.ids
 
 
+@pytest.mark.promise(of="durability")
 async def test_a_leader_that_wakes_up_serves_nothing_stale(net):
     old = net.leader()
     await net.write_through(old)
@@ -196,6 +198,7 @@ async def test_a_leader_that_wakes_up_serves_nothing_stale(net):
     assert await net.read_through(old) == newest
 
 
+@pytest.mark.promise(of="durability")
 async def test_a_key_settles_a_write_of_unknown_outcome_exactly_once(net):
     """The client gives up on a leader that is cut off, and repeats under the same key elsewhere, and after the heal."""
     old = net.leader()

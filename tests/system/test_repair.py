@@ -20,7 +20,7 @@ from tests.system.contract_client import get, get_json
 from tests.system.users import metric
 from tests.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="integrity")]
+pytestmark = pytest.mark.cluster
 PAGE = 4096
 PAGES = 48
 ROTTEN = 20  # fewer than half: more would be taken for another heap file
@@ -101,6 +101,7 @@ def room(running: LocalCluster) -> Room:
     return Room(running)
 
 
+@pytest.mark.promise(of="integrity")
 def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(running: LocalCluster, room: Room) -> None:
     running.kill("n2")
     room.rot("n2", list(range(ROTTEN)))
@@ -114,6 +115,7 @@ def test_rot_of_a_killed_node_is_repaired_before_anybody_reads_it(running: Local
     assert metric(url, "pages_rotten") == 0
 
 
+@pytest.mark.promise(of="integrity")
 def test_rot_of_a_running_node_is_never_returned(running: LocalCluster, room: Room) -> None:
     """Pages that were read and verified before rot too: they are compared again."""
     for number, node in enumerate(running.nodes):

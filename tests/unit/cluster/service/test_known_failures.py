@@ -15,8 +15,6 @@ from tests.compat.random_log import RandomLog
 from tests.compat.replay import Replay
 from tests.tiers import slow_after
 
-pytestmark = pytest.mark.promise(of="replicas")
-
 BACK = ops.RollbackSpacesOp("@good", "room-")
 
 
@@ -57,6 +55,7 @@ def with_snapshots(node: Replay, level: int, later: int) -> Replay:
     return node
 
 
+@pytest.mark.promise(of="replicas")
 @pytest.mark.parametrize("level", [WIDE, NAMES])
 def test_a_rollback_to_the_oldest_snapshot_waits_for_the_level(level: int) -> None:
     with pytest.raises(KeyError):
@@ -67,6 +66,7 @@ def test_a_rollback_to_the_oldest_snapshot_waits_for_the_level(level: int) -> No
     assert isinstance(node.one(BACK), SpacesRolledBack) and node.bytes_of("room-1") == b"good"
 
 
+@pytest.mark.promise(of="replicas")
 def test_entries_that_are_on_their_way_count() -> None:
     node = with_snapshots(Screened(), NAMES, 245)
     assert node.apply(*map(deploy, range(300, 310)), BACK)[-1] == CROWDED
@@ -74,6 +74,7 @@ def test_entries_that_are_on_their_way_count() -> None:
     assert isinstance(node.apply(*map(deploy, range(300, 303)), BACK)[-1], SpacesRolledBack)
 
 
+@pytest.mark.promise(of="replicas")
 def test_a_retry_gets_its_outcome() -> None:
     node, back = with_snapshots(Screened(), NAMES, 251), ops.RollbackSpacesOp("@good", "room-")
     back.ident = ops.Key("back", bytes(16))
@@ -82,6 +83,7 @@ def test_a_retry_gets_its_outcome() -> None:
     assert node.one(back) == Replayed(done)
 
 
+@pytest.mark.promise(of="replicas")
 def test_a_table_that_is_full_of_open_updates_takes_no_more() -> None:
     def open_many(node: Replay) -> list[Any]:
         node.apply(ops.RaiseLevel(Build(NAMES, "")))
