@@ -141,6 +141,12 @@ class SimNode:
             return
         finally:
             events._set_running_loop(None)
+        try:
+            list(runtime.machine.registry.by_uid.values())  # Spaces are loaded on first use.
+        except Exception as error:
+            self.world.bad("2 equal roots", f"{self.name} recovered a space that it cannot load: {error!r}")
+            self._fatal(error)
+            return
         self.runtime = runtime
         self.world.builds.opened(self)
         self._long_entries = LongEntries(runtime.machine, loop)
