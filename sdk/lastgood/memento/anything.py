@@ -91,7 +91,7 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
         return value
     except msgspec.ValidationError as error:
         raise Incompatible(f"{error}: the state was saved as {memento.schema!r} version {memento.version}") from error
-    except (ValueError, RecursionError) as error:
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise DamagedMemento(f"{memento.schema}: the payload can't be read: {error}") from error
 
 

@@ -58,7 +58,7 @@ class _Old(NamedTuple):
 
 def state_of(answer: Answer, states: Sequence[Saved], sent: Callable[[], Iterable[bytes]]) -> Any:
     """Returns the answer with the types of `states`, of which the first is the present one. `sent`: yields the JSON
-    that the user's code got. Raises Leave, and ValueError for invalid JSON."""
+    that the user's code got. Raises Leave, and DecodeError or ValueError for invalid JSON."""
     olds = [_Old(state.value, exact.decode(state.json)) for state in states]
     msgspec.json.decode(answer.now)  # refuses numbers beyond the range of a float
     return _Fitting(answer, olds, sent).fit(exact.decode(answer.now), olds)
@@ -185,7 +185,7 @@ class _Fitting:
         """Long numbers that the script got, by the double that they are rounded to."""
         found: dict[Hashable, list[float]] = {}
         for text in {text for piece in self._sent() for text in _LONG_NUMBER.findall(piece)}:
-            with suppress(ValueError):  # it stood within a string
+            with suppress(msgspec.DecodeError, ValueError):  # it stood within a string
                 same = found.setdefault(_print_of(number := exact.decode(text)), [])
                 same += [] if number in same else [number]
         return found

@@ -117,7 +117,7 @@ class _Script:
             raise RepairFailed(f"{space}: {error}") from None
         try:
             line = _members_of(raw)
-        except (ValueError, RecursionError) as error:
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise RepairFailed(f"{space}: the script answered {_start_of(raw)}, not a line of JSON ({error})") from None
         if line.space != space:
             named = 'has no "space"' if line.space is None else f"is for {line.space!r:.140}"

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from lastgood import Leave
 from lastgood.memento.anything import pack_text
 from lastgood.memento.plain import pack_plain
+from lastgood.memento.small import content_of_text
 from lastgood.repair.answers import Answer, state_of
 from lastgood.repair.saved import Saved
 
@@ -177,3 +178,14 @@ def test_floats_keep_the_digits_that_a_language_does_not_print(digits):
     assert exactly(new) == exactly(now | {"price": 0.3})
     new = answered(now, lambda now, *_: now.update(seen=round(now["seen"], 5)))  # on purpose, with all digits
     assert new == now | {"seen": 1700000000.12346}
+
+
+def test_digits_within_a_string_are_not_read_as_a_number():
+    state = {"hosts": "[100.100.100.100.1]", "id": 0}
+    repaired = answered(state, lambda now, before, step: now.update(id=step), read=as_javascript, step=[LONG])
+    assert repaired == state | {"id": [LONG]}
+
+
+def test_state_with_an_undecodable_payload_is_skipped():
+    with pytest.raises(Leave, match="can't be read"):
+        Saved(content_of_text(b"{invalid"))
