@@ -383,7 +383,7 @@ class TransferSettings(msgspec.Struct, frozen=True):
     frame_bytes: int = PAGES_BYTES_MAX  # most page bytes per request
     write_back_ms: int = 30  # verified pages begin to be written to disk after so long …
     sync_bytes: int = 64 << 20  # … and are made durable when they are so many …
-    sync_ms: int = 1000  # … or so old
+    sync_ms: int = 250  # … or so old. This limits the data that is requested again after a power cut.
 
 
 class PeerAddress(msgspec.Struct, frozen=True):

@@ -8,8 +8,10 @@ import random
 import numpy as np
 import pytest
 
+from lastgood_server.chaos.scenarios.transfer import POWER_RATE, UNSYNCED_BYTES_MAX
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk, SimFile
 from lastgood_server.cluster.transfer.manifest import META
+from lastgood_server.cluster.transfer.wire import TransferSettings
 from tests.tiers import slow_except
 from tests.unit.cluster.transfer.durable_receiver import Receiver
 
@@ -210,3 +212,9 @@ def test_synced_pages_survive_a_power_cut_that_loses_all_unsynced_writes(held, w
     restarted.run(checkpoint)
     assert restarted.asked == []
     assert restarted.image(checkpoint.manifest) == world.image_of(source)
+
+
+def test_default_sync_interval_meets_the_limit_of_the_power_cut_scenario() -> None:
+    """The scenario detects an interval that is too long only if the power fails shortly before a sync."""
+    settings = TransferSettings()
+    assert POWER_RATE * (settings.sync_ms + settings.write_back_ms) / 1000 < UNSYNCED_BYTES_MAX
