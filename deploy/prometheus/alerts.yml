@@ -188,7 +188,7 @@ groups:
           summary: "{{ $labels.job }} keeps the past as finely as you want for {{ $value | humanizeDuration }} only"
           description: >-
             Run lastgood status to see how far back all spaces can go, and whether one space is the cause. Raise
-            archive_bytes, or let that space write less. See docs/concepts.md#how-far-back-a-space-can-go
+            archive_bytes, or let that space write less. See docs/history.md#retention
       - alert: LastgoodHistoryLost
         expr: increase(lastgood_archive_losses_total[1h]) > 0
         labels: {severity: warning}
@@ -196,7 +196,7 @@ groups:
           summary: "{{ $labels.instance }} has lost older states before their time"
           description: >-
             Other nodes may still have them. The log event archive.history_lost names the space, the time and the
-            reason. See docs/concepts.md#how-far-back-a-space-can-go
+            reason. See docs/history.md#retention
       # Nodes repair pages by themselves, so this can wait, but not be overlooked: it stays for a day.
       - alert: LastgoodDataRots
         expr: >-
