@@ -57,7 +57,7 @@ from lastgood_server.cluster.transfer.host import NodeTransfers
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import RESUMED, AbortUpdateOp, AbsenceOp, PurgeOp, Tick, encode_command
-from lastgood_server.node.log.levels import WIDE
+from lastgood_server.node.log.levels import BULK_OPERATIONS
 from lastgood_server.node.log.results import EventRecord, UpdateInfo
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.wal.checks import FailStop
@@ -516,7 +516,7 @@ class NodeRuntime:
             self.host.write_leases.check(term, self.system.now())
             self.host.writers.report_new(self.replica.leader, self.replica.term, self.service.dispatch)
             self.absences.check(self.replica.peers(), self.system.now())
-            if leads and self.machine.registry.level >= WIDE:
+            if leads and self.machine.registry.level >= BULK_OPERATIONS:
                 for absence in self.absences.ended(self.system.now()):
                     self.host.pipeline.submit(absence, 0, lambda outcome: None)
             batcher = self.host.pipeline.batcher

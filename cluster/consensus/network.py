@@ -42,7 +42,7 @@ from lastgood_server.cluster.consensus.frames import (
 from lastgood_server.cluster.consensus.seams import Addressee, Message
 from lastgood_server.cluster.security.tls import Listener, listen_on, node_names
 from lastgood_server.cluster.telemetry.logs import get_log
-from lastgood_server.node.log.levels import LINEAGE
+from lastgood_server.node.log.levels import CLUSTER_LINEAGE
 from lastgood_server.node.log.members import Configuration, MemberRecord
 
 if TYPE_CHECKING:
@@ -386,7 +386,7 @@ class RaftNetwork:
         if ours is None or before is None or self._wrong_certificate(link, hello.node_id) is not None:
             return False
         ours.heard(before.name, hello.node_id, successor=False)
-        if hello.build.level >= LINEAGE:
+        if hello.build.level >= CLUSTER_LINEAGE:
             link.refuse(self._config.cluster_id, RaftFrameKind.SUCCEEDED)
         else:
             link.refuse(f"`lastgood recover` has made cluster {self._config.cluster_id} of cluster {before.name}")

@@ -55,8 +55,8 @@ def identity(args: requests.Seated) -> ops.Ident | None:
 
 
 def authored(args: requests.Seated) -> ops.RequestId | None:
-    """`identity` together with the author, as a log entry stores them. Below feature level AUTHORS the author is only
-    the name of the token."""
+    """`identity` together with the author, as a log entry stores them. Below feature level CHANGE_AUTHORS the author is
+    only the name of the token."""
     if args.author is not UNSET:
         return ops.Authored(args.author, identity(args))
     by = getattr(args, "by", msgspec.UNSET)

@@ -27,7 +27,7 @@ from lastgood_server.cluster.service.conditions import about_space, unwrap, upda
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.writing.levels import LevelCheck
 from lastgood_server.node.log.commands import UPDATE, is_undo
-from lastgood_server.node.log.levels import DRAWN
+from lastgood_server.node.log.levels import RANDOM_SESSION_IDS
 from lastgood_server.node.log.results import UpdateInfo, unknown_update
 from lastgood_server.node.machine import StateMachine
 
@@ -88,7 +88,7 @@ class Limited:
         elif isinstance(args, requests.PostKeysRollback):
             self._check_routes(prefixes, args.prefix)
         elif isinstance(args, requests.OpenSession):
-            self._levels.need(DRAWN, "a session of a limited token")
+            self._levels.need(RANDOM_SESSION_IDS, "a session of a limited token")
         for update in _releases(args):  # a rollback of the route acts on these, whoever asks for it
             if not updates.is_forgotten(update) and not self._has_update(prefixes, update):
                 raise ProblemError("forbidden", with_limits(prefixes, "`steps` has a release of another's update"))

@@ -32,7 +32,8 @@ from lastgood_server.node.log.commands import (
     OpenUpdateOp,
     named,
 )
-from lastgood_server.node.log.levels import DOWNTIME, WIDE
+from lastgood_server.node.log.levels import BULK_OPERATIONS, DEADLINES_COUNT_DOWNTIME
+from lastgood_server.node.log.limits import POSITION_BITS
 from lastgood_server.node.log.results import (
     OPEN,
     EventType,
@@ -102,7 +103,7 @@ class Updater:
 
     def open(self, asked: OpenUpdateOp, position: int) -> Slices:
         with_holder = asked if isinstance(asked, OpenHeldUpdateOp) else OpenHeldUpdateOp("", 0)
-        prefix = asked.prefix if self.registry.level >= WIDE else None
+        prefix = asked.prefix if self.registry.level >= BULK_OPERATIONS else None
         many = 0 if prefix is None else self.registry.count(prefix)
         spaces: list[SpaceState] | Refusal = []
         refused = _check_open(asked, with_holder.keys) or (None if prefix is None else self._beside(prefix))
@@ -205,7 +206,7 @@ class Updater:
         if isinstance(info, Refusal):
             yield info
             return
-        if asked.deadline_ms == DEADLINE_MS_MAX and self.registry.level >= DOWNTIME:
+        if asked.deadline_ms == DEADLINE_MS_MAX and self.registry.level >= DEADLINES_COUNT_DOWNTIME:
             info = msgspec.structs.replace(info, reason=WAITING_REASON)
         yield from self._extend(asked, info, None)
 
@@ -349,7 +350,7 @@ class Updater:
         if isinstance(info, Refusal) or info.state != OPEN:
             yield info
             return
-        yield from self._go_back(info, "aborted", self._moment.index << 12 | position, asked.reason)
+        yield from self._go_back(info, "aborted", self._moment.index << POSITION_BITS | position, asked.reason)
 
     def count_downtime(self, off_ms: int) -> Iterator[None]:
         """Brings the deadlines forward by the time in which the cluster was off, so that they stay what was shown."""
@@ -362,7 +363,7 @@ class Updater:
     def expire(self) -> Iterator[None]:
         """Rolls back updates whose deadline has come. Runs at the beginning of each entry, before anything else."""
         for info in self.registry.updates.due(self.registry.now_ms):
-            for _ in self._go_back(info, "expired", self._moment.index << 12, DEADLINE_REASON):
+            for _ in self._go_back(info, "expired", self._moment.index << POSITION_BITS, DEADLINE_REASON):
                 yield None
 
     def _find(self, identity: int, name: str | None = None, epoch: int | None = None) -> UpdateInfo | Refusal:

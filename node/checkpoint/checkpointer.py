@@ -19,7 +19,7 @@ from blake3 import blake3
 from lastgood_server.node.checkpoint.ledger import CheckpointPlan, Ledger
 from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, decode, unseal
 from lastgood_server.node.checkpoint.store import Ballast, CheckpointTarget, NoRoom, no_fault
-from lastgood_server.node.log.levels import PACKED
+from lastgood_server.node.log.levels import PACKED_SPACES
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.digest import DIGEST_BYTES, DigestTable
 from lastgood_server.node.pages.page_table import Leaves
@@ -344,7 +344,7 @@ class ContentDigest:
                 image.digest = image.digest if again else None
             else:
                 _hash_all(image)
-                found[uid] = _space_digest(image) if level < PACKED else space_digest(image, level, {})
+                found[uid] = _space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
         self._spaces.update(found, frozen.gone_spaces)
         hasher = _STATE.copy()
         hasher.update(_encode(msgspec.structs.replace(frozen.meta, blob_no=0)))  # blobs are local
@@ -360,7 +360,7 @@ def _hash_all(image: SpaceImage) -> None:
 
 
 def _space_digest(image: SpaceImage) -> bytes:
-    """Returns the digest of a space as releases below level PACKED compute it."""
+    """Returns the digest of a space as releases below level PACKED_SPACES compute it."""
     hasher = _SPACE.copy()
     hasher.update(_encode((*digested(image.meta), image.window.first_lvc, image.window.count)))
     _add_table(hasher, image.leaves)

@@ -63,7 +63,7 @@ Ident: TypeAlias = Key | Seat
 
 
 class WithCaller(Struct, array_like=True, tag="b", frozen=True, gc=False):
-    """An ident with the name of the caller's token, for events. Known from level HOLDERS on."""
+    """An ident with the name of the caller's token, for events. Known from level UPDATE_HOLDERS on."""
 
     by: str
     ident: Ident | None = None
@@ -71,7 +71,7 @@ class WithCaller(Struct, array_like=True, tag="b", frozen=True, gc=False):
 
 class Authored(Struct, array_like=True, tag="a", frozen=True, gc=False):
     """An ident with the author, or the author's number if the leader knows it (node/tables/authors.py). Known from
-    level AUTHORS on."""
+    level CHANGE_AUTHORS on."""
 
     author: Author | int
     ident: Ident | None = None
@@ -102,7 +102,8 @@ class Tx(Struct, array_like=True, tag="tx", gc=False):
 
 
 class OwnedTx(Tx, array_like=True, tag="to"):
-    """A transaction of the space's owner. Known from level OWNED on, as `TakeOverOp`: before that no log has it."""
+    """A transaction of the space's owner. Known from level SPACE_OWNERS on, as `TakeOverOp`: before that no log has
+    it."""
 
     owner: int = 0
 
@@ -148,7 +149,8 @@ class CreateSpaceOp(Struct, array_like=True, tag="cs"):
 
 
 class SetPolicyOp(Struct, array_like=True, tag="po"):
-    """Changes the named members of a space's policy. Known from level HOLDERS on: before that it is in no log."""
+    """Changes the named members of a space's policy. Known from level UPDATE_HOLDERS on: before that it is in no
+    log."""
 
     space: str
     policy: dict[str, float | int | None]
@@ -163,11 +165,11 @@ class DeleteSpaceOp(Struct, array_like=True, tag="ds"):
 
 
 class DeleteCopyOp(DeleteSpaceOp, tag="dc"):
-    """Deletes a space for good, because another cluster of the fleet has it. Known from level FLEETS on."""
+    """Deletes a space for good, because another cluster of the fleet has it. Known from level FLEET_OPERATIONS on."""
 
 
 class DeleteUnchangedOp(DeleteSpaceOp, tag="du"):
-    """Deletes a space if it is at `etag`: (uid, epoch, lvc) of an If-Match. Known from level CLOSING on."""
+    """Deletes a space if it is at `etag`: (uid, epoch, lvc) of an If-Match. Known from level CONDITIONAL_DELETE on."""
 
     etag: tuple[int, int, int] = (0, 0, 0)
 
@@ -175,7 +177,7 @@ class DeleteUnchangedOp(DeleteSpaceOp, tag="du"):
 class RestoreSpaceOp(Struct, array_like=True, tag="rs"):
     """Brings back the space of that name that was deleted last, or the one with that `uid`.
 
-    Known from level WIDE on, as those below.
+    Known from level BULK_OPERATIONS on, as those below.
     """
 
     space: str
@@ -258,14 +260,14 @@ class AdoptOp(Struct, array_like=True, tag="ad"):
 
 
 class OwnedAdoptOp(AdoptOp, tag="ao"):
-    """An `AdoptOp` by the space's owner. Known from level OWNED on."""
+    """An `AdoptOp` by the space's owner. Known from level SPACE_OWNERS on."""
 
     owner: int = 0
 
 
 class RecallOp(AdoptOp, tag="rc"):
     """Rolls a space back to `lvc` by adopting a helper space that was filled with that version's content. Known from
-    level WIDE on."""
+    level BULK_OPERATIONS on."""
 
     lvc: int = 0
 
@@ -292,7 +294,7 @@ class OpenUpdateOp(Struct, array_like=True, tag="uo"):
 
 
 class OpenHeldUpdateOp(OpenUpdateOp, tag="uh"):
-    """Opens an update that a process may hold. Known from level HOLDERS on: before that no log has it.
+    """Opens an update that a process may hold. Known from level UPDATE_HOLDERS on: before that no log has it.
 
     `keys`: a prefix. Keys below it are rolled back with the spaces. The update may cover only keys.
     """
@@ -316,7 +318,7 @@ class ExtendUpdateOp(Struct, array_like=True, tag="ux"):
     """Adds these spaces to an open update, which ends no earlier than after `deadline_ms`.
 
     `fence`: gives them new epochs, so that writes with the old ones are refused. `steps` on keys are applied atomically
-    with it. Known from level RELEASES on.
+    with it. Known from level GROWING_UPDATES on.
     """
 
     update: int
@@ -330,8 +332,8 @@ class ExtendUpdateOp(Struct, array_like=True, tag="ux"):
 
 class GrowUpdateOp(Struct, array_like=True, tag="ug"):
     """Extends an open update to `spaces`, and to a share of the spaces below `prefix`. The share is in parts of 10,000
-    and never shrinks. Otherwise like `ExtendUpdateOp`, but the spaces always get new epochs. Known from level WIDE
-    on."""
+    and never shrinks. Otherwise like `ExtendUpdateOp`, but the spaces always get new epochs. Known from level
+    BULK_OPERATIONS on."""
 
     update: int
     deadline_ms: int
@@ -346,7 +348,7 @@ class GrowUpdateOp(Struct, array_like=True, tag="ug"):
 class BulkSnapshotOp(Struct, array_like=True, tag="mk"):
     """Takes a bulk snapshot of all spaces below `prefix`, as the first step of a rollback to a point in time: see
     `RecallSpacesOp`. `counter`: only spaces with a uid up to it. Alone in its command, because later operations name it
-    by the index of its entry. Known from level WIDE on."""
+    by the index of its entry. Known from level BULK_OPERATIONS on."""
 
     prefix: str
     counter: int
@@ -366,7 +368,7 @@ class Recalled(Struct, array_like=True, frozen=True):
 class RecallSpacesOp(Struct, array_like=True, tag="rl"):
     """Replaces the snapshots that these spaces have of a bulk snapshot by older states, so that a rollback to the bulk
     snapshot restores those. `snapshot_index`: the log entry of the `BulkSnapshotOp`. `stage`: name of the staged parts
-    that hold the writes, if those of one space are too large for an entry. Known from level WIDE on."""
+    that hold the writes, if those of one space are too large for an entry. Known from level BULK_OPERATIONS on."""
 
     snapshot_index: int
     spaces: list[Recalled]
@@ -387,7 +389,7 @@ class PastMoment(Struct, array_like=True, frozen=True):
 
 
 class RollbackSpacesOp(Struct, array_like=True, tag="rp"):
-    """Rolls all spaces below `prefix` back to one moment: all or none. Known from level WIDE on.
+    """Rolls all spaces below `prefix` back to one moment: all or none. Known from level BULK_OPERATIONS on.
 
     `to`: `@label` of snapshots, or `update:` with the label or id of an update: to before that, and without a `prefix`
     all spaces of it. `keep_new`: keeps spaces that were made since. `fence`: all spaces below that prefix get new
@@ -448,7 +450,7 @@ def writes_of(made: Replacement, page_size: int) -> list[tuple[int, memoryview]]
 
 class PrepareSpacesOp(Struct, array_like=True, tag="pr"):
     """Like `RecallSpacesOp`, for small states. They are stored, and each space gets its state when it follows the bulk
-    snapshot. `room`: for each page size, the total number of pages. Known from level PREPARED on."""
+    snapshot. `room`: for each page size, the total number of pages. Known from level PREPARED_ROLLBACKS on."""
 
     snapshot_index: int
     spaces: list[Replacement]
@@ -461,7 +463,7 @@ class ReplaceSpacesOp(Struct, array_like=True, tag="re"):
     `to`: the moment that they go back to, for display. `only`: the part of their states that goes back. `stage`: name
     of earlier `StagePart`s with msgpack of further replacements; if a space has two, the one in `spaces` counts.
     `room`: for each page size, the total number of pages. `without`: uids of staged replacements to leave out. Known
-    from level SELECTIVE on.
+    from level SELECTIVE_ROLLBACK on.
     """
 
     to: str
@@ -477,7 +479,7 @@ class ReplaceSpacesOp(Struct, array_like=True, tag="re"):
 
 
 class ReplacePartsOp(ReplaceSpacesOp, tag="ro"):
-    """A `ReplaceSpacesOp` with `only`, which its undo and the spaces remember. Known from level ROLLBACKS on.
+    """A `ReplaceSpacesOp` with `only`, which its undo and the spaces remember. Known from level ROLLBACK_HISTORY on.
 
     `everywhere`: that part goes back in all members of each state, not only in those that match a condition. `steps` on
     keys are applied atomically with it.
@@ -507,7 +509,7 @@ class AbortUpdateOp(Struct, array_like=True, tag="ua"):
 
 
 class KvOp(Struct, array_like=True, tag="kv"):
-    """Runs steps on keys and values: all or none. Known from level KV on: before that no log has it."""
+    """Runs steps on keys and values: all or none. Known from level KEY_VALUE_STORE on: before that no log has it."""
 
     steps: list[KvStep]
     ident: RequestId | None = None
@@ -515,7 +517,7 @@ class KvOp(Struct, array_like=True, tag="kv"):
 
 
 class RollbackKvOp(Struct, array_like=True, tag="kr"):
-    """Rolls all keys below `prefix` back to `index`. Known from level KV on: before that no log has it."""
+    """Rolls all keys below `prefix` back to `index`. Known from level KEY_VALUE_STORE on: before that no log has it."""
 
     prefix: str
     index: int
@@ -524,8 +526,8 @@ class RollbackKvOp(Struct, array_like=True, tag="kr"):
 
 
 class UndoKvOp(RollbackKvOp, array_like=True, tag="ku"):
-    """Rolls back only the keys below `prefix` that change `index` changed, to before it. Known from level KEYS_UNDONE
-    on."""
+    """Rolls back only the keys below `prefix` that change `index` changed, to before it. Known from level
+    KEY_CHANGE_UNDO on."""
 
 
 class OpenSessionOp(Struct, array_like=True, tag="os"):
@@ -535,7 +537,7 @@ class OpenSessionOp(Struct, array_like=True, tag="os"):
 
 
 class OpenDrawnSessionOp(OpenSessionOp, array_like=True, tag="od"):
-    """Opens a session whose id the leader has drawn at random. Known from level DRAWN on."""
+    """Opens a session whose id the leader has drawn at random. Known from level RANDOM_SESSION_IDS on."""
 
     number: int = 0
 
@@ -545,7 +547,7 @@ class Tick(Struct, array_like=True, tag="ti"):
 
 
 class AbsenceOp(Struct, array_like=True, tag="ab"):
-    """Reports that a member has returned after such a long absence. Known from level WIDE on."""
+    """Reports that a member has returned after such a long absence. Known from level BULK_OPERATIONS on."""
 
     member: str
     away_ms: int
@@ -584,9 +586,9 @@ class RaiseLevel(Struct, array_like=True, tag="lv"):
 
 
 class RefoundOp(Struct, array_like=True, tag="rf"):
-    """Gives the cluster another id, and new numbers everywhere. Known from level HOLDERS on.
+    """Gives the cluster another id, and new numbers everywhere. Known from level UPDATE_HOLDERS on.
 
-    `key`: drawn by the node that recovers the cluster, from level LINEAGE on. See node/tables/lineage.py.
+    `key`: drawn by the node that recovers the cluster, from level CLUSTER_LINEAGE on. See node/tables/lineage.py.
     """
 
     cluster_id: str

@@ -7,9 +7,12 @@ from typing import Final
 import msgspec
 
 RING_MAX: Final = 65_536
+# Changes are ordered by the key `index << POSITION_BITS | position`: the Raft index of the log entry, then the position
+# of the operation within that entry. Undo records store these keys, so the width is part of the storage format.
+POSITION_BITS: Final = 12
 
 HOUR_MS = 3_600_000
-SPACES_MAX_FIRST = 100_000  # the default below level PACKED
+SPACES_MAX_FIRST = 100_000  # the default below level PACKED_SPACES
 SPACES_MAX = 10_000_000  # and from there on
 
 

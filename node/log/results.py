@@ -41,7 +41,7 @@ class TxDone(Struct, tag="tx", gc=False):
 class BasicPolicy(Struct, frozen=True):
     """Policy of a space: when snapshots are due and how long things are kept. Bounds: `node.snapshots.policy`.
 
-    Without `labelled`, as below level HOLDERS, labelled snapshots count in the ring of requested ones.
+    Without `labelled`, as below level UPDATE_HOLDERS, labelled snapshots count in the ring of requested ones.
     """
 
     dirty_ratio: float = 0.15
@@ -57,7 +57,7 @@ class BasicPolicy(Struct, frozen=True):
 class PolicyRecord(BasicPolicy, frozen=True):
     """The policy with the members of later levels, which checkpoints store apart: see `KeptPolicy`."""
 
-    conditional: int | UnsetType = UNSET  # 1, from level CONDITIONS on: writes without a condition are refused
+    conditional: int | UnsetType = UNSET  # 1, from level CONDITIONAL_POLICY on: writes without a condition are refused
 
 
 class SpaceRecord(Struct, tag="space"):
@@ -111,8 +111,10 @@ class SnapshotInfo(Struct, tag="snapshot", gc=False):
     expires_ms: int | None  # wall clock, for display
     pins: list[str]
     notice: Notice = UNSET
-    led_to: int | UnsetType = UNSET  # LVC that a rollback right after it brought back; from level UNDONE on
-    prefix: str | UnsetType = UNSET  # it has a label and was taken of all spaces below this; from level RESOLVED on
+    # LVC that a rollback right after it brought back; from level UNDONE_CHANGE_COUNTS on
+    led_to: int | UnsetType = UNSET
+    # it has a label and was taken of all spaces below this; from level STABLE_BULK_LABELS on
+    prefix: str | UnsetType = UNSET
 
 
 class SnapshotsDone(Struct, tag="snapshots"):
@@ -134,11 +136,11 @@ class RollbackDone(Struct, tag="rollback"):
     pages_reverted: int
     verified: bool
     notice: Notice = UNSET
-    undone: int | UnsetType = UNSET  # changes, without earlier rollbacks; from level UNDONE on
+    undone: int | UnsetType = UNSET  # changes, without earlier rollbacks; from level UNDONE_CHANGE_COUNTS on
 
     @property
     def changes(self) -> int:
-        """Number of changes undone. Below level UNDONE it is derived from the LVCs."""
+        """Number of changes undone. Below level UNDONE_CHANGE_COUNTS it is derived from the LVCs."""
         return self.from_lvc - self.to_lvc if isinstance(self.undone, UnsetType) else self.undone
 
 

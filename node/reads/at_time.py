@@ -15,6 +15,7 @@ from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.sampling import GAP_MS
 from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.archive.store import Place
+from lastgood_server.node.log.limits import POSITION_BITS
 from lastgood_server.node.log.results import Refusal, SnapshotInfo
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.heap import HeapFull
@@ -97,7 +98,7 @@ def snapshots_from(space: SpaceState, lvc: int) -> list[StateRef]:
 
 def lvc_at_index(space: SpaceFacts, window: UndoWindow, index: int) -> int | None:
     """Returns the LVC that the space had after that log entry; None if its undo window does not go back so far."""
-    records = window.before((index + 1) << 12)
+    records = window.before((index + 1) << POSITION_BITS)
     return window.from_lvc + records if records or is_whole(space.log_seq, window) else None
 
 

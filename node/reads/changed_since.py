@@ -11,6 +11,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from lastgood_server.node.log.commands import CLOCKS_MS, PastMoment
+from lastgood_server.node.log.limits import POSITION_BITS
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.rollback.resolve import none
 from lastgood_server.node.state.registry import Registry
@@ -99,7 +100,7 @@ def since(
                     else:
                         changed[name] = None
             elif key >= place.stop:
-                by_entry.setdefault(key >> 12, []).append(name)
+                by_entry.setdefault(key >> POSITION_BITS, []).append(name)
                 later += 1
             elif key >= place.first:
                 keys.append((key, name))
@@ -159,7 +160,7 @@ def has_gone(space: SpaceFacts, has: Callable[[int, int], bool], at_ms: int) -> 
     if space.away and space.away[-1][1] == NEVER:
         deleted, _, deleted_ms, _ = space.away[-1]
         return has(deleted, deleted_ms)
-    return space.gone is not None and space.gone.at_ms <= at_ms  # below level NAMES
+    return space.gone is not None and space.gone.at_ms <= at_ms  # below level DELETION_HISTORY
 
 
 def is_unchanged(registry: Registry, space: SpaceFacts, then: LogTime) -> bool:

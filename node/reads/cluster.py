@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import WATCH_JUMPS
+from lastgood_server.node.log.levels import WATCH_INDEX_JUMPS
 from lastgood_server.node.log.results import EventRecord, Refusal, Replayed
 from lastgood_server.node.reads.failures import failure_of, places_of
 from lastgood_server.node.reads.reader import Reader
@@ -32,7 +32,7 @@ class ClusterReader(Reader):
         """Returns the index of the present state. A recovered cluster uses the log indexes of lost entries again, so
         each recovery adds JUMP: then an index from before it is older than all known changes."""
         registry = self.registry
-        jumps = recoveries(registry.counter) if registry.level >= WATCH_JUMPS else 0
+        jumps = recoveries(registry.counter) if registry.level >= WATCH_INDEX_JUMPS else 0
         return registry.applied_index + jumps * JUMP
 
     def time_ago(self, ago_ms: int, now_ms: int, wall_ms: int) -> int | None:

@@ -1,8 +1,8 @@
 """Finds entries that apply is known to fail on.
 
-Below level WHOLE_ENTRIES apply drops old bulk operations in the middle of an entry, once their table is full. It fails
-if it drops the bulk snapshot that a rollback goes back to, or one that the entry has just added. The leader does not
-know the state that an entry will meet, so it counts upper bounds of what the entries before it may add.
+Below level SAFE_BULK_PRUNING apply drops old bulk operations in the middle of an entry, once their table is full. It
+fails if it drops the bulk snapshot that a rollback goes back to, or one that the entry has just added. The leader does
+not know the state that an entry will meet, so it counts upper bounds of what the entries before it may add.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import UPDATE
-from lastgood_server.node.log.levels import OWN_UPDATE, WHOLE_ENTRIES
+from lastgood_server.node.log.levels import SAFE_BULK_PRUNING, SCOPED_UPDATE_LABELS
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.bulk import BulkSnapshot
 from lastgood_server.node.writes.keys import ROUTES
@@ -25,7 +25,7 @@ NEVER_FAIL: Final = (ops.ConfirmUpdateOp, ops.AbortUpdateOp, ops.RollbackKvOp, o
 
 def failure_of(registry: Registry, operation: ops.LogOperation, now_ms: int, under_way: int = 0) -> str | None:
     """Names the request if apply may fail on it after `under_way` further bulk operations; None if it can't."""
-    if registry.level >= WHOLE_ENTRIES or isinstance(operation, NEVER_FAIL):
+    if registry.level >= SAFE_BULK_PRUNING or isinstance(operation, NEVER_FAIL):
         return None
     bulk, opened = registry.bulk, registry.updates.open
     expiring = sum(len(bulk.of_update(one.id)) for one in opened.values() if one.due_ms <= now_ms + DUE_SOON_MS)
@@ -74,5 +74,7 @@ def _targets(registry: Registry, asked: ops.RollbackSpacesOp) -> list[BulkSnapsh
         return [] if take is None else [take]
     if not asked.to.startswith(UPDATE):
         return bulk.labelled(asked.to[1:], asked.prefix)
-    info = registry.updates.named(asked.to.removeprefix(UPDATE), asked.prefix if registry.level >= OWN_UPDATE else None)
+    info = registry.updates.named(
+        asked.to.removeprefix(UPDATE), asked.prefix if registry.level >= SCOPED_UPDATE_LABELS else None
+    )
     return [] if info is None else bulk.takes(bulk.of_update(info.id), None)

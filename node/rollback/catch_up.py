@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from lastgood_server.node.log.levels import RESOLVED
+from lastgood_server.node.log.levels import STABLE_BULK_LABELS
 from lastgood_server.node.rollback.count import WHOLE, part_of
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.node.snapshots.take import (
@@ -88,7 +88,11 @@ class CatchUp:
             for target in targets:
                 space.set_covered(target, covered=False)
             # Nor may any other push out a prepared state: the plan has relied on it unseen. Its end uncovers it.
-            if operation.reason == MOMENT and moment.level >= RESOLVED and any(operation.seq in end.to for end in ends):
+            if (
+                operation.reason == MOMENT
+                and moment.level >= STABLE_BULK_LABELS
+                and any(operation.seq in end.to for end in ends)
+            ):
                 space.set_covered(space.snapshots[space.taken[-1][1]], covered=True)
         elif isinstance(operation, BulkReplace):
             made = self._registry.bulk.replacements[space.uid][operation.seq]

@@ -1,8 +1,8 @@
 """The history of a space as a tree: which changes a version has, and which ones were rolled back.
 
 The parent of a version is the one before it, or for a rollback the one that it restored. So the difference of two LVCs
-says little. A space remembers its newest rollbacks; below level ROLLBACKS only the snapshots that they left tell of
-them.
+says little. A space remembers its newest rollbacks; below level ROLLBACK_HISTORY only the snapshots that they left tell
+of them.
 """
 
 from __future__ import annotations

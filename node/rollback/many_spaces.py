@@ -24,7 +24,16 @@ from lastgood_server.node.log.commands import (
     Tx,
     writes_of,
 )
-from lastgood_server.node.log.levels import CUTS, HEIRS, INVERSE, NAMES, RESOLVED, RETURNED, SELECTIVE, UNDONE
+from lastgood_server.node.log.levels import (
+    DELETION_HISTORY,
+    EXACT_BULK_UNDO,
+    OLD_LABEL_ROLLBACK,
+    OWNER_INHERITANCE,
+    RESTORE_CONFLICT_CHECK,
+    SELECTIVE_ROLLBACK,
+    STABLE_BULK_LABELS,
+    UNDONE_CHANGE_COUNTS,
+)
 from lastgood_server.node.log.results import (
     NoResult,
     Refusal,
@@ -112,7 +121,7 @@ class ManySpaces:
                     waiting.append(recalled)
                     yield None
                     continue
-                if registry.level < NAMES or over != [take]:  # else the bulk snapshot has the right state
+                if registry.level < DELETION_HISTORY or over != [take]:  # else the bulk snapshot has the right state
                     self.catalogue.find(known.name)
             space = registry.by_uid.get(recalled.uid)
             then = None if space is None else at_bulk_snapshot(registry, space, take.seq)
@@ -220,7 +229,7 @@ class ManySpaces:
         takes = plan.takes or [(yield from self._bulk_snapshot_of(asked.prefix, plan.listed))]
         undo = undo_label(catalogue, asked.ident)
         left: Callable[..., BulkSnapshot] = BulkSnapshot
-        if registry.level >= INVERSE and len(plan.back) + len(plan.made) + len(plan.restored) <= LISTED_MAX:
+        if registry.level >= EXACT_BULK_UNDO and len(plan.back) + len(plan.made) + len(plan.restored) <= LISTED_MAX:
             changed = tuple(sorted({*plan.back, *plan.made}.difference(() if plan.takes else plan.restored)))
             left = partial(BulkWayBack, changed=changed, returned=tuple(plan.restored))
         for take in takes:
@@ -229,7 +238,7 @@ class ManySpaces:
         deleted = [registry.by_uid[uid].name for uid in plan.made[:NAMED_MAX]]
         owners: dict[str, int] = {}  # of the spaces that give up their names
         for uid in plan.made:
-            if plan.restored and registry.level >= HEIRS:
+            if plan.restored and registry.level >= OWNER_INHERITANCE:
                 owners[registry.by_uid[uid].name] = registry.by_uid[uid].owner
             yield from catalogue.set_aside(registry.by_uid[uid])
             yield None
@@ -256,7 +265,7 @@ class ManySpaces:
             "restored": done.restored,
             "undo": undo,
         }
-        if deleted and registry.level >= SELECTIVE:
+        if deleted and registry.level >= SELECTIVE_ROLLBACK:
             done.deleted = body["deleted"] = deleted
         registry.events.add(
             moment.index, "spaces.rolled_back", "", moment.wall_ms, {**body, "epoch": epoch, "reason": asked.reason}
@@ -320,7 +329,7 @@ def plan_of(registry: Registry, asked: RollbackSpacesOp) -> Iterator[SwitchPlan 
 
 
 def restores_namesakes(registry: Registry, plan: SwitchPlan | Refusal) -> bool:
-    """Tells whether the plan restores two spaces of one name, as it may below level NAMES."""
+    """Tells whether the plan restores two spaces of one name, as it may below level DELETION_HISTORY."""
     restored = set(plan.restored if isinstance(plan, SwitchPlan) else ())
     names = [name for _, uid, name in registry.gone if uid in restored]
     return len(set(names)) < len(names)
@@ -335,7 +344,7 @@ def _prepared(registry: Registry, asked: RollbackSpacesOp, then: PastMoment) -> 
         return
     # Stands for a bulk snapshot before all others. Spaces that were deleted then and restored since stay.
     past = BulkSnapshot(seq=0, prefix=asked.prefix or "", counter=then.counter, index=0, now_ms=then.now_ms, wall_ms=0)
-    if take is not None and registry.level >= RETURNED and (yield from _any_returned(registry, take)):
+    if take is not None and registry.level >= RESTORE_CONFLICT_CHECK and (yield from _any_returned(registry, take)):
         yield TOO_LATE
         return
     yield from _together(
@@ -363,7 +372,7 @@ def _together(
     for take in then:
         within = take.prefix if asked.prefix is None else asked.prefix
         if take.uids:
-            meant = below if registry.level >= RESOLVED else ""  # older releases refuse for other spaces too
+            meant = below if registry.level >= STABLE_BULK_LABELS else ""  # older releases refuse for other spaces too
             listed = filter(None, map(registry.by_uid.get, take.uids))
             update = max((registry.update_over(space) for space in listed if space.name.startswith(meant)), default=0)
         else:
@@ -402,7 +411,7 @@ def _together(
             if number % SORTED_A_SLICE == 0:
                 yield None
     # Spaces that have yet to follow an earlier rollback have changed too, but have no snapshot so far.
-    pending = bulk.reverting(below) if registry.level >= INVERSE and only is None else ()
+    pending = bulk.reverting(below) if registry.level >= EXACT_BULK_UNDO and only is None else ()
     behind = set(only or ()).union(*(bulk.taken[work.take][work.place :] for work in pending))
     behind = behind.difference(back, goes, followed)
     for number, uid in enumerate([*followed, *sorted(behind)], 1):
@@ -412,7 +421,7 @@ def _together(
         if now is None or not now.name.startswith(below) or (now.gone is not None and uid not in back):
             continue
         target = moment.snapshot_of(now)
-        is_due = registry.level >= RESOLVED and now.gone is None and any(take.covers(now) for take in takes)
+        is_due = registry.level >= STABLE_BULK_LABELS and now.gone is None and any(take.covers(now) for take in takes)
         if target is None and uid in behind and not is_due:
             continue
         if target is None:
@@ -429,23 +438,23 @@ def _together(
 def _differs(registry: Registry, has_other_lvc: bool, undone: int | None) -> bool:
     """Tells whether a rollback changes a space, so that its undo has to. One that an earlier rollback has brought to
     the same state has another LVC all the same."""
-    return undone is not None if registry.level >= RESOLVED else has_other_lvc
+    return undone is not None if registry.level >= STABLE_BULK_LABELS else has_other_lvc
 
 
 def _undone(registry: Registry, space: Counted, lvc: int) -> int | None:
     """See `changes_since`."""
-    return changes_since(space, lvc) if registry.level >= UNDONE else (space.lvc - lvc or None)
+    return changes_since(space, lvc) if registry.level >= UNDONE_CHANGE_COUNTS else (space.lvc - lvc or None)
 
 
 def _apart(registry: Registry, asked: RollbackSpacesOp, moment: Apart) -> Generator[None, None, SwitchPlan | Refusal]:
     """Plans a rollback to snapshots of single spaces. Every space that the moment is about must have one."""
-    info, below, is_exact = moment.info, asked.prefix or "", registry.level >= RESOLVED
+    info, below, is_exact = moment.info, asked.prefix or "", registry.level >= STABLE_BULK_LABELS
     if asked.prefix is not None or info is None:
         names = list(islice(registry.shown_from("", below), APART_MAX + 1))
     else:
         living = registry.spaces.uids
         names = [part.space for part in info.parts if living.get(part.space) == part.uid]  # others were deleted since
-    wide = registry.level >= CUTS and info is None
+    wide = registry.level >= OLD_LABEL_ROLLBACK and info is None
     if len(names) > (APART_MAX if wide or moment.each else registry.limits.update_spaces_max):
         many = len(names) if asked.prefix is None else registry.count(below)
         detail = f"no snapshot {asked.to!r} was taken of all {many} spaces that begin with {asked.prefix!r}"

@@ -16,7 +16,12 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood_server.node.log.commands import UPDATE, is_undo
-from lastgood_server.node.log.levels import DELETED_PARTS, NAMES, OWN_UPDATE, RESOLVED
+from lastgood_server.node.log.levels import (
+    DELETION_HISTORY,
+    SCOPED_UPDATE_LABELS,
+    STABLE_BULK_LABELS,
+    UPDATE_RESTORES_DELETED,
+)
 from lastgood_server.node.log.results import Refusal, SnapshotInfo, Spared, UpdateInfo
 from lastgood_server.node.rollback.catch_up import brief, resolved
 from lastgood_server.node.snapshots.take import REMOVED_MAX, before_update, hint_at_time, unknown_snapshot
@@ -34,7 +39,7 @@ Target: TypeAlias = SnapshotInfo | Spared | Refusal
 
 def part_undone(registry: Registry, to: str) -> str | None:
     """Returns the part that the rollback with this undo label has changed; None if it changed whole states, or was
-    made below level ROLLBACKS."""
+    made below level ROLLBACK_HISTORY."""
     following = (registry.bulk.operations.get(take.seq + 1) for take in registry.bulk.labelled(to[1:], None))
     return next((one.only for one in following if isinstance(one, BulkReplacePart) and is_undo(to)), None)
 
@@ -42,12 +47,12 @@ def part_undone(registry: Registry, to: str) -> str | None:
 def none(registry: Registry, detail: str) -> Refusal:
     """Refuses a rollback because there certainly is nothing to roll back. A fleet passes over such a cluster. Released
     clients of a fleet tell that by some of these words."""
-    return Refusal("not_found", detail, {"known": True} if registry.level >= RESOLVED else None)
+    return Refusal("not_found", detail, {"known": True} if registry.level >= STABLE_BULK_LABELS else None)
 
 
 def lost(registry: Registry, detail: str) -> Refusal:
     """Refuses a rollback because its moment may have existed and is no longer kept."""
-    return Refusal("not_found", detail, {"known": False} if registry.level >= RESOLVED else None)
+    return Refusal("not_found", detail, {"known": False} if registry.level >= STABLE_BULK_LABELS else None)
 
 
 class Together(NamedTuple):
@@ -98,8 +103,9 @@ class Together(NamedTuple):
             space = registry.by_uid.get(uid)
             if space is not None and space.gone is not None and (self.only is None or uid in self.only):
                 was_there = any(space.gone.followed >= take.seq and take.covers(space) for take in self.takes)
-                # Below level NAMES, several deleted spaces may seem to have had the name. The first one had it.
-                if was_there and (registry.level < NAMES or space.name not in names):
+                # Below level DELETION_HISTORY, several deleted spaces may seem to have had the name. The first one had
+                # it.
+                if was_there and (registry.level < DELETION_HISTORY or space.name not in names):
                     names.add(space.name)
                     found[uid] = space.name
             if number % LOOKED_AT_A_SLICE == 0:
@@ -166,7 +172,9 @@ class Apart(NamedTuple):
             return _deleted_parts(registry, self.info, prefix, each=self.each)
         found: dict[str, int] = {}
         since_ms = since_ms if self.joint is None else self.joint.created_ms
-        for number, space in enumerate(_deleted_below(registry, prefix) if registry.level >= RESOLVED else (), 1):
+        for number, space in enumerate(
+            _deleted_below(registry, prefix) if registry.level >= STABLE_BULK_LABELS else (), 1
+        ):
             if space.gone is not None and space.gone.at_ms >= since_ms and self._was_there(space):
                 found[space.name] = space.uid
             if number % LOOKED_AT_A_SLICE == 0:
@@ -182,7 +190,7 @@ def resolve(registry: Registry, to: str, prefix: str | None) -> Generator[None, 
     spaces it is about."""
     if to.startswith(UPDATE):
         return (yield from _update(registry, to, prefix))
-    takes, is_exact = registry.bulk.labelled(to[1:], prefix), registry.level >= RESOLVED
+    takes, is_exact = registry.bulk.labelled(to[1:], prefix), registry.level >= STABLE_BULK_LABELS
     joint = None
     if is_exact and prefix is not None and registry.bulk.has_dropped(takes[0].seq if takes else 0):
         joint = yield from _newest_joint(registry, to, prefix)
@@ -216,15 +224,15 @@ def never_had(registry: Registry, to: str, prefix: str) -> Generator[None, None,
 
 
 def _update(registry: Registry, to: str, prefix: str | None) -> Generator[None, None, Resolved | Refusal]:
-    is_own = registry.level >= OWN_UPDATE
+    is_own = registry.level >= SCOPED_UPDATE_LABELS
     info = registry.updates.named(to.removeprefix(UPDATE), prefix if is_own else None)
-    if info is None and registry.level >= RESOLVED:
+    if info is None and registry.level >= STABLE_BULK_LABELS:
         return (yield from never_had(registry, to, prefix or ""))
     if info is None:
         below = f" over spaces below {prefix!r}" if prefix and is_own else ""
         return Refusal("not_found", f"there is no {to!r}{below}, or it ended long ago")
     takes = registry.bulk.takes(registry.bulk.of_update(info.id), prefix)
-    is_whole = registry.level < RESOLVED or _has_all_snapshots(registry, info)
+    is_whole = registry.level < STABLE_BULK_LABELS or _has_all_snapshots(registry, info)
     if takes and is_whole:
         return Together(to, takes)
     if not is_whole and info.spaces is not UNSET:
@@ -299,7 +307,7 @@ def _may_have_had(registry: Registry, space: SpaceState, label: str) -> bool:
     if any(info is not None and info.label == label for info in map(registry.updates.find, known)):
         return True
     taken = sum(one.facts.reason == "update" for one in space.snapshots.values())
-    if registry.level < RESOLVED:
+    if registry.level < STABLE_BULK_LABELS:
         return taken > len(known)
     if not registry.updates.may_have_forgotten(space.created_ms):
         return False
@@ -318,15 +326,15 @@ def _may_have_missed(registry: Registry) -> bool:
 def _deleted_parts(registry: Registry, info: UpdateInfo, prefix: str, *, each: bool) -> dict[int, str]:
     """Returns an update's deleted spaces below the prefix whose names are free. `each`: of all updates with its
     label."""
-    if registry.level < DELETED_PARTS:
+    if registry.level < UPDATE_RESTORES_DELETED:
         return {}
     found: dict[str, int] = {}
     for one in [one for one in registry.updates.ended.values() if one.label == info.label] if each else [info]:
         for part in one.parts:
             is_free = part.space.startswith(prefix) and part.space not in registry.spaces.uids
             space = registry.by_uid.get(part.uid) if is_free else None
-            # From level RESOLVED on, one whose snapshot is gone is not passed over, but refuses the rollback.
-            can_go = space is not None and (part.snapshot in space.snapshots or registry.level >= RESOLVED)
+            # From level STABLE_BULK_LABELS on, one whose snapshot is gone is not passed over, but refuses the rollback.
+            can_go = space is not None and (part.snapshot in space.snapshots or registry.level >= STABLE_BULK_LABELS)
             if can_go and part.space not in registry.covered:
                 found[part.space] = max(part.uid, found.get(part.space, 0))
     return _by_uid(found)

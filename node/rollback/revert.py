@@ -12,7 +12,12 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from lastgood_server.node.log.commands import Replacement, Tx, writes_of
-from lastgood_server.node.log.levels import ALIKE, PREPARED, ROLLBACKS, UNDONE
+from lastgood_server.node.log.levels import (
+    CACHE_INDEPENDENT_APPLY,
+    PREPARED_ROLLBACKS,
+    ROLLBACK_HISTORY,
+    UNDONE_CHANGE_COUNTS,
+)
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone
 from lastgood_server.node.pages.damage import LocalCorruption, Repairable
@@ -80,7 +85,7 @@ class Reverter:
         past = PastState(Table(space.heap, target.leaves), facts.size, facts.pages, target.after)
         left = self._keep_left(space, facts.lvc, moment, target)
         # A prepared state was made from a later one. A leaf that both share may have later versions: skip none.
-        is_prepared = facts.reason == MOMENT and moment.level >= ALIKE
+        is_prepared = facts.reason == MOMENT and moment.level >= CACHE_INDEPENDENT_APPLY
         changed = pages_since(left.taken.leaves, {}, facts.lvc) if is_prepared else None
         return self._finish(space, past, left, facts.lvc, target.id, moment, key, reason, changed, update, epoch)
 
@@ -185,10 +190,10 @@ class Reverter:
         full, `target` is not the one dropped, because it may be needed again. `led_to`: the version that comes back;
         None if the new content is not that of a version."""
         undone = 0 if led_to is None else changes_since(space, led_to) or 0
-        if led_to is not None and moment.level >= ROLLBACKS:
+        if led_to is not None and moment.level >= ROLLBACK_HISTORY:
             remember(space, led_to, WHOLE)
         context = space.context()
-        taken = space.snapshots.get(space.snapshot_seq) if moment.level >= PREPARED else None
+        taken = space.snapshots.get(space.snapshot_seq) if moment.level >= PREPARED_ROLLBACKS else None
         facts = None if taken is None else (taken.facts.index, taken.facts.reason, taken.facts.lvc)
         if taken is None or facts != (moment.index, "rollback", space.lvc):
             kind = resolve_kind(space, "incremental", self.limits)
@@ -198,7 +203,7 @@ class Reverter:
             taken = take_snapshot(space, moment, self.events, self.limits, kind=kind, reason="rollback")
             if covered is not None:
                 space.set_covered(covered, covered=False)
-        if moment.level < UNDONE:
+        if moment.level < UNDONE_CHANGE_COUNTS:
             return _Left(taken, context, UNSET)
         if led_to is not None:
             taken.facts = replace(taken.facts, led_to=led_to)

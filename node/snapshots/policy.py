@@ -15,7 +15,7 @@ Reason = Literal["chain", "dirty_ratio", "lvc_delta"]
 LATELY_MS: Final = 3_600_000
 LATELY_DEFAULT: Final = 4
 POLICY_FIELDS: Final = frozenset(PolicyRecord.__struct_fields__)
-POLICY_FIRST: Final = PolicyRecord()  # the default below level HOLDERS
+POLICY_FIRST: Final = PolicyRecord()  # the default below level UPDATE_HOLDERS
 POLICY_DEFAULT: Final = PolicyRecord(labelled=LABELLED_DEFAULT)
 
 

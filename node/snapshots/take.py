@@ -9,7 +9,13 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from lastgood_server.node.log.levels import FIRST, LAST_CHANGE, RESOLVED, THINNED, WIDE
+from lastgood_server.node.log.levels import (
+    BULK_OPERATIONS,
+    FIRST,
+    LAST_CHANGE_TIMES,
+    SNAPSHOT_THINNING,
+    STABLE_BULK_LABELS,
+)
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import LABELLED_DEFAULT, Refusal, SnapshotInfo
 from lastgood_server.node.snapshots.policy import LATELY_MS, decide_snapshot, lately_max
@@ -39,7 +45,7 @@ class EntryTime:
         self.now_ms = now_ms
         self.wall_ms = wall_ms
         self.level = level
-        self.stamp: Stamp | None = (index, wall_ms) if level >= LAST_CHANGE else None
+        self.stamp: Stamp | None = (index, wall_ms) if level >= LAST_CHANGE_TIMES else None
         self.removed: list[Removed] = []
 
 
@@ -110,7 +116,9 @@ def take_snapshot(
         created_ms=moment.wall_ms,
         expires_ms=None if ttl_ms is None else moment.wall_ms + ttl_ms,
         pins=[pin] if pin is not None else [],
-        prefix=prefix if prefix is not None and label is not None and moment.level >= RESOLVED else msgspec.UNSET,
+        prefix=prefix
+        if prefix is not None and label is not None and moment.level >= STABLE_BULK_LABELS
+        else msgspec.UNSET,
     )
     after = _dirtiness_after(space, identity, kind)
     space.set_context(after)
@@ -182,7 +190,7 @@ def trim_in_slices(space: SpaceState, moment: EntryTime, events: EventBook) -> I
             expire_snapshot(space, identity, moment, events, "ring")
             yield
     automatic, kept = space.ring("automatic"), lately_max(policy)
-    while moment.level >= THINNED and len(automatic) > kept:
+    while moment.level >= SNAPSHOT_THINNING and len(automatic) > kept:
         facts = space.snapshots[automatic[-1 - kept]].facts
         if facts.created_ms <= moment.wall_ms - LATELY_MS:
             break
@@ -211,7 +219,7 @@ def expire_snapshot(
     snapshot = space.snapshots[identity]
     space.drop_snapshot(snapshot)
     facts = snapshot.facts
-    if cause == "labelled" or moment.level >= WIDE:
+    if cause == "labelled" or moment.level >= BULK_OPERATIONS:
         remember_label(space, facts, moment.wall_ms)
     body = {"id": identity, "label": facts.label, "uid": space.uid, "lvc": facts.lvc, "cause": cause, **more}
     events.add(moment.index, "snapshot.expired", space.name, moment.wall_ms, body)
@@ -328,7 +336,8 @@ def before_update(registry: Registry, space: SpaceState, update: str) -> Snapsho
 
 
 def bound_labelled(registry: Registry) -> Iterator[None]:
-    """Gives labelled snapshots of each space a bound of their own, when the cluster reaches level HOLDERS. In slices.
+    """Gives labelled snapshots of each space a bound of their own, when the cluster reaches level UPDATE_HOLDERS. In
+    slices.
 
     The bound is not below their present number, so that an upgrade removes nothing.
     """

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from blake3 import blake3
 
-from lastgood_server.node.log.levels import PACKED
+from lastgood_server.node.log.levels import PACKED_SPACES
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import DIGEST_BYTES, DigestTable, facts_digest
 from lastgood_server.node.pages.heap import RottenSlot
@@ -128,7 +128,7 @@ def space_digest(image: AnyImage, level: int, tables: dict[int, bytes]) -> bytes
     """
     if isinstance(image, Packed):
         return packed_digest(image)
-    small = small_digest(image) if level >= PACKED else None
+    small = small_digest(image) if level >= PACKED_SPACES else None
     if small is not None:
         tables.clear()
         return small

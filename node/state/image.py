@@ -18,7 +18,17 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, astuple
 
 from lastgood.api.operation import Author
-from lastgood_server.node.log.levels import AUTHORS, FIRST, HOLDERS, KV, LAST_CHANGE, LINEAGE, NAMES, WIDE, Build
+from lastgood_server.node.log.levels import (
+    BULK_OPERATIONS,
+    CHANGE_AUTHORS,
+    CLUSTER_LINEAGE,
+    DELETION_HISTORY,
+    FIRST,
+    KEY_VALUE_STORE,
+    LAST_CHANGE_TIMES,
+    UPDATE_HOLDERS,
+    Build,
+)
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.log.results import (
@@ -236,15 +246,15 @@ class StageImage(msgspec.Struct, array_like=True, frozen=True):
 KEY: Final = Table("key", TEXT, KeyImage)
 SESSION: Final = Table("session", NUMBER, SessionImage)
 STAGE: Final = Table("stage", TEXT, StageImage)
-UPDATE: Final = Table("update", NUMBER, AnyUpdate, HOLDERS)
+UPDATE: Final = Table("update", NUMBER, AnyUpdate, UPDATE_HOLDERS)
 EVENT: Final = Table("event", RINGS, EventRecord)
 BLOB: Final = Table("blob", NUMBER, Pieces)
-KV_ROW: Final = Table("kv", TEXT, KvRow, KV)
-KV_LOG: Final = Table("kv_log", NUMBER, KvChange, KV)
-BULK: Final = Table("mark", BYTES, msgspec.Raw, WIDE)
-CLOCK: Final = Table("clock", NUMBER, msgspec.Raw, NAMES)
-AUTHOR: Final = Table("author", NUMBER, Author, AUTHORS)
-KV_AUTHOR: Final = Table("kv_author", NUMBER, int, AUTHORS)
+KV_ROW: Final = Table("kv", TEXT, KvRow, KEY_VALUE_STORE)
+KV_LOG: Final = Table("kv_log", NUMBER, KvChange, KEY_VALUE_STORE)
+BULK: Final = Table("mark", BYTES, msgspec.Raw, BULK_OPERATIONS)
+CLOCK: Final = Table("clock", NUMBER, msgspec.Raw, DELETION_HISTORY)
+AUTHOR: Final = Table("author", NUMBER, Author, CHANGE_AUTHORS)
+KV_AUTHOR: Final = Table("kv_author", NUMBER, int, CHANGE_AUTHORS)
 REPLICATED: Final = (KEY, SESSION, STAGE, UPDATE, EVENT, BLOB, KV_ROW, KV_LOG, BULK, CLOCK, AUTHOR, KV_AUTHOR)
 
 
@@ -264,7 +274,9 @@ class Raised(NamedTuple):
     def stored(self) -> Raised:
         """Returns only the members that builds of the cluster's level write, because digests cover these bytes."""
         level = self.needs.level
-        return self if level >= LAST_CHANGE else tuple.__new__(Raised, self[: 4 if level >= LINEAGE else 3])
+        return (
+            self if level >= LAST_CHANGE_TIMES else tuple.__new__(Raised, self[: 4 if level >= CLUSTER_LINEAGE else 3])
+        )
 
 
 class StateMeta(msgspec.Struct, array_like=True, frozen=True):

@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from lastgood.files.hidden_spaces import PREFIX
-from lastgood_server.node.log.levels import FIRST, NAMES, PURGED, WHOLE_ENTRIES, Build
+from lastgood_server.node.log.levels import DELETION_HISTORY, FIRST, PURGE_HORIZON, SAFE_BULK_PRUNING, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.log.results import PolicyRecord, Refusal
@@ -249,8 +249,8 @@ class Registry:
         self.events.events_max = limits.events_max
 
     def made_by(self, by: int | str | None) -> _MadeBy:
-        """Context in which events and changes get the author of that number. Before level AUTHORS only events do, and
-        `by` is the name of a token."""
+        """Context in which events and changes get the author of that number. Before level CHANGE_AUTHORS only events
+        do, and `by` is the name of a token."""
         return _MadeBy(self._name, by, self.events.by)
 
     def _name(self, by: int | str | None) -> None:
@@ -334,7 +334,7 @@ class Registry:
             self.returned.discard(space.uid)
         else:
             self._unfile(space, space.gone)
-            if self.level >= PURGED:
+            if self.level >= PURGE_HORIZON:
                 self.purged_ms = max(self.purged_ms, space.gone.at_ms)
         self.changed.add(space.uid)
         self.spaces.remove(space)
@@ -367,7 +367,7 @@ class Registry:
         self.spaces.unname(space.name)
         self.returned.discard(space.uid)
         space.gone = Gone(self.now_ms, at_ms, self.bulk.seq, update, covered_by)
-        if self.level >= NAMES:
+        if self.level >= DELETION_HISTORY:
             self.counter += 1
             space.away = (*space.away[1 - ABSENCES_MAX :], (self.counter, NEVER, at_ms, NEVER))
         space.interval_due_ms = None
@@ -424,7 +424,7 @@ class Registry:
         """Adds the end of the last absence, and drops absences that no kept bulk operation refers to."""
         oldest = next(iter(self.bulk.operations), 0)
         kept = tuple(one for one in absences if len(one) > 2 or one[1] >= oldest)
-        if not kept or kept[-1][1] != NEVER:  # it was deleted below level NAMES
+        if not kept or kept[-1][1] != NEVER:  # it was deleted below level DELETION_HISTORY
             return (*kept, (gone.followed, self.bulk.seq))
         deleted, _, deleted_ms, _ = kept[-1]
         return (*kept[:-1], (deleted, self.counter, deleted_ms, self.clock.wall_ms))
@@ -477,7 +477,7 @@ class Registry:
         """Adds a bulk operation. The spaces that it covers follow later: see node/rollback/catch_up.py."""
         self.bulk.add(operation)
         self.updates.link(operation)
-        if self.level < WHOLE_ENTRIES:
+        if self.level < SAFE_BULK_PRUNING:
             self.bulk.forget(self.updates.open, self.level)
 
     def next_uid(self) -> int:

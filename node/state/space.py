@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from lastgood_server.node.log.levels import FAIR, THINNED
+from lastgood_server.node.log.levels import FAIR_EVICTION, SNAPSHOT_THINNING
 from lastgood_server.node.log.limits import RING_MAX
 from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo, SpaceRecord
 from lastgood_server.node.pages.heap import Heap
@@ -182,7 +182,7 @@ class SpaceState(Watchable):
         self.table = Table(heap, leaves)
         self.epoch = uid
         self.lvc = 0
-        self.changed: Stamp | None = None  # the newest change, unless that was below level LAST_CHANGE
+        self.changed: Stamp | None = None  # the newest change, unless that was below level LAST_CHANGE_TIMES
         self.size = 0
         self.pages = 0
         self.log_seq = 0  # of the last record; counts from 1
@@ -196,7 +196,7 @@ class SpaceState(Watchable):
         self.snapshots: dict[int, SnapshotState] = {}  # living ones, ascending
         self.labels: dict[str, list[int]] = {}  # ids of living snapshots with that label, ascending
         self.removed: tuple[RemovedLabel, ...] = ()  # the newest ones, oldest first
-        self.rollbacks: tuple[PastRollback, ...] = ()  # likewise, from level ROLLBACKS on
+        self.rollbacks: tuple[PastRollback, ...] = ()  # likewise, from level ROLLBACK_HISTORY on
         # Ids of living snapshots, ascending: unpinned ones by ring (those of updates count as `labelled`), and all that
         # imports took. The newest of an import is in no ring. Most spaces have no snapshots, and so no lists.
         self.filed: dict[str, list[int]] = {}
@@ -383,11 +383,11 @@ class SpaceState(Watchable):
 
     def rings(self, level: int) -> list[list[int]]:
         """Returns the rings that the policy's `ring` bounds, each by itself. Automatic snapshots shared one below level
-        FAIR, and those of rollbacks had none of their own below THINNED."""
+        FAIR_EVICTION, and those of rollbacks had none of their own below SNAPSHOT_THINNING."""
         requested, automatic, left, timed = map(self.ring, RINGS)
-        if level >= THINNED:
+        if level >= SNAPSHOT_THINNING:
             return [requested, automatic, left, timed, self.ring(MOMENT)]
-        if level >= FAIR:
+        if level >= FAIR_EVICTION:
             return [requested, sorted(automatic + left), timed, self.ring(MOMENT)]
         return [requested, sorted(automatic + left + timed)]
 

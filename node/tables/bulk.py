@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from lastgood_server.node.log.commands import EVERY, Replacement, named
-from lastgood_server.node.log.levels import RESOLVED, WHOLE_ENTRIES
+from lastgood_server.node.log.levels import SAFE_BULK_PRUNING, STABLE_BULK_LABELS
 from lastgood_server.node.tables.rows import Rows
 
 # Apply depends on these: a change needs a new feature level (node/log/levels.py).
@@ -38,7 +38,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 # A period in which a space was deleted: counter and wall time of the deletion, and of the restore (`NEVER` until then).
-# Below level NAMES it has only two numbers: those of the last bulk operation before each.
+# Below level DELETION_HISTORY it has only two numbers: those of the last bulk operation before each.
 Absences: TypeAlias = tuple[tuple[int, ...], ...]
 NEVER: Final = 1 << 63
 
@@ -83,7 +83,7 @@ class _Bulk(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
     now_ms: int
     wall_ms: int
     fence: int = 0
-    by: str | int | None = None  # number of the author; before level AUTHORS the name of the token
+    by: str | int | None = None  # number of the author; before level CHANGE_AUTHORS the name of the token
     uids: tuple[int, ...] = ()  # ascending
 
     def covers(self, space: Follows) -> bool:
@@ -401,11 +401,13 @@ class BulkBook:
         if not self._full():
             return
         needed = {work.take for work in self.pending} | {work.seq for work in self.pending}
-        if level >= WHOLE_ENTRIES:  # spaces that have yet to follow a rollback need all that came with it, and since
+        if (
+            level >= SAFE_BULK_PRUNING
+        ):  # spaces that have yet to follow a rollback need all that came with it, and since
             since = min(self.operations[seq].index for seq in (self.seq, *(work.seq for work in self.pending)))
             needed |= {seq for seq, operation in self.operations.items() if operation.index >= since}
         updates = set(opened)
-        spared = self._newest_of_labels() if level >= RESOLVED else set()
+        spared = self._newest_of_labels() if level >= STABLE_BULK_LABELS else set()
         for seq, operation in sorted(self.operations.items(), key=lambda one: one[0] in spared):
             if not self._full():
                 return
@@ -417,8 +419,8 @@ class BulkBook:
         return held or operation in self._fences
 
     def room(self, opened: Iterable[int], before: int | None = None) -> int:
-        """Returns how many operations can be added, below level WHOLE_ENTRIES, before `forget` may drop one of them, or
-        the one with the number `before`. Not for apply."""
+        """Returns how many operations can be added, below level SAFE_BULK_PRUNING, before `forget` may drop one of
+        them, or the one with the number `before`. Not for apply."""
         needed, updates = {seq for work in self.pending for seq in (work.take, work.seq)}, set(opened)
         older = (one for seq, one in self.operations.items() if (before is None or seq < before) and seq not in needed)
         spare = {one.seq for one in older if not self._is_kept(one, updates)}

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Any, Final
 
 from lastgood.api.operation import Author
-from lastgood_server.node.log.levels import WAYS_BACK
+from lastgood_server.node.log.levels import KEEP_BULK_ROLLBACK_EVENTS
 from lastgood_server.node.log.results import EventRecord, EventType, Refusal
 from lastgood_server.node.tables.lineage import recoveries
 from lastgood_server.node.tables.rows import NUMBER, Names, Rows
@@ -59,7 +59,7 @@ class EventBook:
     def _pop(self, ring: deque[EventRecord]) -> EventRecord:
         """Removes the oldest event, but spares a few rollbacks of many spaces: each names its undo, and the events of
         its own spaces may fill the ring."""
-        if ring[0].type == "spaces.rolled_back" and self.level() >= WAYS_BACK:
+        if ring[0].type == "spaces.rolled_back" and self.level() >= KEEP_BULK_ROLLBACK_EVENTS:
             for place, event in enumerate(islice(ring, min(SPARED_MAX, self.events_max // 2) + 1)):
                 if event.type != "spaces.rolled_back":
                     del ring[place]

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from lastgood_server.node.log.limits import POSITION_BITS
 from lastgood_server.node.tables.rows import Rows
 
 SECOND_MS: Final = 1_000
@@ -49,7 +50,7 @@ class LogTime(NamedTuple):
 
     def had(self, index: int, at_ms: int) -> bool:
         """Tells whether the log entry `index`, written at wall time `at_ms`, had happened."""
-        key = index << 12
+        key = index << POSITION_BITS
         return key < self.first or (key < self.stop and at_ms <= self.at_ms)
 
 
@@ -60,7 +61,7 @@ class LogClock:
         # Wall time of an entry, its index, and the counter before it. The last row is the newest entry's.
         self._columns = self._walls, self._indexes, self._counters = array("Q"), array("Q"), array("Q")
         self._falls: list[int] = []  # rows at which the clock was set back
-        self._stored = False  # from level NAMES on; below, a node only has rows since its start
+        self._stored = False  # from level DELETION_HISTORY on; below, a node only has rows since its start
         self._first = 0  # number of the first piece
         self.table = Rows[int, msgspec.Raw](self._piece, self._pieces)
         self.wall_ms = 0  # of the newest entry
@@ -94,7 +95,8 @@ class LogClock:
         return self._walls[0] if self._walls else EVER
 
     def elapsed_ms(self, wall_ms: int) -> int:
-        """Returns how long after the newest entry that time is, or 0. The same on all nodes from level NAMES on."""
+        """Returns how long after the newest entry that time is, or 0. The same on all nodes from level DELETION_HISTORY
+        on."""
         return max(0, wall_ms - self._walls[-1]) if self._walls else 0
 
     def when(self, at_ms: int) -> LogTime:
@@ -109,17 +111,19 @@ class LogClock:
         after = bisect_right(walls, at_ms, start, stop)
         if after == len(walls):
             return LogTime(at_ms)
-        key, counter = self._indexes[after] << 12, self._counters[after]
+        key, counter = self._indexes[after] << POSITION_BITS, self._counters[after]
         if not after:  # before all that is known
             return LogTime(at_ms, 0, key, 0, counter)
         is_over = (at_ms + 1) // SECOND_MS > walls[
             after - 1
         ] // SECOND_MS  # the second of that row, and all its entries
-        return LogTime(at_ms, key if is_over else (self._indexes[after - 1] + 1) << 12, key, counter, counter)
+        return LogTime(
+            at_ms, key if is_over else (self._indexes[after - 1] + 1) << POSITION_BITS, key, counter, counter
+        )
 
     def after(self, index: int, at_ms: int) -> LogTime:
         """Returns the place right after a log entry, which has that time."""
-        row, key = bisect_right(self._indexes, index), (index + 1) << 12
+        row, key = bisect_right(self._indexes, index), (index + 1) << POSITION_BITS
         counter = self._counters[row] if row < len(self._counters) else EVER
         return LogTime(at_ms, key, key, counter if row else 0, counter)
 

@@ -23,7 +23,7 @@ from lastgood_server.node.log.commands import (
     SetPolicyOp,
     TakeSnapshotsOp,
 )
-from lastgood_server.node.log.levels import FAIR, FLEETS, HOLDERS, WIDE
+from lastgood_server.node.log.levels import BULK_OPERATIONS, FAIR_EVICTION, FLEET_OPERATIONS, UPDATE_HOLDERS
 from lastgood_server.node.log.results import (
     EventType,
     NoResult,
@@ -58,7 +58,8 @@ PAGE_SIZES: Final = (4096, 8192, 16384, 32768, 65536)
 LABEL_CHARS_MAX: Final = 128
 REASON_CHARS_MAX: Final = 1_024
 MADE_AGAIN: Final = "made again after it was deleted"
-KINDS: Final = ("auto", "incremental", "full", "import")  # kinds that requests may name, the last from level HOLDERS on
+# The kinds that a request may name; "import" requires level UPDATE_HOLDERS.
+KINDS: Final = ("auto", "incremental", "full", "import")
 TTL_MS_MAX: Final = 10**12
 CUT_BYTES_MAX: Final = (4 << 20) - 4_096  # of an answer about many snapshots, to fit into one message
 ROW_BYTES: Final = 400  # upper bound of a snapshot's bytes in an answer, without its texts
@@ -117,7 +118,9 @@ class Catalogue:
     def create_space(self, create: CreateSpaceOp, position: int) -> Result:
         space = self.find(create.space)
         try:
-            policy = make_policy(create.policy, POLICY_DEFAULT if self.registry.level >= HOLDERS else POLICY_FIRST)
+            policy = make_policy(
+                create.policy, POLICY_DEFAULT if self.registry.level >= UPDATE_HOLDERS else POLICY_FIRST
+            )
         except (ValueError, TypeError) as error:
             return Refusal("bad_request", str(error))
         if space is not None:
@@ -279,7 +282,7 @@ class Catalogue:
         """Deletes a space. Yields None between slices, and at last the answer. An open update that covers the space
         brings it back if it is aborted. A copy never comes back, and has no event: the space lives on elsewhere."""
         space, copy = self._space(delete.space, delete.epoch), isinstance(delete, DeleteCopyOp)
-        wide = self.registry.level >= WIDE and not copy
+        wide = self.registry.level >= BULK_OPERATIONS and not copy
         if isinstance(space, Refusal):
             yield space
         elif isinstance(delete, DeleteUnchangedOp) and (changed := check_etag(space, delete.etag)) is not None:
@@ -307,8 +310,8 @@ class Catalogue:
     def delete_namesakes(self) -> Iterator[None]:
         """Leaves one space of each name: the one with the newest epoch. The others are deleted, and can be restored.
 
-        Below level NAMES, a rollback to a time could restore several. Which one the name meant then depended on when a
-        node was started, so that decides nothing here.
+        Below level DELETION_HISTORY, a rollback to a time could restore several. Which one the name meant then depended
+        on when a node was started, so that decides nothing here.
         """
         registry, spaces = self.registry, self.registry.spaces
         if len(spaces) == len(spaces.uids) + len(registry.gone):
@@ -358,7 +361,7 @@ class Catalogue:
 
     def tell(self, event: EventType, space: SpaceState, **facts: Any) -> None:
         """Adds an event about a deliberate change of a space. Spaces that lists hide get none."""
-        if self.registry.level >= HOLDERS and not is_receiving(space.name):
+        if self.registry.level >= UPDATE_HOLDERS and not is_receiving(space.name):
             body = {"uid": space.uid, **facts}
             self.registry.events.add(self.moment.index, event, space.name, self.moment.wall_ms, body)
 
@@ -375,7 +378,7 @@ class Catalogue:
     def take_snapshots(self, take: TakeSnapshotsOp, position: int) -> Iterator[Result | None]:
         """Takes snapshots of all these spaces, or refuses. For many spaces it makes a bulk snapshot, and each snapshot
         is taken at the next change of its space: see node/tables/bulk.py."""
-        kinds = KINDS if self.registry.level >= HOLDERS else KINDS[:-1]
+        kinds = KINDS if self.registry.level >= UPDATE_HOLDERS else KINDS[:-1]
         refused = _check_snapshot(take, kinds)
         if refused is not None:
             yield refused
@@ -384,7 +387,7 @@ class Catalogue:
         options: dict[str, Any] = {"reason": reason, "label": take.label, "ttl_ms": take.ttl_ms, "pin": take.pin}
         names = None if take.spaces is None else list(dict.fromkeys(take.spaces))
         registry = self.registry
-        wide = registry.level >= WIDE
+        wide = registry.level >= BULK_OPERATIONS
         many = registry.count(take.prefix or "") if names is None else len(names)
         empty = not many and take.label is not None and self.fleet_step(take.ident) is not None
         if empty or (wide and many > registry.limits.update_spaces_max):
@@ -425,7 +428,7 @@ class Catalogue:
     def fleet_step(self, request_id: RequestId | None) -> str | None:
         """Returns `fleet-NUMBER` if the request is part of a step over a fleet: see FLEET_STEP."""
         key: str = getattr(getattr(request_id, "ident", request_id), "key", "")
-        if self.registry.level < FLEETS or not key.startswith(FLEET_STEP):
+        if self.registry.level < FLEET_OPERATIONS or not key.startswith(FLEET_STEP):
             return None
         return f"fleet-{key.split('-')[2][:20]}"
 
@@ -494,7 +497,7 @@ class Catalogue:
             holders = ", ".join(sorted(snapshot.pins))
             return Refusal("pinned", f"snapshot {snapshot.id} of {space.name!r} is pinned by {holders}")
         space.drop_snapshot(snapshot)
-        if self.registry.level >= WIDE:
+        if self.registry.level >= BULK_OPERATIONS:
             remember_label(space, snapshot.facts, self.moment.wall_ms)
         self.registry.changed.add(space.uid)
         self.tell("snapshot.deleted", space, id=snapshot.id, label=snapshot.facts.label, lvc=snapshot.facts.lvc)
@@ -570,7 +573,7 @@ class Catalogue:
         registry.changed.add(uid)
         space.interval_due_ms = registry.now_ms + interval_ms(space.policy)
         registry.set_timer(space.interval_due_ms, SNAPSHOT_INTERVAL, uid)
-        moved = space.lvc != space.snapshot_lvc or (registry.level >= FAIR and _is_of_another_ring(space))
+        moved = space.lvc != space.snapshot_lvc or (registry.level >= FAIR_EVICTION and _is_of_another_ring(space))
         if moved and space.lvc > 0:
             kind = resolve_kind(space, "auto", registry.limits)
             self.take(space, kind=kind, reason="interval" if space.baseline else "first")

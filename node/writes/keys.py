@@ -9,7 +9,7 @@ from typing import Final
 from lastgood.api.fleet import is_map
 from lastgood.api.operation import APPLIED_KEYS, FLEET_KEYS, FLEET_MAP
 from lastgood_server.node.log.commands import KvOp, KvStep, RollbackKvOp, UndoKvOp
-from lastgood_server.node.log.levels import KEYS_FENCE, OWN_KEYS, REAL_MAP
+from lastgood_server.node.log.levels import FLEET_MAP_VALIDATION, PROTECTED_SYSTEM_KEYS, ROUTE_ROLLBACK_FENCING
 from lastgood_server.node.log.results import KeptKeys, KvDone, KvFound, KvRolledBack, KvRow, Refusal, Result, UpdateInfo
 from lastgood_server.node.snapshots.take import EntryTime
 from lastgood_server.node.state.registry import Registry
@@ -53,7 +53,7 @@ class KeyChanges:
         for done in roll_back_keys(registry, asked, moment.index, moment.wall_ms):
             if isinstance(done, KvRolledBack):
                 # As by `lastgood route rollback`: the version that has lost a space must not write to it any more.
-                for prefix in moved_spaces(registry.kv, since) if registry.level >= KEYS_FENCE else ():
+                for prefix in moved_spaces(registry.kv, since) if registry.level >= ROUTE_ROLLBACK_FENCING else ():
                     registry.counter += 1
                     end = BulkEnd(to=(), back=False, prefix=prefix, fence=registry.counter, **self.catalogue.placed())
                     registry.add_bulk(end)
@@ -254,9 +254,9 @@ def _going_back(registry: Registry, prefix: str) -> Callable[[str], bool]:
     the file would be applied again too.
     """
     book = registry.kv
-    in_fleet = has_fleet_map(book) if registry.level >= REAL_MAP else book.get(FLEET_MAP) is not None
+    in_fleet = has_fleet_map(book) if registry.level >= FLEET_MAP_VALIDATION else book.get(FLEET_MAP) is not None
     own = (APPLIED_KEYS, FLEET_KEYS) if in_fleet else (APPLIED_KEYS,)
-    stay = tuple(one for one in own if registry.level >= OWN_KEYS and not prefix.startswith(one))
+    stay = tuple(one for one in own if registry.level >= PROTECTED_SYSTEM_KEYS and not prefix.startswith(one))
     return lambda key: (
         key.startswith(prefix)
         and (not key.startswith(stay) or (key.startswith(APPLIED_KEYS) and book.get(key) is None))

@@ -8,8 +8,8 @@ import numpy as np
 from isal.isal_zlib import crc32
 
 from lastgood_server.node.log.commands import OwnedTx, Tx
-from lastgood_server.node.log.levels import TAILS
-from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.levels import TAIL_UNDO_RECORDS
+from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import LEAF_PAGES
@@ -205,7 +205,7 @@ def _apply(
     if tx.size is not None:
         flags = SETS_SIZE
         log_seq += 1
-        if moment.level >= TAILS and tx.size < space.size and cuts_tail(space, tx.size):
+        if moment.level >= TAIL_UNDO_RECORDS and tx.size < space.size and cuts_tail(space, tx.size):
             flags |= KEEPS_TAIL
             _write_range(space, lvc, tx.size, tail_of(space, tx.size), touched, ranges, images)
         elif tx.size < space.size:
@@ -234,7 +234,7 @@ def _apply(
     space.transactions += 1
     book.append(
         space.window,
-        key=index << 12 | position,
+        key=index << POSITION_BITS | position,
         record=record,
         rest=images,
         counted=counted + len(record) + sum(map(len, images)) + left_out,
@@ -243,7 +243,7 @@ def _apply(
         bytes_max=space.policy.undo_bytes,
     )
     if tx.stage is not None:
-        yield from book.evict_in_slices(index << 12 | position)
+        yield from book.evict_in_slices(index << POSITION_BITS | position)
 
 
 def _write_range(

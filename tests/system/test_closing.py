@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import lastgood.sync
-from lastgood_server.node.log.levels import CLOSING
+from lastgood_server.node.log.levels import CONDITIONAL_DELETE
 from tests.system.contract_client import Client
 from tests.system.users import User
 
@@ -65,11 +65,11 @@ def test_in_the_shell(api: Client, user: User) -> None:
 
 
 def test_an_older_level_refuses_the_condition(started) -> None:
-    cluster = started(nodes=3, settings={"level_max": CLOSING - 1})
+    cluster = started(nodes=3, settings={"level_max": CONDITIONAL_DELETE - 1})
     api = Client({node.id: node.http for node in cluster.nodes})
     api.good("PUT", "/v1/spaces/room", {})
     tag = api.ask("GET", "/v1/spaces/room/state").headers["etag"]
     for _ in range(3):
         refused = api.ask("DELETE", "/v1/spaces/room", If_Match=tag)
-        assert refused.status == 409 and f"needs feature level {CLOSING}" in refused.body["detail"]
+        assert refused.status == 409 and f"needs feature level {CONDITIONAL_DELETE}" in refused.body["detail"]
     assert api.ask("DELETE", "/v1/spaces/room").status == 204

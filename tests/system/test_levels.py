@@ -11,7 +11,7 @@ import pytest
 
 import lastgood
 from lastgood_server.chaos.builds import CANARY, release_of
-from lastgood_server.node.log.levels import LEVEL, NAMES, RELEASE, WHOLE_ENTRIES
+from lastgood_server.node.log.levels import DELETION_HISTORY, LEVEL, RELEASE, SAFE_BULK_PRUNING
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 from lastgood_server.tools.probe import cluster_view, why_not_ready
 from tests.system.contract_client import Client
@@ -145,9 +145,9 @@ def test_up_leaves_nodes_of_a_newer_level(clusters: tuple[LocalCluster, LocalClu
 
 
 def test_a_rollback_that_would_restore_two_spaces_of_one_name_waits_for_the_level(started) -> None:
-    cluster = started(settings={"level_max": NAMES - 1})
+    cluster = started(settings={"level_max": DELETION_HISTORY - 1})
     with lastgood.sync.connect(cluster.endpoints) as store:
-        until(lambda: store.cluster().cluster_version == NAMES - 1, "a new cluster stays at the first level")
+        until(lambda: store.cluster().cluster_version == DELETION_HISTORY - 1, "a new cluster stays at the first level")
         store.space("room", create=True).delete()
         (first,) = store.deleted_spaces()
         second = store.space("room", create=True)
@@ -155,15 +155,17 @@ def test_a_rollback_that_would_restore_two_spaces_of_one_name_waits_for_the_leve
         until(lambda: datetime.now(UTC) > then + timedelta(milliseconds=2), "the clock stands")
         second.delete()
         store.restore_space("room", uid=first.uid).delete()
-        with pytest.raises(lastgood.Conflict, match=f"needs feature level {NAMES}.*n1 has level_max"):
+        with pytest.raises(lastgood.Conflict, match=f"needs feature level {DELETION_HISTORY}.*n1 has level_max"):
             store.rollback(prefix="room", to=then.isoformat())
         assert list(store.spaces()) == []
 
 
 def test_a_rollback_that_would_halt_the_nodes_waits_for_the_level(started) -> None:
-    cluster = started(settings={"level_max": WHOLE_ENTRIES - 1})
+    cluster = started(settings={"level_max": SAFE_BULK_PRUNING - 1})
     with lastgood.sync.connect(cluster.endpoints) as store:
-        until(lambda: store.cluster().cluster_version == WHOLE_ENTRIES - 1, "a new cluster stays at the first level")
+        until(
+            lambda: store.cluster().cluster_version == SAFE_BULK_PRUNING - 1, "a new cluster stays at the first level"
+        )
         room, _ = store.space("room-1", create=True), store.space("web-1", create=True)
         room.write(0, b"good")
         store.snapshot_many(prefix="room-", label="good")

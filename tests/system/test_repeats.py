@@ -11,7 +11,7 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 
 import lastgood.sync
-from lastgood_server.node.log.levels import SAVE_KEYS
+from lastgood_server.node.log.levels import SAVE_DIGESTS
 from tests.system.contract_client import Client, Reply
 from tests.waiting import until
 
@@ -124,7 +124,7 @@ def test_a_fork_is_answered_again_after_its_origin_has_gone(api: Client, place: 
 
 @pytest.mark.slow
 def test_repeats_outlast_an_upgrade(started) -> None:
-    cluster = started(nodes=3, settings={"level_max": SAVE_KEYS - 1})
+    cluster = started(nodes=3, settings={"level_max": SAVE_DIGESTS - 1})
     api, place = Client({node.id: node.http for node in cluster.nodes}), "/v1/spaces/room"
     api.good("PUT", place, {})
     target, tag = f"{place}/state?tx_id={uuid.uuid4()}", tag_of(api, place)
@@ -140,5 +140,5 @@ def test_repeats_outlast_an_upgrade(started) -> None:
         config.write_text(config.read_text().replace("level_max", "# level_max"))
     cluster.start()
     cluster.wait_ready()
-    until(lambda: api.good("GET", "/v1/cluster")["cluster_version"] >= SAVE_KEYS)
+    until(lambda: api.good("GET", "/v1/cluster")["cluster_version"] >= SAVE_DIGESTS)
     repeat()

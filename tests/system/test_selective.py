@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 import lastgood
 from lastgood_server.cluster.service.rollback.changes import COMPARED_BYTES_MAX
-from lastgood_server.node.log.levels import SELECTIVE
+from lastgood_server.node.log.levels import SELECTIVE_ROLLBACK
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import get_json, send, with_a_leader
@@ -276,7 +276,7 @@ def test_while_nodes_are_upgraded_all_is_right_or_refused(tmp_path) -> None:
     """Beside a twin that keeps the last good state of each room. One node after the other becomes one of today's."""
     rng = random.Random(11)
     today = LocalCluster.create(tmp_path / "cluster", settings=PATIENT)
-    build = (sys.executable, "-P", "-m", "lastgood_server.chaos.builds", "--level", str(SELECTIVE - 1))
+    build = (sys.executable, "-P", "-m", "lastgood_server.chaos.builds", "--level", str(SELECTIVE_ROLLBACK - 1))
     before = LocalCluster(today.folder, command=build)
     before.start()
     before.wait_ready()
@@ -293,7 +293,7 @@ def test_while_nodes_are_upgraded_all_is_right_or_refused(tmp_path) -> None:
                     today.wait_ready(node_ids=[node_id])
                 is_last = node_id == today.ids[-1]
                 until(
-                    lambda last=is_last: not last or store.cluster().cluster_version >= SELECTIVE,
+                    lambda last=is_last: not last or store.cluster().cluster_version >= SELECTIVE_ROLLBACK,
                     "the level was not raised",
                 )
                 for only in ("gold", None):
@@ -311,7 +311,7 @@ def test_while_nodes_are_upgraded_all_is_right_or_refused(tmp_path) -> None:
                         now |= wanted
                         good |= wanted
                     except lastgood.Conflict as refused:
-                        assert not is_last and f"needs feature level {SELECTIVE}" in str(refused)
+                        assert not is_last and f"needs feature level {SELECTIVE_ROLLBACK}" in str(refused)
                     assert {name: store.space(name).load() for name in now} == now
     finally:
         before.stop()

@@ -21,7 +21,7 @@ from lastgood.fleet import Map, new_map
 from lastgood.fleet.map import read_map
 from lastgood.fleet.steps import newest
 from lastgood.requests import KeyStep
-from lastgood_server.node.log.levels import REAL_MAP
+from lastgood_server.node.log.levels import FLEET_MAP_VALIDATION
 from lastgood_server.tools.cli.client import Client, failure, make_client, raw_client_options, wrong_usage
 from lastgood_server.tools.cli.output import announced
 
@@ -109,7 +109,7 @@ async def _look(name: str, store: lastgood.Store) -> tuple[str, str, Map | None]
     Raises Conflict if it can't be in a fleet.
     """
     cluster = await store.cluster()
-    if older := [node.id for node in cluster.nodes if node.level is not None and node.level < REAL_MAP]:
+    if older := [node.id for node in cluster.nodes if node.level is not None and node.level < FLEET_MAP_VALIDATION]:
         raise lastgood.Conflict(f"{', '.join(older)} of cluster {name} run an older release: upgrade them first")
     key = (cluster.identity or "").partition(" ")[0]
     urls = Endpoints(list(store.endpoints.urls))

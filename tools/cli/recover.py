@@ -30,7 +30,7 @@ from lastgood_server.node.log.commands import (
     encode_command,
     level_of,
 )
-from lastgood_server.node.log.levels import HOLDERS, LEVEL, Build
+from lastgood_server.node.log.levels import LEVEL, UPDATE_HOLDERS, Build
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.tools.cli.client import Failure, json_option, wrong_usage
 from lastgood_server.tools.cli.output import Output
@@ -113,7 +113,7 @@ def _warn(new: str, seen: Survivor) -> None:
 
 READ_BYTES: Final = 1 << 20
 KEY_BYTES: Final = 8
-LEAST: Final = Build(HOLDERS, "0.2.0")  # the first level that knows recoveries
+LEAST: Final = Build(UPDATE_HOLDERS, "0.2.0")  # the first level that knows recoveries
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from lastgood.api.shares import hash_of
 from lastgood_server.node.log.commands import RestoreSpaceOp, RollbackSpacesOp, TakeSnapshotsOp
-from lastgood_server.node.log.levels import INVERSE, RESOLVED, WIDE
+from lastgood_server.node.log.levels import BULK_OPERATIONS, EXACT_BULK_UNDO, STABLE_BULK_LABELS
 from lastgood_server.node.log.results import Refusal, SnapshotsDone, SpaceDone
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.tables.bulk import BulkEnd
@@ -65,7 +65,7 @@ class ManyTruth:
         """It is deleted."""
         space.away = True
         del self._truth.living[space.name]
-        if self._truth.level >= WIDE:
+        if self._truth.level >= BULK_OPERATIONS:
             self.gone.append(space)
 
     def purged(self) -> None:
@@ -114,7 +114,7 @@ class ManyTruth:
         if [info.space for info in done.snapshots] != names if done.spaces is UNSET else done.spaces != len(names):
             self._bad(index, f"the cut is of {done.spaces or done.snapshots}, asked for {names}")
         truth.touch(names)
-        if asked.prefix is not None and asked.label is not None and truth.level >= WIDE:
+        if asked.prefix is not None and asked.label is not None and truth.level >= BULK_OPERATIONS:
             spaces = {truth.living[name].uid: truth.living[name].lvc for name in names}
             self.moments.append(KnownMoment(asked.prefix, asked.label, spaces))
 
@@ -167,7 +167,9 @@ class ManyTruth:
             self.set_aside(space)
         for space in back:
             self.bring_back(space, outcome.epoch)
-        if moment.changes is not None and truth.level >= RESOLVED:  # an undo leaves spaces that have that state already
+        if (
+            moment.changes is not None and truth.level >= STABLE_BULK_LABELS
+        ):  # an undo leaves spaces that have that state already
             covered -= then.keys() - goes - back_uids
         for space in self.below(moment.prefix, 0, moment.high):
             if space.uid not in covered:  # it takes the snapshot all the same, which changes its dirtiness (seed 256)
@@ -181,12 +183,12 @@ class ManyTruth:
     def _goes(self, uid: int, lvc: int, outcome: Any, machine: StateMachine) -> bool:
         """Whether going back to that LVC changes a space. With the same values the node may know that it does not."""
         space, left = self._truth.spaces[uid], machine.registry.bulk.labelled(outcome.undo, None)
-        if self._truth.level < RESOLVED or space.values.get(lvc) != space.values.get(space.lvc):
+        if self._truth.level < STABLE_BULK_LABELS or space.values.get(lvc) != space.values.get(space.lvc):
             return space.lvc != lvc
         return any(uid in getattr(take, "changed", ()) for take in left)
 
     def _changes(self, changed: Iterable[int], returned: Iterable[int]) -> tuple[frozenset[int], frozenset[int]] | None:
-        return (frozenset(changed), frozenset(returned)) if self._truth.level >= INVERSE else None
+        return (frozenset(changed), frozenset(returned)) if self._truth.level >= EXACT_BULK_UNDO else None
 
     def _fence(self, index: int, asked: RollbackSpacesOp, outcome: Any, covered: Collection[int]) -> None:
         """Others below the prefix `fence` stay as they are, and have the new epoch too."""

@@ -22,7 +22,7 @@ from lastgood_server.node.log.commands import (
     GrowUpdateOp,
     OpenUpdateOp,
 )
-from lastgood_server.node.log.levels import DOWNTIME, WIDE
+from lastgood_server.node.log.levels import BULK_OPERATIONS, DEADLINES_COUNT_DOWNTIME
 from lastgood_server.node.log.results import Refusal, UpdateInfo
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.state.space import SpaceState
@@ -78,7 +78,7 @@ class UpdatesTruth:
         off_ms = max(0, command.wall_ms - self._wall_ms)
         if off_ms or command.wall_ms // 1000 != self._wall_ms // 1000:
             self._wall_ms = command.wall_ms
-        if command.stamp_ms == RESUMED and self._truth.level >= DOWNTIME:
+        if command.stamp_ms == RESUMED and self._truth.level >= DEADLINES_COUNT_DOWNTIME:
             for update in self.open.values():
                 if not update.promised:
                     update.due_ms = max(self._truth.now_ms, update.due_ms - off_ms)
@@ -147,7 +147,7 @@ class UpdatesTruth:
 
     def _opened(self, index: int, asked: OpenUpdateOp, outcome: Any) -> None:
         truth = self._truth
-        prefix = asked.prefix if truth.level >= WIDE else None
+        prefix = asked.prefix if truth.level >= BULK_OPERATIONS else None
         if asked.spaces is not None:
             names = list(dict.fromkeys(asked.spaces))
         else:
@@ -187,7 +187,11 @@ class UpdatesTruth:
             self._bad(index, f"update {asked.update} was extended, the log has {update}")
             return
         update.due_ms = max(update.due_ms, truth.now_ms + asked.deadline_ms)
-        update.promised |= type(asked) is ExtendUpdateOp and asked.deadline_ms == PROMISE_MS and truth.level >= DOWNTIME
+        update.promised |= (
+            type(asked) is ExtendUpdateOp
+            and asked.deadline_ms == PROMISE_MS
+            and truth.level >= DEADLINES_COUNT_DOWNTIME
+        )
         epoch = 0
         taken: list[int] = []
         share: list[SpaceTruth] = []

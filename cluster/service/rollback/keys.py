@@ -19,7 +19,7 @@ from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.timeline import Timeline
 from lastgood_server.cluster.service.writing.levels import LevelCheck
 from lastgood_server.cluster.service.writing.writes import Writes
-from lastgood_server.node.log.levels import KEYS_UNDONE
+from lastgood_server.node.log.levels import KEY_CHANGE_UNDO
 from lastgood_server.node.machine import StateMachine
 
 
@@ -34,7 +34,7 @@ class KeyRollbacks:
 
     async def post_keys_rollback(self, args: requests.PostKeysRollback, reply: Reply) -> None:
         if args.undo:
-            self._levels.need(KEYS_UNDONE, "to undo one change of keys")
+            self._levels.need(KEY_CHANGE_UNDO, "to undo one change of keys")
         index = args.index or 1
         if args.at is not UNSET and not self._writes.replayed(args):
             moment = conditions.moment_of(await self._timeline.with_time(args.at))

@@ -33,7 +33,7 @@ from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import SELECTIVE, WHOLE_ENTRIES
+from lastgood_server.node.log.levels import SAFE_BULK_PRUNING, SELECTIVE_ROLLBACK
 from lastgood_server.node.machine import StateMachine
 
 UNSETTLED_MAX: Final = 256  # most spaces whose state one entry may have to compute while other writes wait
@@ -107,7 +107,7 @@ class Rollbacks:
 
     async def _of_chosen(self, ask: Ask, started: float) -> Answer:
         """The leader plans, because apply must not decode what users stored."""
-        self._levels.need(SELECTIVE, "a rollback of only what is bad")
+        self._levels.need(SELECTIVE_ROLLBACK, "a rollback of only what is bad")
         async with self._searches.process(is_read=ask.args.dry_run) as process:
             await self._reads.caught_up()
             plan = Plan(self._reads, process, ask, machine=self._machine)
@@ -149,7 +149,7 @@ class Rollbacks:
             ).prepare()
         if args.dry_run:
             if (what := self._machine.of_cluster.failure_of(prepared.switch, self._machine.now_ms)) is not None:
-                self._levels.need(WHOLE_ENTRIES, what)
+                self._levels.need(SAFE_BULK_PRUNING, what)
             answer = Answer(200, await self._reports.of_dry_run(prepared.switch, prepared.targets))
         else:
             answer = await self._switch(prepared.switch, args)

@@ -32,7 +32,7 @@ from lastgood_server.cluster.service.writing.writes import Writes
 from lastgood_server.cluster.threads import called_back
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import RESTORED
-from lastgood_server.node.log.levels import HOLDERS, WIDE
+from lastgood_server.node.log.levels import BULK_OPERATIONS, UPDATE_HOLDERS
 from lastgood_server.node.log.results import Refusal, SnapshotsDone
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.pinned import PinnedVersion
@@ -74,7 +74,7 @@ class OneSpace:
             await roll_back(target)
             return
         async with self._written_down(args.space, target) as source:
-            if self._machine.of_cluster.level >= WIDE and self._is_now(args.space, target):
+            if self._machine.of_cluster.level >= BULK_OPERATIONS and self._is_now(args.space, target):
                 recall: ops.AdoptOp = conditions.rollback_op(ops.RecallOp, args, lvc=target.lvc, **source)
             else:
                 present = self._machine.space(args.space)
@@ -122,7 +122,7 @@ class OneSpace:
         """Returns a rollback that all nodes can apply by themselves, or the older state that must be written to the log
         first."""
         if args.update is not UNSET:
-            self._levels.need(HOLDERS, "a rollback to before an update")
+            self._levels.need(UPDATE_HOLDERS, "a rollback to before an update")
         named = args.to if isinstance(args.to, str) and not conditions.is_snapshot(args.to) else args.at
         if self._writes.replayed(args):  # apply repeats its earlier answer, whatever the target is
             return conditions.rollback_op(ops.RollbackOp, args, snapshot=None, to_lvc=0)

@@ -31,7 +31,7 @@ from lastgood_server.cluster.service.writing.staging import StageQueue
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import RESTORED
-from lastgood_server.node.log.levels import NAMES
+from lastgood_server.node.log.levels import DELETION_HISTORY
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 
@@ -89,10 +89,12 @@ class ToTime:
             names = [*names, *await archivist.changed_since(since.unsure, at_ms)]
         unwrap(machine.of_rollbacks.check_recalled(prefix, len(names)))
         switch = self._ask.switch(since.then)
-        if machine.of_cluster.level < NAMES:
+        if machine.of_cluster.level < DELETION_HISTORY:
             plan = await reads.sliced(partial(machine.of_rollbacks.plan_slices, switch))
             if machine.of_rollbacks.restores_namesakes(plan):
-                self._levels.need(NAMES, "a rollback to a time since which two spaces of one name were deleted")
+                self._levels.need(
+                    DELETION_HISTORY, "a rollback to a time since which two spaces of one name were deleted"
+                )
         if args.dry_run:
             await each(names, self._find_target)
         else:

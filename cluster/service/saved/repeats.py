@@ -21,7 +21,7 @@ from lastgood_server.cluster.service.conditions import fingerprint, refusal
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.ranges import parse_live
 from lastgood_server.cluster.service.reading.reads import Reads, result_of
-from lastgood_server.node.log.levels import SAVE_KEYS
+from lastgood_server.node.log.levels import SAVE_DIGESTS
 from lastgood_server.node.log.results import Refusal, TxDone
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.pinned import PinnedVersion
@@ -79,8 +79,8 @@ class Repeats:
 
     def digest_of(self, args: PutState) -> bytes | UnsetType:
         """Returns the digest by which apply is to compare the key of this save. UNSET: by the transaction's own, which
-        is the one that a key from before level SAVE_KEYS has."""
-        if args.idempotency_key is None or self._machine.of_cluster.level < SAVE_KEYS:
+        is the one that a key from before level SAVE_DIGESTS has."""
+        if args.idempotency_key is None or self._machine.of_cluster.level < SAVE_DIGESTS:
             return UNSET
         digest, row = _digest(args), self._machine.of_cluster.kept_under(args.idempotency_key)
         return digest if row is None or row.fingerprint == digest else UNSET

@@ -15,7 +15,7 @@ from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.consensus.succession import Succession
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.writing.pipeline import WritePipeline
-from lastgood_server.node.log.levels import AUTHORS
+from lastgood_server.node.log.levels import CHANGE_AUTHORS
 from lastgood_server.node.machine import StateMachine
 
 # Operations that read nothing of the state outside apply. Any other one waits, also one that is added later.
@@ -57,7 +57,11 @@ class Gate:
             return True
         if self._open_term != self._replica.term or not self._replica.accepting_writes:
             return False
-        if self._succession.halts_for is not None or self._machine.of_cluster.level < AUTHORS or pipeline.overloaded:
+        if (
+            self._succession.halts_for is not None
+            or self._machine.of_cluster.level < CHANGE_AUTHORS
+            or pipeline.overloaded
+        ):
             return False
         self._clear_tick = pipeline.tick
         return True

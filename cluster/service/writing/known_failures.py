@@ -11,7 +11,7 @@ from typing import Final
 
 from lastgood_server.cluster.service.writing.batcher import Reply
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import WHOLE_ENTRIES
+from lastgood_server.node.log.levels import SAFE_BULK_PRUNING
 from lastgood_server.node.log.results import Outcome, Refusal
 from lastgood_server.node.machine import StateMachine
 
@@ -29,11 +29,11 @@ class KnownFailures:
     def screen(self, operation: ops.LogOperation, reply: Reply) -> Reply | None:
         """Refuses the operation and returns None, or returns the reply to submit it with."""
         cluster = self._cluster
-        if cluster.level >= WHOLE_ENTRIES or not (places := cluster.places_of(operation)):
+        if cluster.level >= SAFE_BULK_PRUNING or not (places := cluster.places_of(operation)):
             return reply
         if not cluster.is_decided(operation):
             if (what := cluster.failure_of(operation, self._now_ms())) is not None:
-                reply(self._refuse(WHOLE_ENTRIES, what))
+                reply(self._refuse(SAFE_BULK_PRUNING, what))
                 return None
             if cluster.failure_of(operation, self._now_ms(), self._under_way) is not None:
                 reply(CROWDED)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.service.conditions import unwrap
-from lastgood_server.node.log.levels import WIDE
+from lastgood_server.node.log.levels import BULK_OPERATIONS
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 
@@ -24,7 +24,7 @@ class LevelCheck:
 
     def need_many(self) -> None:
         """Raises ProblemError if the cluster's feature level has no rollbacks of many spaces yet."""
-        self.need(WIDE, "a rollback of many spaces")
+        self.need(BULK_OPERATIONS, "a rollback of many spaces")
 
     def refusal(self, level: int, what: str) -> Refusal:
         """Returns the refusal of something that needs a higher feature level, with the members that lack it."""

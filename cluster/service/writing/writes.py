@@ -33,16 +33,16 @@ from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log import results
 from lastgood_server.node.log.commands import DRAWN_SESSIONS
 from lastgood_server.node.log.levels import (
-    CLOSING,
-    CONDITIONS,
-    DRAWN,
-    FLEETS,
-    HOLDERS,
-    KEYS_UNDONE,
-    KV,
-    OWNED,
-    RELEASES,
-    WIDE,
+    BULK_OPERATIONS,
+    CONDITIONAL_DELETE,
+    CONDITIONAL_POLICY,
+    FLEET_OPERATIONS,
+    GROWING_UPDATES,
+    KEY_CHANGE_UNDO,
+    KEY_VALUE_STORE,
+    RANDOM_SESSION_IDS,
+    SPACE_OWNERS,
+    UPDATE_HOLDERS,
 )
 from lastgood_server.node.log.results import Outcome, Refusal, Replayed
 from lastgood_server.node.machine import StateMachine
@@ -74,7 +74,7 @@ class Writes:
     def submit_tx(self, tx: ops.Tx, data_bytes: int, reply: Reply) -> None:
         """Submits a transaction that fits into one command, or whose parts are already staged."""
         if type(tx) is ops.OwnedTx:
-            self._levels.need(OWNED, "an owner")
+            self._levels.need(SPACE_OWNERS, "an owner")
 
         self._pipeline.submit(tx, data_bytes, partial(self._tx_decided, tx.space, reply))
 
@@ -96,9 +96,9 @@ class Writes:
 
     def create_space(self, args: requests.PutSpace, reply: Reply, source: dict[str, str] | None = None) -> None:
         if args.policy is not None and args.policy.labelled is not None:
-            self._levels.need(HOLDERS, "policy.labelled")
+            self._levels.need(UPDATE_HOLDERS, "policy.labelled")
         if args.policy is not None and args.policy.conditional is not None:
-            self._levels.need(CONDITIONS, "policy.conditional")
+            self._levels.need(CONDITIONAL_POLICY, "policy.conditional")
 
         self._submit(conditions.create_space(args, source), self._space_answer, reply)
 
@@ -107,9 +107,9 @@ class Writes:
         return Answer(201 if done.created else 200, found, about=about_of(self._machine, found))
 
     def patch_space(self, args: requests.PatchSpace, reply: Reply) -> None:
-        self._levels.need(HOLDERS, "a change of a policy")
+        self._levels.need(UPDATE_HOLDERS, "a change of a policy")
         if args.policy.conditional is not None:
-            self._levels.need(CONDITIONS, "policy.conditional")
+            self._levels.need(CONDITIONAL_POLICY, "policy.conditional")
         operation = operation_of(ops.SetPolicyOp, args, policy=conditions.policy_members(args.policy))
         self._submit(operation, self._space_answer, reply)
 
@@ -118,20 +118,20 @@ class Writes:
         if etag is None:
             operation = operation_of(ops.DeleteSpaceOp, args)
         else:
-            self._levels.need(CLOSING, "a delete with a condition")
+            self._levels.need(CONDITIONAL_DELETE, "a delete with a condition")
             operation = operation_of(ops.DeleteUnchangedOp, args, etag=etag)
         self._submit(operation, lambda done: Answer(204, None), reply)
 
     def delete_copy(self, args: requests.DeleteCopy, reply: Reply) -> None:
-        self._levels.need(FLEETS, "to split a cluster")
+        self._levels.need(FLEET_OPERATIONS, "to split a cluster")
         self._submit(operation_of(ops.DeleteCopyOp, args), lambda done: Answer(204, None), reply)
 
     def restore_space(self, args: requests.RestoreSpace, reply: Reply) -> None:
-        self._levels.need(WIDE, "to bring a space back")
+        self._levels.need(BULK_OPERATIONS, "to bring a space back")
         self._submit(operation_of(ops.RestoreSpaceOp, args), self._space_answer, reply)
 
     def take_over(self, args: requests.TakeOver, reply: Reply) -> None:
-        self._levels.need(OWNED, "an owner")
+        self._levels.need(SPACE_OWNERS, "an owner")
         before = self._machine.space(args.space)
         had_owner = not isinstance(before, Refusal) and before.owner is not UNSET
 
@@ -218,7 +218,7 @@ class Writes:
 
     def post_adopt(self, args: requests.PostAdopt, reply: Reply) -> None:
         if args.owner is not UNSET:
-            self._levels.need(OWNED, "an owner")
+            self._levels.need(SPACE_OWNERS, "an owner")
         snapshot = conditions.snapshot_ref(args.from_.snapshot)
         self.roll_back(
             conditions.adopt_op(args, args.owner, from_space=args.from_.space, from_snapshot=snapshot), reply
@@ -267,24 +267,24 @@ class Writes:
 
     def open_update(self, args: requests.OpenUpdate | requests.OpenUpdates, reply: Reply) -> None:
         if isinstance(args, requests.OpenUpdates) and args.keys is not msgspec.UNSET:
-            self._levels.need(RELEASES, "an update over keys")
+            self._levels.need(GROWING_UPDATES, "an update over keys")
             if not self.replayed(args):
                 check_no_release_below(self._machine.of_keys, args.keys)
         self._update(
-            conditions.open_update(args, with_holder=self._machine.of_cluster.level >= HOLDERS), 201, args, reply
+            conditions.open_update(args, with_holder=self._machine.of_cluster.level >= UPDATE_HOLDERS), 201, args, reply
         )
 
     open_updates = open_update
 
     def extend_update(self, args: requests.ExtendUpdate, reply: Reply) -> None:
-        self._levels.need(RELEASES, "an update that grows")
+        self._levels.need(GROWING_UPDATES, "an update that grows")
         if not self.replayed(args):
             check_route_has_rules(self._machine.of_keys, args.steps)
         rest = {"deadline_ms": round(args.deadline_s * 1000), "steps": conditions.steps(args.steps)}
         if args.prefix is msgspec.UNSET:
             self._update(operation_of(ops.ExtendUpdateOp, args, update=args.id, **rest), 200, args, reply)
             return
-        self._levels.need(WIDE, "an update that grows by a share")
+        self._levels.need(BULK_OPERATIONS, "an update that grows by a share")
         parts = round(args.percent * PARTS / 100)
         self._update(operation_of(ops.GrowUpdateOp, args, update=args.id, parts=parts, **rest), 200, args, reply)
 
@@ -327,7 +327,7 @@ class Writes:
     # ------------------------------------------------------------ keys
 
     def post_keys(self, args: requests.PostKeys, reply: Reply) -> None:
-        self._levels.need(KV, "a change of keys")
+        self._levels.need(KEY_VALUE_STORE, "a change of keys")
 
         def told(done: results.KvDone) -> Answer:
             entries = [
@@ -351,12 +351,12 @@ class Writes:
 
     def roll_back_keys(self, args: requests.PostKeysRollback, index: int, reply: Reply) -> None:
         """Rolls keys back. `index`: the change after which the keys had the wanted state."""
-        self._levels.need(KV, "a rollback of keys")
+        self._levels.need(KEY_VALUE_STORE, "a rollback of keys")
         if not self.replayed(args):
             check_no_release_below(self._machine.of_keys, args.prefix)
 
         def told(done: results.KvRolledBack) -> Answer:
-            can_undo = done.keys and self._machine.of_cluster.level >= KEYS_UNDONE
+            can_undo = done.keys and self._machine.of_cluster.level >= KEY_CHANGE_UNDO
             return Answer(200, answer_of(answers.KeysRolledBack, done, undo=done.index if can_undo else UNSET))
 
         self._submit(operation_of(ops.UndoKvOp if args.undo else ops.RollbackKvOp, args, index=index), told, reply)
@@ -372,7 +372,7 @@ class Writes:
         def told(done: results.SessionDone) -> Answer:
             return Answer(201, answers.SessionOpened(done.session, done.window, done.idle_ms // 1000))
 
-        if self._machine.of_cluster.level < DRAWN:
+        if self._machine.of_cluster.level < RANDOM_SESSION_IDS:
             self._submit(operation_of(ops.OpenSessionOp, args), told, reply)
         else:
             number = self._session_rng.randrange(DRAWN_SESSIONS.start, DRAWN_SESSIONS.stop)

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, event, given, note, settings
 from hypothesis import strategies as st
 
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tick, Tx
-from lastgood_server.node.log.levels import TAILS
+from lastgood_server.node.log.levels import TAIL_UNDO_RECORDS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SnapshotsDone, SpaceDone, TxDone
 from lastgood_server.node.writes import small_writes as small
@@ -229,10 +229,13 @@ class World:
 
 
 @settings(max_examples=20, suppress_health_check=list(HealthCheck))
-@given(plan=st.lists(st.tuples(steps, disturbances), min_size=5, max_size=30), tails=st.sampled_from([1, TAILS]))
+@given(
+    plan=st.lists(st.tuples(steps, disturbances), min_size=5, max_size=30),
+    tails=st.sampled_from([1, TAIL_UNDO_RECORDS]),
+)
 def test_agrees_with_the_twin(plan, tails):
     """`tails`: from which level on the undo log has only the bytes that a shorter state leaves."""
-    with patch.object(transact, "TAILS", tails), patch.object(small, "TAILS", tails):
+    with patch.object(transact, "TAIL_UNDO_RECORDS", tails), patch.object(small, "TAIL_UNDO_RECORDS", tails):
         world = World()
         for (kind, *arguments), disturbance in plan:
             note(f"{kind} {arguments} {disturbance}")

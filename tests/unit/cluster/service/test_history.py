@@ -30,7 +30,7 @@ from lastgood_server.node.log.commands import (
     Tx,
     WithCaller,
 )
-from lastgood_server.node.log.levels import LEVEL, WIDE, Build
+from lastgood_server.node.log.levels import BULK_OPERATIONS, LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from tests.unit.node.rig import Rig
 
@@ -88,7 +88,7 @@ async def test_many_rollbacks_of_one_hand_are_one_row(rig: Rig) -> None:
 
 
 async def test_a_rollback_of_all_is_one_row(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
     for name in ROOMS:
         rig.one(Tx(name, [(0, b"y")]))
@@ -101,7 +101,7 @@ async def test_a_rollback_of_all_is_one_row(rig: Rig) -> None:
 
 
 async def test_a_release_that_is_taken_back_is_one_row(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(OpenHeldUpdateOp("v2", 5_000, ROOMS, keys="route/shop/"))
     rig.one(Tx(ROOMS[0], [(0, b"y")]))
     rig.one(ConfirmUpdateOp(1))
@@ -113,7 +113,7 @@ async def test_a_release_that_is_taken_back_is_one_row(rig: Rig) -> None:
 
 
 async def test_what_was_taken_back_can_not_be_taken_back_again(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(OpenUpdateOp("v2", 5_000, ROOMS))
     rig.one(Tx(ROOMS[0], [(0, b"y")]))
     rig.one(ConfirmUpdateOp(1))
@@ -131,7 +131,7 @@ async def test_what_was_taken_back_can_not_be_taken_back_again(rig: Rig) -> None
 
 
 async def test_the_same_rollback_twice_takes_an_update_back_once(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(OpenUpdateOp("v2", 5_000, ROOMS))
     rig.one(Tx(ROOMS[0], [(0, b"y")]))
     rig.one(ConfirmUpdateOp(1))
@@ -177,7 +177,7 @@ async def test_a_node_that_is_away_is_told_once(rig: Rig) -> None:
     peer.reachable = True
     absences.check([peer], now_s[0])
     assert await rows() == [("node n2 could not be reached for 63 s", "trouble")]
-    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     (ended,) = absences.ended(now_s[0])
     assert absences.ended(now_s[0]) == []
     rig.now_ms = round(now_s[0] * 1000) - 3_600_000  # its wall clock is an hour ahead
@@ -192,7 +192,7 @@ async def test_a_node_that_is_away_is_told_once(rig: Rig) -> None:
 
 
 async def test_going_back_to_what_is_still_so_is_no_import(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     rig.one(TakeSnapshotsOp(["room-0"], label="good"))
     rig.one(RollbackOp("room-0", "@good"))
     (row,) = await told(rig)
@@ -200,7 +200,7 @@ async def test_going_back_to_what_is_still_so_is_no_import(rig: Rig) -> None:
 
 
 async def test_an_import_takes_no_changes_back(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     for _ in range(5):
         rig.one(Tx("room-0", [(0, b"y")]))
     rig.one(TakeSnapshotsOp(["room-1"]))
@@ -234,7 +234,7 @@ async def test_an_update_that_goes_back_names_what_it_deletes(rig: Rig) -> None:
     assert "were deleted: 'room-new'" in row.what
 
 
-@pytest.mark.parametrize("level", [WIDE, LEVEL])
+@pytest.mark.parametrize("level", [BULK_OPERATIONS, LEVEL])
 async def test_a_rollback_of_more_spaces_than_events_are_kept_still_names_its_undo(level: int) -> None:
     rig = Rig(limits=StateLimits(events_max=4))
     rig.one(RaiseLevel(Build(level, "")))

@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.cluster.service.writing.known_failures import CROWDED, KnownFailures
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import LEVEL, NAMES, WHOLE_ENTRIES, WIDE, Build
+from lastgood_server.node.log.levels import BULK_OPERATIONS, DELETION_HISTORY, LEVEL, SAFE_BULK_PRUNING, Build
 from lastgood_server.node.log.results import Refusal, Replayed, SpacesRolledBack
 from lastgood_server.node.tables import bulk
 from tests.compat.random_log import RandomLog
@@ -56,27 +56,27 @@ def with_snapshots(node: Replay, level: int, later: int) -> Replay:
 
 
 @pytest.mark.promise(of="replicas")
-@pytest.mark.parametrize("level", [WIDE, NAMES])
+@pytest.mark.parametrize("level", [BULK_OPERATIONS, DELETION_HISTORY])
 def test_a_rollback_to_the_oldest_snapshot_waits_for_the_level(level: int) -> None:
     with pytest.raises(KeyError):
         with_snapshots(Replay(), level, 255).one(BACK)
     node = with_snapshots(Screened(), level, 255)
     assert "one of the oldest snapshots" in node.one(BACK).detail and node.bytes_of("room-1") == b"evil"
-    node.apply(ops.RaiseLevel(Build(WHOLE_ENTRIES, "")))
+    node.apply(ops.RaiseLevel(Build(SAFE_BULK_PRUNING, "")))
     assert isinstance(node.one(BACK), SpacesRolledBack) and node.bytes_of("room-1") == b"good"
 
 
 @pytest.mark.promise(of="replicas")
 def test_entries_that_are_on_their_way_count() -> None:
-    node = with_snapshots(Screened(), NAMES, 245)
+    node = with_snapshots(Screened(), DELETION_HISTORY, 245)
     assert node.apply(*map(deploy, range(300, 310)), BACK)[-1] == CROWDED
-    node = with_snapshots(Screened(), NAMES, 245)
+    node = with_snapshots(Screened(), DELETION_HISTORY, 245)
     assert isinstance(node.apply(*map(deploy, range(300, 303)), BACK)[-1], SpacesRolledBack)
 
 
 @pytest.mark.promise(of="replicas")
 def test_a_retry_gets_its_outcome() -> None:
-    node, back = with_snapshots(Screened(), NAMES, 251), ops.RollbackSpacesOp("@good", "room-")
+    node, back = with_snapshots(Screened(), DELETION_HISTORY, 251), ops.RollbackSpacesOp("@good", "room-")
     back.ident = ops.Key("back", bytes(16))
     done = node.one(back)
     assert isinstance(done, SpacesRolledBack) and isinstance(node.one(BACK), Refusal)
@@ -86,7 +86,7 @@ def test_a_retry_gets_its_outcome() -> None:
 @pytest.mark.promise(of="replicas")
 def test_a_table_that_is_full_of_open_updates_takes_no_more() -> None:
     def open_many(node: Replay) -> list[Any]:
-        node.apply(ops.RaiseLevel(Build(NAMES, "")))
+        node.apply(ops.RaiseLevel(Build(DELETION_HISTORY, "")))
         node.apply(*(ops.CreateSpaceOp(f"s{number}-1") for number in range(257)))
         return [node.one(ops.OpenUpdateOp("v2", 600_000, prefix=f"s{number}-")) for number in range(257)]
 
@@ -98,7 +98,7 @@ def test_a_table_that_is_full_of_open_updates_takes_no_more() -> None:
 
 
 @pytest.mark.parametrize("seed_count", slow_after(1, [6, 40]))
-@pytest.mark.parametrize("level", range(WIDE, LEVEL))
+@pytest.mark.parametrize("level", range(BULK_OPERATIONS, LEVEL))
 def test_random_logs_with_a_small_table_never_fail(
     level: int, seed_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,4 +108,4 @@ def test_random_logs_with_a_small_table_never_fail(
         node = RandomLog(seed, level, Screened()).fill(200)
         refused += node.refused
         rolled_back += str(node.effects).count("spaces.rolled_back")
-    assert rolled_back >= 8 and (refused >= 8 or level >= WHOLE_ENTRIES)
+    assert rolled_back >= 8 and (refused >= 8 or level >= SAFE_BULK_PRUNING)

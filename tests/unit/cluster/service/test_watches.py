@@ -13,7 +13,7 @@ from lastgood_server.cluster.answer import Answer
 from lastgood_server.cluster.service.reading.keys import KeyReads
 from lastgood_server.cluster.service.reading.watches import Watches
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import WATCH_JUMPS, Build
+from lastgood_server.node.log.levels import WATCH_INDEX_JUMPS, Build
 from tests.unit.cluster.service.parts import built
 from tests.unit.node.rig import Rig
 
@@ -23,7 +23,7 @@ AT_ONCE, AT_THE_END = "5m", "1ms"  # waits: an answer to the first comes only be
 class Node:
     """A cluster of one, without consensus. Each of `rounds` writes a space and a key, and makes an event."""
 
-    def __init__(self, rounds: int, level: int = WATCH_JUMPS) -> None:
+    def __init__(self, rounds: int, level: int = WATCH_INDEX_JUMPS) -> None:
         self.rig = rig = Rig()
         host: Any = SimpleNamespace(machine=rig.machine)
         barrier: Any = SimpleNamespace(run=lambda consistency, work, reply: work())
@@ -72,7 +72,7 @@ async def test_an_index_of_the_future_is_of_another_history_unless_the_node_may_
 
 
 async def test_beside_nodes_of_the_last_release_an_index_is_that_of_the_log() -> None:
-    node = Node(1, WATCH_JUMPS - 1)
+    node = Node(1, WATCH_INDEX_JUMPS - 1)
     node.rig.one(ops.RefoundOp("new", "key"))
     assert (await node.spaces(prefix="twin-")).index == node.rig.index
 

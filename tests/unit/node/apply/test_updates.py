@@ -28,7 +28,7 @@ from lastgood_server.node.log.commands import (
     WithCaller,
     encode_command,
 )
-from lastgood_server.node.log.levels import DOWNTIME, RELEASES, WIDE, Build
+from lastgood_server.node.log.levels import BULK_OPERATIONS, DEADLINES_COUNT_DOWNTIME, GROWING_UPDATES, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import NoResult, Refusal, Replayed, TxDone, UpdateInfo
 from lastgood_server.node.machine import SlicedEntry
@@ -89,7 +89,7 @@ def resume(rig: Rig, off_ms: int) -> None:
     rig.apply_raw(encode_command([Tick()], stamp_ms=RESUMED, wall_ms=rig.now_ms + rig.ahead_ms))
 
 
-@pytest.mark.parametrize(("level", "counts"), [(DOWNTIME - 1, False), (DOWNTIME, True)])
+@pytest.mark.parametrize(("level", "counts"), [(DEADLINES_COUNT_DOWNTIME - 1, False), (DEADLINES_COUNT_DOWNTIME, True)])
 def test_only_deadlines_count_the_time_in_which_the_cluster_was_off(rig: Rig, level: int, counts: bool) -> None:
     rig.one(RaiseLevel(Build(level, "")))
     soon, later = opened(rig, "room-1"), opened(rig, "room-2", deadline_ms=60_000)
@@ -104,7 +104,7 @@ def test_only_deadlines_count_the_time_in_which_the_cluster_was_off(rig: Rig, le
 
 
 def test_no_wall_clock_ends_a_promise_or_an_update_in_a_running_cluster(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(DOWNTIME, "")))
+    rig.one(RaiseLevel(Build(DEADLINES_COUNT_DOWNTIME, "")))
     promised, longest = opened(rig, "room-1"), opened(rig, "room-2", deadline_ms=DEADLINE_MS_MAX)
     rig.one(ExtendUpdateOp(promised.id, DEADLINE_MS_MAX, []))
     rig.ahead_ms += 2 * DEADLINE_MS_MAX
@@ -345,7 +345,7 @@ def test_what_an_open_update_forbids(rig: Rig, forbidden: object) -> None:
 
 
 def test_content_that_is_replaced_goes_back_with_the_update(rig: Rig) -> None:
-    rig.one(RaiseLevel(Build(WIDE, "")))
+    rig.one(RaiseLevel(Build(BULK_OPERATIONS, "")))
     good = rig.bytes_of("room-1")
     rig.one(TakeSnapshotsOp(["other"]))
     info = opened(rig, "room-1")
@@ -434,7 +434,7 @@ def test_a_restart_in_the_window_changes_nothing(tmp_path) -> None:
     both(OpenUpdateOp("v2", 5_000, ["a", "b"]), now_ms=1_002)
     both(Tx("a", [(0, memoryview(b"bad!"))]), now_ms=1_003)
     both(CreateSpaceOp("c"), ExtendUpdateOp(2, 5_000, ["c"], fence=True), now_ms=1_003)
-    both(RaiseLevel(Build(RELEASES, "0.2.0")), now_ms=1_003)
+    both(RaiseLevel(Build(GROWING_UPDATES, "0.2.0")), now_ms=1_003)
     both(KvOp([KvStep("set", "k", b"good")]), OpenHeldUpdateOp("v3", 4_999, keys="k"), now_ms=1_003)
     both(KvOp([KvStep("set", "k", b"bad"), KvStep("set", "k2", b"bad")]), now_ms=1_003)
     for round_ in range(2):  # from a checkpoint, and from a later one that holds differences only

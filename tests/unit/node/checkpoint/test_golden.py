@@ -46,8 +46,15 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import HOLES, LAST_CHANGE, NAMES, PACKED, ROLLBACKS, Build
-from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.levels import (
+    DELETION_HISTORY,
+    LAST_CHANGE_TIMES,
+    PACKED_SPACES,
+    ROLLBACK_HISTORY,
+    SPARSE_UNDO_BLOBS,
+    Build,
+)
+from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import FROZEN, Leaf
 from lastgood_server.node.state.roots import hash_leaf
@@ -121,7 +128,7 @@ def test_rows_of_marks(tmp_path):
 def test_rows_of_the_clock(tmp_path):
     """And when a space was deleted, came back, and was deleted again."""
     node = DurableNode(str(tmp_path / "n"), [])
-    node.apply(RaiseLevel(Build(NAMES, "0.4.0")), now_ms=1_000)
+    node.apply(RaiseLevel(Build(DELETION_HISTORY, "0.4.0")), now_ms=1_000)
     node.apply(CreateSpaceOp("a"), DeleteSpaceOp("a"), now_ms=1_001)
     node.apply(RestoreSpaceOp("a"), now_ms=2_500)
     node.apply(DeleteSpaceOp("a"), now_ms=2_501)
@@ -134,7 +141,7 @@ def test_rows_of_the_clock(tmp_path):
 def test_rows_of_rollbacks(tmp_path):
     """A packed space and a large one remember a rollback of the whole state, of a part, and of some members."""
     node, names = DurableNode(str(tmp_path / "n"), []), {1: "a", 2: "b"}
-    node.apply(RaiseLevel(Build(ROLLBACKS, "0.5.0")), now_ms=1_000)
+    node.apply(RaiseLevel(Build(ROLLBACK_HISTORY, "0.5.0")), now_ms=1_000)
     node.apply(*map(CreateSpaceOp, names.values()), now_ms=1_001)
     node.apply(Tx("a", [(0, b"good")]), Tx("b", [(leaf << 20, b"good") for leaf in range(65)]), now_ms=1_002)
     for name in names.values():
@@ -153,7 +160,7 @@ def test_rows_of_rollbacks(tmp_path):
 def test_rows_of_last_changes(tmp_path):
     """A packed space and a large one have the place and time of their last change, and the head those of the level."""
     node = DurableNode(str(tmp_path / "n"), [])
-    node.apply(RaiseLevel(Build(LAST_CHANGE, "0.6.0")), now_ms=1_000)
+    node.apply(RaiseLevel(Build(LAST_CHANGE_TIMES, "0.6.0")), now_ms=1_000)
     node.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), now_ms=1_001)
     node.apply(Tx("a", [(0, b"good")]), Tx("b", [(leaf << 20, b"good") for leaf in range(65)]), now_ms=1_002)
     node.checkpoint()
@@ -167,7 +174,7 @@ def test_rows_of_last_changes(tmp_path):
 def test_the_row_of_a_blob_with_holes(tmp_path):
     """Of five records of 194 bytes, the second and the fourth are still in their windows."""
     node = DurableNode(str(tmp_path / "n"), [])
-    node.apply(RaiseLevel(Build(HOLES, "0.6.0")), now_ms=1)
+    node.apply(RaiseLevel(Build(SPARSE_UNDO_BLOBS, "0.6.0")), now_ms=1)
     node.apply(*(CreateSpaceOp(name, policy={"undo_bytes": 0}) for name in "abcde"), now_ms=1)
     for names in ("abcde", "abcde", "ace"):
         node.apply(*(Tx(name, [(0, name.encode() * 10)]) for name in names), now_ms=2)
@@ -209,9 +216,9 @@ def test_a_leaf_that_does_not_compress(tmp_path):
 
 
 def test_rows_of_packed_spaces(tmp_path):
-    """From level PACKED on a small space is one row, with its snapshots and all that its undo records hold."""
+    """From level PACKED_SPACES on a small space is one row, with its snapshots and all that its undo records hold."""
     node = DurableNode(str(tmp_path / "n"), [])
-    node.apply(RaiseLevel(Build(PACKED, "0.3.0")), now_ms=1_000)
+    node.apply(RaiseLevel(Build(PACKED_SPACES, "0.3.0")), now_ms=1_000)
     node.apply(CreateSpaceOp("a"), Tx("a", [(0, memoryview(b"page 0")), (5000, memoryview(b"page 1"))]), now_ms=1_001)
     node.apply(TakeSnapshotsOp(["a"], label="base", ttl_ms=9_000), now_ms=1_002)
     node.apply(Tx("a", [(0, memoryview(b"PAGE"))]), RollbackOp("a", snapshot="1"), now_ms=1_003)
@@ -238,7 +245,7 @@ def test_a_packed_space_by_hand(tmp_path):
     records_at = slots_at + 4 * live
     lasting_at = records_at + 44 * records
     places = [unpack_from("<QQIIQQI", raw, at) for at in range(records_at, lasting_at, 44)]
-    assert [place[0] >> 12 for place in places] == [2, 4, 4] and sum(place[4] for place in places) == counted
+    assert [place[0] >> POSITION_BITS for place in places] == [2, 4, 4] and sum(place[4] for place in places) == counted
     others_at = lasting_at + lasting_bytes
     rest_at, pages_at = others_at + 4 * (taken + kept), len(raw) - 4 - 16 - 16 * (live + taken + kept)
     name_bytes, policy_bytes = raw[lasting_at : lasting_at + 2]

@@ -70,7 +70,7 @@ from lastgood_server.node.log.commands import (
     encode_command,
     level_of,
 )
-from lastgood_server.node.log.levels import TAILS, Build
+from lastgood_server.node.log.levels import TAIL_UNDO_RECORDS, Build
 from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.node.log.results import EventRecord
 from lastgood_server.node.pages.damage import LocalCorruption
@@ -350,7 +350,7 @@ def test_undo_records():
 def test_an_undo_record_of_a_shorter_last_page():
     """From level 3 on it has the bytes that were cut off. They take no log_seq of their own."""
     rig = Rig()
-    rig.one(RaiseLevel(Build(TAILS, "")))
+    rig.one(RaiseLevel(Build(TAIL_UNDO_RECORDS, "")))
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")]), Tx("a", [(1, b"ab")], size=5))
     raw = rig.machine.registry.book.raw(rig.machine.registry.by_name["a"].window, 2)
     golden("undo-record-tail.bin", bytes(raw))
@@ -424,7 +424,7 @@ def test_a_block_of_the_archive():
     """Compressed bytes depend on the library's version, so the file has the four parts before compression."""
     rig = Rig()
     follower = rig.undo.follow(0)
-    rig.one(RaiseLevel(Build(TAILS, "")))
+    rig.one(RaiseLevel(Build(TAIL_UNDO_RECORDS, "")))
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")], tx_id="first"))
     rig.now_ms += 1_500
     rig.apply(Tx("a", [(1, b"ab")], size=5), Tx("a", [], size=0), RollbackOp("a", to_lvc=1))

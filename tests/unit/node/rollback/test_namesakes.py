@@ -1,4 +1,5 @@
-"""Below level NAMES, a rollback to a time could restore two spaces of one name. Raising the level leaves one."""
+"""Below level DELETION_HISTORY, a rollback to a time could restore two spaces of one name. Raising the level leaves
+one."""
 
 from __future__ import annotations
 
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import NAMES, Build
+from lastgood_server.node.log.levels import DELETION_HISTORY, Build
 from lastgood_server.node.log.results import SpacesRolledBack
 from tests.unit.node.durable import DurableNode, everything
 
@@ -30,7 +31,7 @@ def test_the_space_with_the_newest_epoch_keeps_the_name(
     for restarts in (False, True):  # a node that starts may give the name to the other space
         folder = str(tmp_path / str(restarts))
         node = DurableNode(folder, [])
-        node.apply(ops.RaiseLevel(Build(NAMES - 1, "0.3.0")), now_ms=1)
+        node.apply(ops.RaiseLevel(Build(DELETION_HISTORY - 1, "0.3.0")), now_ms=1)
         node.apply(CREATE, DELETE, CREATE, now_ms=1)
         node.apply(DELETE, ops.RestoreSpaceOp("a", uid=1), now_ms=2)
         node.apply(DELETE, now_ms=3)
@@ -40,7 +41,7 @@ def test_the_space_with_the_newest_epoch_keeps_the_name(
             node.checkpoint()
             node.close()
             node = DurableNode(folder, node.log)
-        node.apply(ops.RaiseLevel(Build(NAMES, "0.4.0")), now_ms=9)
+        node.apply(ops.RaiseLevel(Build(DELETION_HISTORY, "0.4.0")), now_ms=9)
         registry = node.machine.registry
         assert list(registry.shown_from("", "")) == ["a"]
         assert (registry.by_name["a"].uid, [uid for _, uid, _ in registry.gone]) == (living, deleted)

@@ -1,5 +1,5 @@
-"""Labelled snapshots: a bound of their own from level HOLDERS on, who hears of those that go, and ways back to before
-an update."""
+"""Labelled snapshots: a bound of their own from level UPDATE_HOLDERS on, who hears of those that go, and ways back to
+before an update."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import HOLDERS, LEVEL, Build
+from lastgood_server.node.log.levels import LEVEL, UPDATE_HOLDERS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SpaceDone
 from lastgood_server.node.snapshots.take import REMOVED_MAX
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 
-RAISED = RaiseLevel(Build(HOLDERS, "0.2.0"))
+RAISED = RaiseLevel(Build(UPDATE_HOLDERS, "0.2.0"))
 
 
 @pytest.fixture

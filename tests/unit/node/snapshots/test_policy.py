@@ -12,7 +12,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import RESOLVED, THINNED, Build
+from lastgood_server.node.log.levels import SNAPSHOT_THINNING, STABLE_BULK_LABELS, Build
 from lastgood_server.node.log.limits import RING_MAX, StateLimits
 from lastgood_server.node.snapshots.policy import decide_snapshot, lately_max, make_policy
 from tests.unit.node.rig import Rig
@@ -123,7 +123,9 @@ def test_requested_ttl_overrides_the_policy_and_applies_again_after_unpinning(re
         assert (snapshot.id in snapshot_ids(rig)) == is_kept
 
 
-@pytest.mark.parametrize(("level", "kept"), [(THINNED - 1, 6), (THINNED, 4), (THINNED + 1, 4)])
+@pytest.mark.parametrize(
+    ("level", "kept"), [(SNAPSHOT_THINNING - 1, 6), (SNAPSHOT_THINNING, 4), (SNAPSHOT_THINNING + 1, 4)]
+)
 def test_recent_automatic_snapshots_are_thinned_from_their_feature_level_on(level, kept):
     rig = rig_with_baseline(lvc_delta=1)
     rig.apply(RaiseLevel(Build(level, "")))
@@ -145,7 +147,9 @@ def test_automatic_snapshot_is_reported_as_an_event():
     assert event.at_ms == snapshot.created_ms == rig.now_ms + rig.ahead_ms
 
 
-@pytest.mark.parametrize(("level", "recorded"), [(RESOLVED - 1, UNSET), (RESOLVED, "a"), (RESOLVED + 1, "a")])
+@pytest.mark.parametrize(
+    ("level", "recorded"), [(STABLE_BULK_LABELS - 1, UNSET), (STABLE_BULK_LABELS, "a"), (STABLE_BULK_LABELS + 1, "a")]
+)
 def test_only_labelled_snapshots_of_a_prefix_record_it(level, recorded):
     rig = rig_with_baseline()
     rig.apply(RaiseLevel(Build(level, "")))

@@ -17,7 +17,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import THINNED, Build
+from lastgood_server.node.log.levels import SNAPSHOT_THINNING, Build
 from lastgood_server.node.log.results import (
     NoResult,
     PolicyRecord,
@@ -371,7 +371,7 @@ def test_after_the_last_interval_snapshots_and_writes_go_on(rig: Rig):
 def test_few_automatic_ones_of_the_last_hour_stay_and_push_out_nothing_else(rig):
     """A busy space takes one every few seconds: sixteen of them cost more than its state, and soon none was left of
     before a rollback."""
-    rig.one(RaiseLevel(Build(THINNED, "")))
+    rig.one(RaiseLevel(Build(SNAPSHOT_THINNING, "")))
     rig.apply(CreateSpaceOp("b", policy={"lvc_delta": 1}), TakeSnapshotsOp(["b"]))
     rig.apply(Tx("b", [(0, b"bad")]), RollbackOp("b", snapshot="1"))
     assert ids(rig, "b") == [3, 2, 1]

@@ -21,7 +21,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import PACKED, THIS, Build
+from lastgood_server.node.log.levels import PACKED_SPACES, THIS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.long_reads import few_back
 from lastgood_server.node.reads.pinned import pin_live
@@ -31,7 +31,7 @@ from lastgood_server.node.state.space_cache import UNPACKED_MAX
 from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, Story, everything
 
-THIRD = Build(PACKED, "0.3.0")
+THIRD = Build(PACKED_SPACES, "0.3.0")
 
 
 class Audited:

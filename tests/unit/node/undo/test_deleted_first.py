@@ -16,7 +16,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import DELETED_FIRST, ROLLBACKS, Build
+from lastgood_server.node.log.levels import EVICT_DELETED_FIRST, ROLLBACK_HISTORY, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.at_time import Unwritten, lvc_at
 from lastgood_server.node.reads.long_reads import at_once
@@ -26,7 +26,7 @@ from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, same
 from tests.unit.node.rig import Rig
 
-FIFTH, SIXTH = Build(ROLLBACKS, "0.5.0"), Build(DELETED_FIRST, "0.6.0")
+FIFTH, SIXTH = Build(ROLLBACK_HISTORY, "0.5.0"), Build(EVICT_DELETED_FIRST, "0.6.0")
 TOTAL = 100_000
 WALL_MS = 3_600_000  # ahead of the rig's clock
 

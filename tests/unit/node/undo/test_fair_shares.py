@@ -15,13 +15,13 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import FAIR, Build
+from lastgood_server.node.log.levels import FAIR_EVICTION, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.undo import eviction
 from tests.unit.node.durable import DurableNode, everything
 from tests.unit.node.rig import Rig
 
-THIRD = Build(FAIR, "0.3.0")
+THIRD = Build(FAIR_EVICTION, "0.3.0")
 TOTAL = 400_000
 
 

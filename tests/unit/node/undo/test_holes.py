@@ -11,7 +11,7 @@ from lastgood_server.cluster.transfer.undo_chunks import read_chunks, read_piece
 from lastgood_server.node.checkpoint.scrub import ScrubReport, undo_steps
 from lastgood_server.node.checkpoint.verify import verify
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RaiseLevel, RollbackOp, Tx
-from lastgood_server.node.log.levels import HOLES, Build
+from lastgood_server.node.log.levels import SPARSE_UNDO_BLOBS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.undo import window
 from lastgood_server.node.undo.record import HOLE
@@ -28,7 +28,7 @@ def segments_of_an_eighth(monkeypatch):
     monkeypatch.setattr(durable, "UNDO", UndoConfig(segment_bytes=TOTAL // 8))
 
 
-def opened(folder, level: int = HOLES) -> DurableNode:
+def opened(folder, level: int = SPARSE_UNDO_BLOBS) -> DurableNode:
     node = DurableNode(str(folder), [], limits=LIMITS)
     node.apply(RaiseLevel(Build(level, "any")), now_ms=1)
     return node
@@ -100,7 +100,7 @@ def test_short_games_keep_the_disk_within_three_times_the_bound_and_lose_nothing
 
 
 def test_below_the_level_blobs_stay_whole_for_older_releases(tmp_path):
-    node = opened(tmp_path, HOLES - 1)
+    node = opened(tmp_path, SPARSE_UNDO_BLOBS - 1)
     play(node, 40)
     assert node.storage.undo.tail >> OFFSET_BITS > 24 and not holes(node)
     node.close()

@@ -18,7 +18,7 @@ from lastgood_server.cluster.transfer.state_wire import LeafBook, build_frozen, 
 from lastgood_server.cluster.transfer.undo_chunks import read_pieces, undo_records
 from lastgood_server.node.checkpoint.store import NoRoom
 from lastgood_server.node.log.commands import RaiseLevel, RollbackOp
-from lastgood_server.node.log.levels import HOLES, Build
+from lastgood_server.node.log.levels import SPARSE_UNDO_BLOBS, Build
 from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.undo.record import without_holes
@@ -97,7 +97,7 @@ class Follower:
         self.rng = self.story.rng
         self.leader = DurableNode("/leader", [], disk=SimDisk(seed), checkpoint_folder=str(tmp_path / "leader"))
         if seed % 2:
-            self.leader.apply(RaiseLevel(Build(HOLES, "0.6.0")), now_ms=0)
+            self.leader.apply(RaiseLevel(Build(SPARSE_UNDO_BLOBS, "0.6.0")), now_ms=0)
         self.disk, self.folder = SimDisk(seed + 1), str(tmp_path / "node")
         self.full_at: str | None = None  # the checkpoint finds no room at this step
         self.image: Image | None = None

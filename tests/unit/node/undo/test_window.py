@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
 from lastgood_server.node.undo.eviction import FEW, GROUPS, NEIGHBOURS, EvictionQueue
 from lastgood_server.node.undo.record import HEAD
 from lastgood_server.node.undo.window import ENTRY, TRIM_RECORDS, UndoBook, UndoWindow
@@ -55,7 +55,7 @@ def test_dead_entries_do_not_pile_up(living):
     book = UndoBook(NoLog(), StateLimits(undo_records_max=living))
     window = book.open(1, 0)
     for index in range(1, 10 * living + 1_000):
-        book.append(window, key=index << 12, record=b"r", counted=1, seq=index, pages=1, bytes_max=1 << 30)
+        book.append(window, key=index << POSITION_BITS, record=b"r", counted=1, seq=index, pages=1, bytes_max=1 << 30)
         book.flush()
         assert window.head + len(window) <= living + max(TRIM_RECORDS, living // 7) + 1
     assert len(window) == living

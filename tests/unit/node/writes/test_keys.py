@@ -19,7 +19,7 @@ from lastgood_server.node.log.commands import (
     UndoKvOp,
     encode_command,
 )
-from lastgood_server.node.log.levels import KV, OWN_KEYS, REAL_MAP, Build
+from lastgood_server.node.log.levels import FLEET_MAP_VALIDATION, KEY_VALUE_STORE, PROTECTED_SYSTEM_KEYS, Build
 from lastgood_server.node.log.results import KvDone, Refusal, Replayed
 from lastgood_server.node.tables import keys as kv
 from lastgood_server.node.tables.keys import KvBook
@@ -28,7 +28,7 @@ from lastgood_server.node.writes.keys import changes
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
 
-RAISED = RaiseLevel(Build(KV, "0.2.0"))
+RAISED = RaiseLevel(Build(KEY_VALUE_STORE, "0.2.0"))
 
 
 def put(key: str, value: bytes = b"x", flags: int = 0) -> KvStep:
@@ -252,14 +252,16 @@ def test_a_change_is_undone_whole_or_not_at_all(monkeypatch: pytest.MonkeyPatch)
     assert values(rig) == {"a/1": b"1", "a/2": b"3", "b": b"2"}
 
 
-@pytest.mark.parametrize("level", [OWN_KEYS - 1, OWN_KEYS])
+@pytest.mark.parametrize("level", [PROTECTED_SYSTEM_KEYS - 1, PROTECTED_SYSTEM_KEYS])
 def test_keys_that_record_what_was_done_go_back_only_if_they_are_named(level: int) -> None:
     rig = Rig()
     rig.one(RaiseLevel(Build(level, "")))
     keys = ["a", "applied/route/a", "fleet/done", "fleet/map"]
     old, _ = rig.apply(*(KvOp([put(key, value) for key in keys]) for value in (b"old", b"new")))
     rig.one(RollbackKvOp("", old.index))
-    assert [key for key, value in values(rig).items() if value == b"old"] == (keys if level < OWN_KEYS else ["a"])
+    assert [key for key, value in values(rig).items() if value == b"old"] == (
+        keys if level < PROTECTED_SYSTEM_KEYS else ["a"]
+    )
     rig.one(RollbackKvOp("applied/route/", old.index))
     assert values(rig)["applied/route/a"] == b"old"
 
@@ -267,7 +269,7 @@ def test_keys_that_record_what_was_done_go_back_only_if_they_are_named(level: in
 @pytest.mark.parametrize("is_fleet", [False, True])
 def test_the_keys_below_fleet_are_a_user_s_unless_there_is_a_map(is_fleet: bool) -> None:
     rig = Rig()
-    rig.one(RaiseLevel(Build(REAL_MAP, "")))
+    rig.one(RaiseLevel(Build(FLEET_MAP_VALIDATION, "")))
     found = msgspec.json.encode(new_map({"a": "7801", "b": "7802"})) if is_fleet else b'{"depot": "north"}'
     old = rig.one(KvOp([put("fleet/map", found), put("fleet/done", b"old")]))
     rig.one(KvOp([put("fleet/done", b"new")]))
@@ -278,7 +280,7 @@ def test_the_keys_below_fleet_are_a_user_s_unless_there_is_a_map(is_fleet: bool)
 @pytest.mark.parametrize("undo", [False, True])
 def test_the_record_of_an_applied_file_comes_back_with_all_other_deleted_keys(undo: bool) -> None:
     rig = Rig()
-    rig.one(RaiseLevel(Build(OWN_KEYS, "")))
+    rig.one(RaiseLevel(Build(PROTECTED_SYSTEM_KEYS, "")))
     written = rig.one(KvOp([put("a"), put("applied/route/a")]))
     deleted = rig.one(KvOp([KvStep("delete-tree", "")]))
     rig.one(UndoKvOp("", deleted.index) if undo else RollbackKvOp("", written.index))

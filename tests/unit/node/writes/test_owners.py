@@ -19,7 +19,7 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import OWNED, Build
+from lastgood_server.node.log.levels import SPACE_OWNERS, Build
 from lastgood_server.node.log.results import Refusal, RollbackDone, TxDone
 from tests.unit.node.rig import Rig
 
@@ -27,7 +27,7 @@ from tests.unit.node.rig import Rig
 @pytest.fixture
 def rig() -> Rig:
     rig = Rig()
-    rig.one(RaiseLevel(Build(OWNED, "0.4.0")))
+    rig.one(RaiseLevel(Build(SPACE_OWNERS, "0.4.0")))
     rig.apply(CreateSpaceOp("a"), CreateSpaceOp("b"), TakeSnapshotsOp(["a"], label="savepoint"))
     return rig
 
