@@ -62,7 +62,7 @@ class NodeConfig:
     raft_listen: str = "127.0.0.1:7811"
     bulk_listen: str = "127.0.0.1:7821"
     peers: tuple[Peer, ...] = ()
-    join: bool = False  # with an empty data folder, never found a cluster; wait to be added to one
+    join: bool = False  # if the data directory is empty, wait to be added instead of bootstrapping a cluster
     token_file: str | None = None
     tls_cert: str | None = None
     tls_key: str | None = None
@@ -72,19 +72,19 @@ class NodeConfig:
     env: str = "dev"
     cluster: str = "local"
     trace_to: str | None = None  # URL of an OpenTelemetry collector; None = no tracing
-    trace_ratio: Annotated[float, Meta(ge=0, le=1)] = 0.01  # share of requests without `traceparent` to trace
+    trace_ratio: Annotated[float, Meta(ge=0, le=1)] = 0.01  # fraction of requests without `traceparent` to trace
     log_level: Annotated[str, Meta(pattern="^(debug|info|warning|error)$")] = "info"
     # sizes
     journal_bytes_max: Annotated[int, Meta(ge=256 * 1024)] = 64 * MIB
     segment_bytes: Size = 64 * MIB
-    checkpoint_bytes: Size = 16 * MIB  # growth of the journal after which a checkpoint is due
-    checkpoint_interval_ms: Annotated[int, Meta(ge=100)] = 30_000  # time after which one is due if anything has changed
+    checkpoint_bytes: Size = 16 * MIB  # journal growth that triggers a checkpoint
+    checkpoint_interval_ms: Annotated[int, Meta(ge=100)] = 30_000  # checkpoint interval while data is changing
     ballast_bytes: Natural = 32 * MIB  # emergency reserve on the disk, for entries that must be applied when it is full
-    heap_step_bytes: Size = 16 * MIB  # by which the files of pages grow
+    heap_step_bytes: Size = 16 * MIB  # increment by which heap files grow
     archive_bytes: Natural | None = None  # disk space for older states; None = a twentieth of the disk, 0 = none
     transfer_bytes_per_s_max: Natural = 0  # 0 = no limit
-    transfer_frame_bytes: Annotated[int, Meta(ge=4096, le=512 * 1024)] = 512 * 1024  # most page bytes per request
-    transfer_share_bytes: Natural = 4 * MIB  # without effect since 0.4: one peer at a time sends
+    transfer_frame_bytes: Annotated[int, Meta(ge=4096, le=512 * 1024)] = 512 * 1024  # page bytes per request
+    transfer_share_bytes: Natural = 4 * MIB  # ignored since 0.4, because only one peer sends at a time
     # replicated limits: used when the cluster is created; afterwards the log has them
     undo_bytes_total: Natural = 256 * MIB
     undo_records_max: Positive = 65_536
@@ -95,11 +95,11 @@ class NodeConfig:
     batches_in_flight_max: Positive = 2
     queue_bytes_max: Annotated[int, Meta(ge=MIB)] = 64 * MIB
     queue_operations_max: Positive = 65_536
-    queue_age_ms_max: Positive = 500  # once a write was queued for so long, further ones are refused (429)
+    queue_age_ms_max: Positive = 500  # new writes get 429 once a write has been queued this long
     http_connections_max: Annotated[int, Meta(ge=16)] = 4_096
-    drain_ms: Natural = 5_000  # time for running requests after SIGTERM
+    drain_ms: Natural = 5_000  # grace period for in-flight requests after SIGTERM
     # consensus
-    founding_wait_ms: Natural = 2_000  # an empty node listens so long for an existing cluster before it founds one
+    founding_wait_ms: Natural = 2_000  # how long an empty node looks for an existing cluster before bootstrapping
     heartbeat_ms: Annotated[int, Meta(ge=5)] = 50
     election_ms_min: int = 400
     election_ms_max: int = 800
@@ -109,7 +109,7 @@ class NodeConfig:
     repair_wait_ms: Natural = 3_000  # time that a read of a damaged page waits for its repair
     # Nodes compare digests of their states this often if something was applied; 0 = never.
     audit_interval_ms: Natural = 5_000
-    audit_bytes: Size = 64 * MIB  # or as soon as so much was applied
+    audit_bytes: Size = 64 * MIB  # an audit also starts after this many bytes have been applied
     scrub_bytes_per_s: Natural = 8 * MIB  # rate at which all stored data is read again and checked; 0 = never
     scrub_pause_ms: Natural = 60_000  # pause between two passes
     level_max: Natural = 0  # highest feature level that this node reports; 0 = all that it supports
@@ -192,7 +192,7 @@ def is_loopback(host: str) -> bool:
 def _check_peers(config: NodeConfig) -> None:
     ids = [peer.id for peer in config.peers]
     if len(set(ids)) != len(ids):
-        raise ConfigError(f"peers: an id is there twice in {ids}")
+        raise ConfigError(f"peers: a node ID appears twice in {ids}")
     for peer in config.peers:
         check_peer(config, peer, f"peers.{peer.id}.")
 
@@ -219,32 +219,32 @@ def _check_tracing(config: NodeConfig) -> None:
 def _check_times(config: NodeConfig) -> None:
     if not 3 * config.heartbeat_ms < config.election_ms_min < config.election_ms_max:
         raise ConfigError(
-            f"need 3 * heartbeat_ms < election_ms_min < election_ms_max, have {config.heartbeat_ms}, "
+            f"expected 3 * heartbeat_ms < election_ms_min < election_ms_max, got {config.heartbeat_ms}, "
             f"{config.election_ms_min}, {config.election_ms_max}"
         )
     if config.leader_fallback_ms <= config.election_ms_min:
         raise ConfigError(
-            f"need election_ms_min < leader_fallback_ms, have {config.election_ms_min}, {config.leader_fallback_ms}"
+            f"expected election_ms_min < leader_fallback_ms, got {config.election_ms_min}, {config.leader_fallback_ms}"
         )
 
 
 def _check_security(config: NodeConfig) -> None:
     tls = [name for name in ("tls_cert", "tls_key", "tls_ca") if getattr(config, name)]
     if tls and len(tls) < 3:
-        raise ConfigError(f"tls_cert, tls_key and tls_ca belong together, only {' and '.join(tls)} is given")
+        raise ConfigError(f"tls_cert, tls_key and tls_ca must be set together, got only {' and '.join(tls)}")
     for name in ("http_listen", "raft_listen", "bulk_listen"):
         host, _ = split_address(getattr(config, name), name=name)
         if is_loopback(host) or config.insecure:
             continue
         if name == "http_listen" and not config.token_file:
             raise ConfigError(
-                f"{name}: {host} is reachable from other machines; name a token_file (`lastgood token new` makes the "
-                "lines), or set insecure = true if everybody on that network may read and write"
+                f"{name}: {host} is reachable from other machines; set token_file (see `lastgood token new`), or set "
+                "insecure = true to let anyone on that network read and write"
             )
         if name != "http_listen" and not tls:
             raise ConfigError(
-                f"{name}: {host} is reachable from other machines; name tls_cert, tls_key and tls_ca (`lastgood certs` "
-                "makes them), or set insecure = true if everybody on that network may speak as a node"
+                f"{name}: {host} is reachable from other machines; set tls_cert, tls_key and tls_ca (see `lastgood "
+                "certs`), or set insecure = true to let anyone on that network act as a node"
             )
 
 
@@ -265,7 +265,7 @@ def load_config(path: str | None, environ: Mapping[str, str], overrides: Mapping
     values.update(overrides or {})
     unknown = sorted(values.keys() - _types().keys())
     if unknown:
-        raise ConfigError(f"unknown setting {', '.join(unknown)}; known are {', '.join(sorted(_types()))}")
+        raise ConfigError(f"unknown setting {', '.join(unknown)}; valid settings are {', '.join(sorted(_types()))}")
     missing = [name for name in ("id", "data") if name not in values]
     if missing:
         raise ConfigError(f"{' and '.join(missing)} must be given")
@@ -293,7 +293,7 @@ def _resolved(name: str, given: str, folder: str) -> str:
         return given  # no path is set
     expanded = os.path.expanduser(given)
     if expanded.startswith("~"):
-        raise ConfigError(f"{name}: {given!r} names no place; write the whole path")
+        raise ConfigError(f"{name}: cannot resolve {given!r}; use an absolute path")
     place = os.path.normpath(os.path.join(folder, expanded))
     # Release 0.1 resolved paths from the current folder, so files there are still found.
     known_by = f"/{identity.NAME}" if name == "data" else ""

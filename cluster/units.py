@@ -30,7 +30,7 @@ def decode_text(raw: bytes) -> str:
         name = "UTF-8" if encoding == "utf-8-sig" else "UTF-16"
         raise ValueError(f"byte {error.start} is not {name}; save the file as UTF-8") from None
     if "\0" in text:  # UTF-16 without a byte-order mark
-        raise ValueError("there are zero bytes in it; save the file as UTF-8")
+        raise ValueError("the file contains NUL bytes; save the file as UTF-8")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -67,12 +67,12 @@ _scan: Final = json.JSONDecoder(object_pairs_hook=_object, parse_int=len, parse_
 
 def parse_ms(text: str) -> int:
     """Parses `500ms`, `20s`, `5m`, `1.5h` or `1d` as milliseconds. Raises ValueError."""
-    return _whole(text, _MS, "milliseconds, or a time as 500ms, 20s or 5m", rate=False)
+    return _whole(text, _MS, "milliseconds, or a duration such as 500ms, 20s or 5m", rate=False)
 
 
 def parse_bytes(text: str, *, rate: bool = False) -> int:
     """Parses `32MiB`, `64 kB` or `1.5GiB` as bytes; with `rate` also `8MiB/s`. Raises ValueError."""
-    return _whole(text, _BYTES, "bytes, or a size as 512KiB, 32MiB or 1GiB", rate=rate)
+    return _whole(text, _BYTES, "bytes, or a size such as 512KiB, 32MiB or 1GiB", rate=rate)
 
 
 def _whole(text: str, units: dict[str, int], expected: str, *, rate: bool) -> int:

@@ -27,9 +27,9 @@ API_VERSION: Final = "1.0.0"
 # Codes that any operation may answer.
 ALWAYS: Final = ("bad_request", "forbidden", "too_large", "rate_limited", "internal")
 VERSION_HEADERS: Final = {
-    "X-Lastgood-LVC": "Version of the space that the answer is about.",
+    "X-Lastgood-LVC": "Version of the space that the response refers to.",
     "X-Lastgood-Epoch": "Epoch of that version. Each rollback begins a new one.",
-    "X-Lastgood-Index": "Index of the last log entry that the answering node had applied.",
+    "X-Lastgood-Index": "Index of the last log entry applied by the responding node.",
 }
 WITHOUT_VERSION: Final = frozenset({"deleteSpace", "deleteCopy", "takeTurn"})
 _TEMPLATE: Final = "#/components/schemas/{name}"
@@ -48,19 +48,20 @@ _STRUCTS: Final[dict[str, type[msgspec.Struct]]] = {
 _TOKEN: Final[dict[str, Any]] = {
     "type": "http",
     "scheme": "bearer",
-    "description": "Asked for where the node has a token file. `x-role` is the least role: read < write < admin.",
+    "description": "Required if the node has a token file. `x-role` is the minimum role: read < write < admin.",
 }
 
-DESCRIPTION: Final = f"""A replicated store of snapshots. Every error is a problem document (RFC 9457) with a `code`.
-
-In a fleet, a request for another cluster is answered with 307, or with 421 where the client can't follow.
-
-Limits: JSON bodies {JSON_BYTES_MAX} bytes, data of one PUT {DATA_BYTES_MAX}, one transaction {TX_BYTES_MAX} bytes and
-{TX_RANGES_MAX} ranges. `/v1/stream` takes msgpack arrays of `[id, op, args]` (`op` is an operationId with `x-stream`,
-`args` its parameters and body members together, binary as bin) and answers arrays of `[id, status, body]`, in any
-order; at most {STREAM_OPEN_MAX} open requests and {STREAM_MESSAGE_BYTES_MAX} bytes a message. There a changing
-operation may carry `session`, `seq` and `ack` instead of `idempotency_key`. Reads of bytes answer
-`{{data, offset, size, lvc, epoch, index, uid, etag}}` on it; those of the present also `settled`."""
+DESCRIPTION: Final = (
+    "A replicated snapshot store. Every error is a problem document (RFC 9457) with a `code`.\n\nIn a fleet, a "
+    "request for another cluster receives 307, or 421 if the client cannot follow redirects.\n\nJSON bodies are "
+    f"limited to {JSON_BYTES_MAX} bytes, the data of a PUT to {DATA_BYTES_MAX} bytes, and a transaction to "
+    f"{TX_BYTES_MAX} bytes and {TX_RANGES_MAX} ranges.\n\n`/v1/stream` accepts MessagePack arrays of `[id, op, args]` "
+    "and returns arrays of `[id, status, body]` in any order. `op` is an operationId marked with `x-stream`. `args` "
+    f"combines its parameters and body fields, with binary data as bin. A stream allows {STREAM_OPEN_MAX} requests in "
+    f"flight and {STREAM_MESSAGE_BYTES_MAX} bytes per message. Writes on a stream may carry `session`, `seq` and "
+    "`ack` instead of `idempotency_key`. Byte reads return `{data, offset, size, lvc, epoch, index, uid, etag}`, plus "
+    "`settled` when reading the current state."
+)
 
 
 @cache
@@ -126,7 +127,7 @@ def _settle(schema: dict[str, Any], struct: type[msgspec.Struct], *, answers: bo
     if operation is None:
         schema["description"] = " ".join((struct.__doc__ or "").partition("\n\n")[0].split())
     else:
-        schema["description"] = f"What `{operation.id}` takes as its body."
+        schema["description"] = f"Request body of `{operation.id}`."
     for name, text in meanings(struct).items():
         if name in schema["properties"]:
             schema["properties"][name]["description"] = text
@@ -213,7 +214,7 @@ def _responses(row: Operation, schema_of: dict[str, Any]) -> dict[str, Any]:
             "x-codes": codes,
         }
         if status in (429, 503):
-            described["headers"] = {"Retry-After": _header("Seconds to wait before the next try.", "integer")}
+            described["headers"] = {"Retry-After": _header("Seconds to wait before retrying.", "integer")}
         if status == 401:
             described["headers"] = {"WWW-Authenticate": _header("How to send the token.")}
         # /readyz answers 503 with its checks, but the same status may also be a problem.
@@ -228,7 +229,7 @@ def _plain_refusals(by_status: dict[int, list[str]]) -> dict[str, Any]:
     """Error responses of Consul's API, which are plain text and never 401."""
     text = {"text/plain": {"schema": {"type": "string"}}}
     titles = {status: ", ".join(CODES[code].title for code in codes) for status, codes in by_status.items()}
-    titles[501] = "There are no sessions and locks"
+    titles[501] = "Sessions and locks are not supported"
     return {str(status): {"description": titles[status], "content": text} for status in sorted(titles) if status != 401}
 
 
@@ -241,10 +242,10 @@ def _success(row: Operation, status: int, schema_of: dict[str, Any]) -> dict[str
         204: "Done",
         206: "The range",
         304: "Not modified",
-        404: "There is no such key",
-        409: "Nothing happened: a condition does not hold",
+        404: "Key not found",
+        409: "A condition failed and nothing was changed",
     }
-    described: dict[str, Any] = {"description": titles.get(status, "Checks that do not hold")}
+    described: dict[str, Any] = {"description": titles.get(status, "Failed checks")}
     if row.answers and row.content in ("json", "value", "consul", "events") and status not in (304, 404):
         options = [schema_of[repr(one)] for one in row.answers]
         described["content"] = {JSON: {"schema": options[0] if len(options) == 1 else {"anyOf": options}}}
@@ -258,11 +259,13 @@ def _success(row: Operation, status: int, schema_of: dict[str, Any]) -> dict[str
     if row.content == "bytes" or row.id in ("getState", "diffState"):
         headers["ETag"] = _header("Version of the bytes, for `If-Match` and `If-None-Match`.")
     elif row.answer is Written:
-        headers["ETag"] = _header("Version that this write made, for `If-Match` of the next one.")
+        headers["ETag"] = _header("Version created by this write, for use as `If-Match` in the next write.")
     if "{space}" in row.path and row.id not in WITHOUT_VERSION:
         headers |= {name: _header(text, "integer") for name, text in VERSION_HEADERS.items()}
     if "idempotency_key" in row.members:
-        headers["Idempotency-Replayed"] = _header("`true` if this is the answer to an earlier request with the key.")
+        headers["Idempotency-Replayed"] = _header(
+            "`true` if this is the stored response to an earlier request with the same key."
+        )
     if row.paged:
         headers["Link"] = _header('URL of the next page, with rel="next".')
     if headers:

@@ -143,89 +143,91 @@ def memory_limit_bytes(root: str = "/") -> int:
 
 # name -> help. The names have the prefix `lastgood_` in the output. Set by `Metrics.set`, mostly in a sampler.
 GAUGES: Final[dict[str, str]] = {
-    "applied_index": "Log index whose effects are complete on this node",
+    "applied_index": "Index of the last log entry fully applied on this node",
     "commit_index": "Log index known to be committed",
     "raft_term": "Current Raft term",
     "feature_level": "Feature level of the cluster, as this node has applied it",
-    "raft_is_leader": "1 on the leader, else 0",
-    "has_leader": "1 while this node knows a leader that has a majority, else 0",
-    "other_clusters": "Clusters of the same data that run beside this one: predecessors and successors by `recover`",
-    "ready": "1 while /readyz answers 200, else 0",
-    "raft_peers_reachable": "Peers that this node hears",
-    "raft_voters": "Members that vote",
-    "raft_voters_reachable": "Of these, those that this node hears, itself included",
+    "raft_is_leader": "1 if this node is the leader, otherwise 0",
+    "has_leader": "1 if this node knows a leader that has a quorum, otherwise 0",
+    "other_clusters": "Other running clusters that are predecessors or successors of this one through `recover`",
+    "ready": "1 if /readyz returns 200, otherwise 0",
+    "raft_peers_reachable": "Peers reachable from this node",
+    "raft_voters": "Voting members",
+    "raft_voters_reachable": "Voting members reachable from this node, including itself",
     "journal_bytes": "Bytes of the journal kept on disk",
     "journal_first_index": "Oldest log index in the journal",
     "checkpoint_index": "Log index of the newest durable checkpoint",
-    "undo_bytes": "Bytes of the undo log that count towards its bound",
+    "undo_bytes": "Undo log bytes that count towards the size limit",
     "undo_disk_bytes": "Bytes of the undo log on disk",
     "heap_bytes": "Bytes of the page heap on disk",
-    "heap_used_bytes": "Of these, bytes that the live state, snapshots and checkpoints need",
+    "heap_used_bytes": "Page heap bytes used by live state, snapshots and checkpoints",
     "disk_free_bytes": "Free space on the data disk",
-    "archive_bytes": "Bytes on disk of older changes and states",
-    "archive_changes_seconds": "For how long back this node has each change of all living spaces, at most a day",
-    "archive_seconds": "For how long back this node has each second of all living spaces, at most a day",
-    "archive_minutes_seconds": "For how long back this node has each minute of all living spaces, at most 7 days",
-    "disk_free_ratio": "Share of the data disk that is free, from 0 to 1",
-    "disk_needed_bytes": "Writes are refused where less of the data disk is free",
-    "disk_full": "1 while the data disk has too little free space for writes, else 0",
-    "clock_seconds": "The node's clock, in seconds since 1970",
-    "memory_private_bytes": "Memory of this node that no file backs, so that the kernel can't take it back",
-    "memory_limit_bytes": "Memory that this node may use: the machine's, or what its control group allows",
+    "archive_bytes": "Size of the history archive on disk",
+    "archive_changes_seconds": "Retention of every change for all existing spaces on this node, at most a day",
+    "archive_seconds": "Retention at one-second resolution for all existing spaces on this node, at most a day",
+    "archive_minutes_seconds": (
+        "Retention at one-minute resolution for all existing spaces on this node, at most 7 days"
+    ),
+    "disk_free_ratio": "Fraction of the data disk that is free, from 0 to 1",
+    "disk_needed_bytes": "Free disk space below which writes are refused",
+    "disk_full": "1 if the data disk has too little free space for writes, otherwise 0",
+    "clock_seconds": "Unix time on this node's clock",
+    "memory_private_bytes": "Memory that is not file-backed and that the kernel cannot reclaim",
+    "memory_limit_bytes": "Memory available to this node: physical memory or the cgroup limit",
     "spaces": "Spaces",
     "snapshots": "Snapshots",
     "updates_open": "Commit-confirmed updates that are open",
     "sessions": "SDK sessions open in the log",
     "idempotency_keys": "Idempotency keys kept",
-    "batch_queue_operations": "Operations that wait for the next batch",
-    "batch_queue_bytes": "Bytes that wait for the next batch",
+    "batch_queue_operations": "Operations queued for the next batch",
+    "batch_queue_bytes": "Bytes queued for the next batch",
     "stream_connections": "Open /v1/stream connections",
     "http_connections": "Open HTTP connections, streams included",
-    "http_requests_open": "HTTP requests being answered",
-    "request_bodies_bytes": "Bytes of request bodies that are held",
-    "stream_answers_bytes": "Bytes that open reads of all streams may answer, or have answered and not yet sent",
-    "downloads": "Long reads that are being sent",
+    "http_requests_open": "HTTP requests in flight",
+    "request_bodies_bytes": "Bytes of buffered request bodies",
+    "stream_answers_bytes": "Bytes reserved or buffered for responses to reads on all streams",
+    "downloads": "Large reads in progress",
     "event_streams": "Open server-sent event streams",
-    "audit_index": "Log index of the newest audit at which all nodes that were heard agreed",
-    "transfers_running": "Transfers that run now, both directions",
+    "audit_index": "Log index of the latest audit at which all responding nodes agreed",
+    "transfers_running": "Incoming and outgoing transfers in progress",
     "transfers_unhealthy": "Always 0: kept for dashboards of earlier releases",
-    "transfer_limit_bytes_per_s": "The lowest limit of rate of a running transfer; 0 when none has one",
-    "pages_rotten": "Pages that are known to be rotten and not yet repaired",
-    "scrub_pass_seconds": "How long the last whole pass of the scrub took",
-    "scrub_damages": "Damages other than pages that the scrub found and that are still there",
-    "tls_certificate_expires_seconds": "When this node's certificate expires, in seconds since 1970; 0 without TLS",
+    "transfer_limit_bytes_per_s": "Lowest rate limit of any running transfer, or 0 if none is limited",
+    "pages_rotten": "Corrupt pages awaiting repair",
+    "scrub_pass_seconds": "Duration of the last complete scrub pass",
+    "scrub_damages": "Unrepaired corruptions found by the scrub, excluding pages",
+    "tls_certificate_expires_seconds": "Unix time at which this node's certificate expires, or 0 without TLS",
 }
 COUNTERS: Final[dict[str, str]] = {
-    "replays": "Repeated requests that got their first answer again",
+    "replays": "Retries that received the stored response to the original request",
     "checkpoints": "Checkpoints made durable",
-    "archive_losses": "Times that this node lost older states before their time: the log event archive.history_lost",
+    "archive_losses": "Times this node lost history before its retention ended (log event archive.history_lost)",
     "journal_syncs": "Group fdatasyncs of the journal",
     "http_connections_refused": "HTTP connections refused because too many were open",
-    "http_connections_dropped": "HTTP connections ended because they were too slow, or idle while others wanted in",
-    "http_shortcut_misses": "Loads and saves of a state by HTTP that did not take the shortcut for usual requests",
-    "updates_expired": "Updates that this node applied as not confirmed in time, replay after a start included",
+    "http_connections_dropped": "HTTP connections closed for being too slow, or idle at the connection limit",
+    "http_shortcut_misses": "HTTP state loads and saves that did not use the fast path",
+    "updates_expired": "Update expirations applied by this node, including those replayed at startup",
     "leader_changes": "Leader changes seen",
-    "transfer_resent_bytes": "Bytes that a transfer asked for twice",
-    "transfer_resumes": "Transfers that went on after a cut",
-    "stream_bytes_sent": "Bytes of streams (send, backup) that clients say they have taken out through this node",
-    "stream_bytes_received": "Bytes of streams (receive, restore) that clients say they have brought through this node",
-    "transfers_outrun": "Transfers that had to bring as much as the one right before: writes outrun them",
+    "transfer_resent_bytes": "Bytes that transfers requested more than once",
+    "transfer_resumes": "Transfers resumed after an interruption",
+    "stream_bytes_sent": "Bytes exported through this node by send and backup, as reported by clients",
+    "stream_bytes_received": "Bytes imported through this node by receive and restore, as reported by clients",
+    "transfers_outrun": "Transfers that were as large as the preceding one because writes outpaced them",
     "transfer_link_changes": "Always 0: kept for dashboards of earlier releases",
-    "pages_found_rotten": "Pages whose stored bytes were not those of their digest",
-    "pages_repaired": "Rotten pages that were put right from a peer",
+    "pages_found_rotten": "Pages that failed checksum verification",
+    "pages_repaired": "Corrupt pages repaired from a peer",
     "scrub_bytes": "Bytes that the scrub has read and checked",
-    "scrub_passes": "Whole passes of the scrub",
+    "scrub_passes": "Completed scrub passes",
     "refused_full": "Requests refused because too few nodes had free disk space",
     "unauthorized": "Requests without a valid token",
-    "forbidden_by_role": "Requests whose token has too low a role, or other prefixes",
-    "tls_handshakes_failed": "Connections that ended in the TLS handshake",
-    "security_reloads": "Certificates or tokens loaded anew while running",
-    "security_reloads_refused": "Certificates or tokens that could not be used, so the old ones stayed",
-    "audits": "Audits whose digest this node knows",
+    "forbidden_by_role": "Requests refused because of the token's role or prefix restrictions",
+    "tls_handshakes_failed": "Failed TLS handshakes",
+    "security_reloads": "Successful reloads of certificates or tokens",
+    "security_reloads_refused": "Failed reloads of certificates or tokens; the previous ones remain in use",
+    "audits": "Audits for which this node has computed its digest",
     "audits_diverged": "Audits at which this node's state differed from the others'",
-    "audits_undecided": "Audits at which states differed and no majority agreed: look at the logs at once",
-    "states_lost": "Times that this node gave its state up because it was damaged or differed from the others'",
-    "states_fetched": "Times that a state given up, or damaged at start, was replaced by a peer's",
+    "audits_undecided": "Audits at which states differed and no majority agreed; check the logs immediately",
+    "states_lost": "Times this node discarded its state because it was corrupt or had diverged",
+    "states_fetched": "Times a state that was discarded, or corrupt at startup, was replaced from a peer",
 }
 
 
@@ -252,14 +254,22 @@ class Metrics(Collector):
         self.snapshot_latency = {"ok": Histogram(SNAPSHOT_BOUNDS_S), "error": Histogram(SNAPSHOT_BOUNDS_S)}
         self._histograms: dict[str, tuple[str, Histogram]] = {}
         add = self._add_histogram
-        self.commit_latency = add("commit_latency_seconds", "From propose to applied", LATENCY_BOUNDS_S)
-        self.queue_wait = add(
-            "queue_wait_seconds", "Of the oldest write of a batch, before it is proposed", LATENCY_BOUNDS_S
+        self.commit_latency = add(
+            "commit_latency_seconds", "Latency from proposing a log entry to applying it", LATENCY_BOUNDS_S
         )
-        self.rollback_latency = add("rollback_latency_seconds", "Rollbacks, from request to answer", SNAPSHOT_BOUNDS_S)
-        self.journal_fsync = add("journal_fsync_seconds", "Group fdatasync of the journal", FSYNC_BOUNDS_S)
-        self.batch_operations = add("batch_operations", "Operations in one command", BATCH_BOUNDS)
-        self.checkpoint_duration = add("checkpoint_seconds", "Checkpoints, freeze to durable", LATENCY_BOUNDS_S)
+        self.queue_wait = add(
+            "queue_wait_seconds",
+            "Time that the oldest write in a batch was queued before being proposed",
+            LATENCY_BOUNDS_S,
+        )
+        self.rollback_latency = add(
+            "rollback_latency_seconds", "Rollback latency from request to response", SNAPSHOT_BOUNDS_S
+        )
+        self.journal_fsync = add("journal_fsync_seconds", "Latency of a journal group fdatasync", FSYNC_BOUNDS_S)
+        self.batch_operations = add("batch_operations", "Operations per batch", BATCH_BOUNDS)
+        self.checkpoint_duration = add(
+            "checkpoint_seconds", "Time from freezing the state until the checkpoint is durable", LATENCY_BOUNDS_S
+        )
         self.transfer_bytes = {"in": 0, "out": 0}
         self.page_bytes = {"raw": 0, "lz4": 0, "zstd": 0}
         self.snapshot_send_rate = 0.0  # bytes/s that this node sends to others
@@ -339,23 +349,25 @@ class Metrics(Collector):
         for name, text in COUNTERS.items():
             yield CounterMetricFamily(f"lastgood_{name}", text, value=self.counters[name])
         build = {(RELEASE,): (1,)}
-        yield _family(GaugeMetricFamily, "lastgood_build_info", "1, with the release that runs", ["version"], build)
-        text = "When this node last heard that a run of backups had saved all (with `prefix`), in seconds since 1970"
+        yield _family(
+            GaugeMetricFamily, "lastgood_build_info", "Always 1, labelled with the running release", ["version"], build
+        )
+        text = "Unix time at which a complete backup run was last reported to this node, by prefix"
         backups = GaugeMetricFamily("lastgood_backup_finished_seconds", text)
         for prefix, at_s in self.backups.items():
             backups.add_sample(backups.name, {"prefix": prefix} if prefix else {}, at_s)
         yield backups
         requests = {(op, str(status)): (count,) for (op, status), count in sorted(self.requests.items())}
-        text = "Answers by operation and status"
+        text = "Responses by operation and status"
         yield _family(CounterMetricFamily, "lastgood_requests", text, ["op", "status"], requests)
         took = {(op,): (one.buckets(), one.total) for op, one in sorted(self.request_latency.items())}
-        text = "From a request to its answer, by operation"
+        text = "Request latency by operation"
         yield _family(HistogramMetricFamily, "lastgood_request_duration_seconds", text, ["op"], took)
         moved = {(direction,): (count,) for direction, count in self.transfer_bytes.items()}
         text = "Bytes moved by transfers"
         yield _family(CounterMetricFamily, "lastgood_transfer_bytes", text, ["direction"], moved)
         pages = {(codec,): (count,) for codec, count in self.page_bytes.items()}
-        text = "Page bytes that came, by how they were packed"
+        text = "Page bytes received, by encoding"
         yield _family(CounterMetricFamily, "lastgood_transfer_page_bytes", text, ["codec"], pages)
         for name, (text, histogram) in self._histograms.items():
             row = {(): (histogram.buckets(), histogram.total)}
@@ -364,20 +376,22 @@ class Metrics(Collector):
     def _golden(self) -> Iterator[Any]:
         """Metrics with fixed names, which released dashboards use."""
         snapshots = {(status,): (one.buckets(), one.total) for status, one in self.snapshot_latency.items()}
-        text = "Snapshots, request to root"
+        text = "Snapshot latency from the request until the root checksum is computed"
         yield _family(HistogramMetricFamily, "sync_snapshot_latency_seconds", text, ["status"], snapshots)
         rate = {(self.env, self.cluster): (self.rollback_success_rate,)}
-        text = "Rollbacks of the last five minutes that succeeded"
+        text = "Fraction of rollbacks in the last five minutes that succeeded"
         yield _family(GaugeMetricFamily, "sync_rollback_success_rate", text, ["env", "cluster"], rate)
         memory = {(self.role,): (self.memory_bytes(),)}
         yield _family(GaugeMetricFamily, "sync_memory_bytes_used", "Resident memory of the node", ["role"], memory)
         yield CounterMetricFamily(
             "raft_snap_save_failures",
-            "Checkpoints that could not be made durable, attempts at a transfer that came to nothing",
+            "Failed checkpoint writes and failed snapshot transfer attempts",
             value=self.raft_snap_save_failures,
         )
         yield GaugeMetricFamily(
-            "snapshot_send_rate", "Bytes a second that go out to other nodes", value=self.snapshot_send_rate
+            "snapshot_send_rate",
+            "Outgoing snapshot transfer throughput in bytes per second",
+            value=self.snapshot_send_rate,
         )
 
 

@@ -1,12 +1,12 @@
-# Alerts for clusters of lastgood. Each cluster is a scrape job of its own, whose name begins with `lastgood`.
+# Alerts for lastgood clusters. Give each cluster its own scrape job, with a name that begins with `lastgood`.
 #
-# A node restarts within seconds, and within minutes if its image is built anew or its machine boots. What that causes
-# ends before `for` does. `critical` is for what stops writes or data at risk; the rest can wait until morning.
+# The `for` durations are long enough to ignore a node restart, including an image rebuild or a reboot. `critical` means
+# that writes have stopped or data is at risk. Other alerts can wait until morning.
 groups:
   - name: lastgood
     rules:
       # ---------------------------------------------------------------- the golden triangle
-      # A snapshot is one entry of the log. Over 0.5 s it waits longer than an election takes.
+      # A snapshot is a single log entry. Above 0.5 s, it takes longer than a leader election.
       - alert: LastgoodSnapshotsSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le)
@@ -16,19 +16,19 @@ groups:
         annotations:
           summary: "Snapshots of {{ $labels.job }} take {{ $value | humanizeDuration }}"
           description: >-
-            One in a hundred takes so long on {{ $labels.instance }}. Look for a slow disk, or too many writes. See
-            docs/troubleshooting.md#writes-and-snapshots-are-slow
-      # The metric covers five minutes, so a single failure, as during an election, is forgotten when `for` ends.
+            This is the 99th percentile latency on {{ $labels.instance }}. Check for a slow disk or excessive write
+            load. See docs/troubleshooting.md#writes-and-snapshots-are-slow
+      # The metric covers five minutes, so a single failure, for example during an election, expires before `for` does.
       - alert: LastgoodRollbacksFail
         expr: sync_rollback_success_rate < 0.9
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Rollbacks of {{ $labels.job }} fail"
+          summary: "Rollbacks are failing on {{ $labels.job }}"
           description: >-
-            Only {{ $value | humanizePercentage }} of those that {{ $labels.instance }} tried in five minutes succeeded.
-            The answers to clients say why. See docs/troubleshooting.md#requests-fail
-      # Pages of files don't count: the kernel takes them back. The rest is left for copies of a state, which come and go.
+            Only {{ $value | humanizePercentage }} of the rollbacks on {{ $labels.instance }} succeeded in the last five
+            minutes. The error responses give the reasons. See docs/troubleshooting.md#requests-fail
+      # File-backed pages are excluded because the kernel can reclaim them. The headroom is for temporary state copies.
       - alert: LastgoodMemoryHigh
         expr: lastgood_memory_private_bytes / lastgood_memory_limit_bytes > 0.8
         for: 10m
@@ -36,8 +36,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory"
           description: >-
-            The kernel kills a node that needs more than there is. Give it more memory, or delete snapshots. What requests
-            may take is listed in docs/limits.md#limits-of-a-node-under-load
+            The kernel kills a node that runs out of memory. Add memory or delete snapshots. Requests also use memory.
+            See docs/limits.md#limits-of-a-node-under-load
 
       # ---------------------------------------------------------------- the cluster
       - alert: LastgoodNodeNotReady
@@ -45,31 +45,31 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is down or can't serve"
+          summary: "{{ $labels.instance }} is down or not ready"
           description: >-
-            Ask its /readyz for the check that fails, or read the last line of its log if it does not answer. See
+            Request /readyz to see which check fails. If the node does not respond, read the last line of its log. See
             docs/troubleshooting.md#a-node-is-not-ready
-      # An election takes half a second. Nodes that don't answer count as those without a leader.
+      # An election takes half a second. A node that does not respond counts as having no leader.
       - alert: LastgoodNoLeader
         expr: max by (job) (lastgood_has_leader or up{job=~"lastgood.*"} == 0) == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader: nothing is written"
+          summary: "{{ $labels.job }} has no leader and cannot accept writes"
           description: >-
             Start the nodes that are down, and check the network between them. See
             docs/recovery.md#a-majority-is-lost
-      # Old nodes without a change since their start halt by themselves within seconds.
+      # Nodes of the old cluster halt automatically within seconds unless they have accepted a write since startup.
       - alert: LastgoodTwoClusters
         expr: lastgood_other_clusters > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} and a cluster that `lastgood recover` made of the same data both run"
+          summary: "{{ $labels.job }} and a cluster related to it by `lastgood recover` are both running"
           description: >-
-            Changes go to both, and only one can stay: `lastgood status` names the other. See
+            Both clusters accept writes, but you can keep only one. `lastgood status` identifies the other cluster. See
             docs/recovery.md#two-clusters-run
-      # As the leader sees it. Clusters of one or two nodes are always like that, so some voter must be missing.
+      # Evaluated on the leader. Clusters of one or two nodes are always at risk, so the rule requires a missing voter.
       - alert: LastgoodQuorumAtRisk
         expr: >-
           lastgood_raft_voters_reachable < lastgood_raft_voters
@@ -78,18 +78,18 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "If {{ $labels.job }} loses one more node, nothing is written any more"
+          summary: "{{ $labels.job }} will lose quorum if one more node fails"
           description: >-
-            Only {{ $value }} of its voters can be reached. Start the others, or replace those that are lost. See
+            Only {{ $value }} voters are reachable. Start the others, or replace those that are lost. See
             docs/troubleshooting.md#a-node-is-lost
       - alert: LastgoodStatesDiffer
         expr: increase(lastgood_audits_diverged_total[1d]) > 0 or increase(lastgood_audits_undecided_total[1d]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} had another state than other nodes"
+          summary: "The state of {{ $labels.instance }} diverged from other nodes"
           description: >-
-            It copies theirs if they are a majority. Test its memory. If its log says audit.no_majority, compare the
-            nodes yourself. See docs/troubleshooting.md#files-are-damaged
+            If a majority agrees, the node replaces its state with theirs. Test its memory. If its log contains
+            audit.no_majority, compare the nodes manually. See docs/troubleshooting.md#files-are-damaged
       # Two weeks: time for a renewal in working hours.
       - alert: LastgoodCertificateExpires
         expr: lastgood_tls_certificate_expires_seconds > 0 and lastgood_tls_certificate_expires_seconds - time() < 14 * 86400
@@ -98,10 +98,11 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within two weeks"
           description: >-
-            Then neither clients nor other nodes talk to it. Renew it; no restart is needed. See
+            Clients and other nodes will reject the expired certificate. Renew it; no restart is needed. See
             docs/operations.md#certificates-and-tokens
 
-      # Compared with Prometheus' own. Nodes agree on time by their log, but certificates and what people read do not.
+      # Compared with the Prometheus clock. Nodes agree on time through the log, but certificate checks and displayed
+      # times use the local clock.
       - alert: LastgoodClockWrong
         expr: abs(lastgood_clock_seconds - timestamp(lastgood_clock_seconds)) > 10
         for: 5m
@@ -109,21 +110,21 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off"
           description: >-
-            Look at its time service (chronyc tracking, timedatectl). If all nodes are off, look at Prometheus' own machine.
-            See docs/troubleshooting.md#a-clock-is-wrong
+            Check its time service (chronyc tracking, timedatectl). If all nodes are affected, check the clock of the
+            Prometheus server. See docs/troubleshooting.md#a-clock-is-wrong
 
-      # A wrong token in a script makes some. Who tries tokens, or still has one that was taken out, makes many.
+      # A script with a wrong token causes a few refusals. Token guessing or a revoked token still in use causes many.
       - alert: LastgoodStrangersRefused
         expr: sum by (job) (increase(lastgood_unauthorized_total[5m]) + increase(lastgood_forbidden_by_role_total[5m])) > 100
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} has refused {{ $value | humanize }} requests for their tokens within five minutes"
+          summary: "{{ $labels.job }} refused {{ $value | humanize }} unauthorized requests in five minutes"
           description: >-
-            The lines request.refused in the logs of its nodes name token, program and address. See
+            The request.refused events in the node logs identify the token, program and address. See
             docs/monitoring.md#who-did-it
 
       # ---------------------------------------------------------------- disks and writes
-      # Disks need milliseconds. Every write waits for this, and at 0.1 s heartbeats (50 ms) suffer too.
+      # A sync normally takes milliseconds. Every write waits for one, and at 0.1 s heartbeats (50 ms) are delayed too.
       - alert: LastgoodSyncsSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le) (rate(lastgood_journal_fsync_seconds_bucket[5m]))) > 0.1
@@ -132,9 +133,9 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to sync"
           description: >-
-            Every write waits for the disks of a majority. Look for other programs that write to this one. See
+            Every write waits for a quorum to sync to disk. Check for other programs that write to this disk. See
             docs/troubleshooting.md#writes-and-snapshots-are-slow
-      # From 0.5 s in the queue on (queue_age_ms_max), writes are refused.
+      # Writes are refused once the queueing delay reaches 0.5 s (queue_age_ms_max).
       - alert: LastgoodCommitsSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le) (rate(lastgood_commit_latency_seconds_bucket[5m]))) > 0.5
@@ -145,16 +146,16 @@ groups:
           description: >-
             Disks or the network are slow, or clients write more than the cluster can store. See
             docs/troubleshooting.md#writes-and-snapshots-are-slow
-      # At once: a leader whose disk is full hands over, so this means that too few nodes have room.
+      # Fires immediately. A leader with a full disk transfers leadership, so too few nodes have free disk space.
       - alert: LastgoodWritesRefused
         expr: increase(lastgood_refused_full_total[2m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} refuses writes: disks are full"
           description: >-
-            Run lastgood status to see which. Free space there, or delete snapshots and spaces. See
+            Run lastgood status to find the full disks. Free space on them, or delete snapshots and spaces. See
             docs/troubleshooting.md#a-disk-is-full
-      # Writes go on while most nodes have room, but such a node can't stand in for another one.
+      # Writes continue while a quorum has disk space, but this node cannot take the place of one that fails.
       - alert: LastgoodDiskFull
         expr: lastgood_disk_full == 1
         for: 1m
@@ -162,7 +163,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
           description: >-
-            It stores no writes. Free space there before another node is restarted or lost. See
+            The node cannot store writes. Free disk space before another node restarts or fails. See
             docs/troubleshooting.md#a-disk-is-full
       - alert: LastgoodDiskLow
         expr: lastgood_disk_free_ratio < 0.1
@@ -171,11 +172,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
           description: >-
-            Writes are refused when the leader's disk is full. Enlarge it, or delete what others keep there: deleted
-            spaces and snapshots only make room for new ones. See docs/limits.md#disk-space
-      # Set the three `hours * 3600` to how far back you want each change, each second and each minute of all spaces.
-      # An hour is what it takes to notice most damage. The best node counts, because the others ask it. `offset` gives
-      # a cluster that was upgraded from 0.5.0 an hour to collect single changes.
+            Writes are refused when the leader's disk is full. Enlarge the disk or remove unrelated files. Deleting
+            spaces and snapshots frees space only for reuse by lastgood. See docs/limits.md#disk-space
+      # Set the three `hours * 3600` terms to the retention you need for every change, second and minute. Most damage is
+      # noticed within an hour. The node with the most history counts, because the others query it. `offset` gives a
+      # cluster upgraded from 0.5.0 an hour to collect individual changes.
       - alert: LastgoodArchiveShort
         expr: >-
           (max by (job) (lastgood_archive_changes_seconds and lastgood_archive_changes_seconds offset 1h) < 1 * 3600
@@ -185,31 +186,31 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} keeps the past as finely as you want for {{ $value | humanizeDuration }} only"
+          summary: "{{ $labels.job }} retains only {{ $value | humanizeDuration }} of history at the required resolution"
           description: >-
-            Run lastgood status to see how far back all spaces can go, and whether one space is the cause. Raise
-            archive_bytes, or let that space write less. See docs/history.md#retention
+            Run lastgood status to see the current retention and whether a single space limits it. Increase
+            archive_bytes, or reduce the write volume of that space. See docs/history.md#retention
       - alert: LastgoodHistoryLost
         expr: increase(lastgood_archive_losses_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has lost older states before their time"
+          summary: "{{ $labels.instance }} lost history before its retention period ended"
           description: >-
-            Other nodes may still have them. The log event archive.history_lost names the space, the time and the
-            reason. See docs/history.md#retention
-      # Nodes repair pages by themselves, so this can wait, but not be overlooked: it stays for a day.
+            Other nodes may still have this history. The log event archive.history_lost reports the space, the period
+            and the reason. See docs/history.md#retention
+      # Nodes repair pages automatically, so this is not urgent. The alert stays active for a day so that it is noticed.
       - alert: LastgoodDataRots
         expr: >-
           increase(lastgood_pages_found_rotten_total[1d]) > 0 or lastgood_pages_rotten > 0 or lastgood_scrub_damages > 0
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} damages data"
+          summary: "Corrupt data was found on the disk of {{ $labels.instance }}"
           description: >-
-            Pages are repaired from other nodes. Run lastgood verify to see what is left, and replace the disk. See
-            docs/troubleshooting.md#files-are-damaged
-      # A day and two hours for the run itself. Any node may have heard of it, and forgets it when it restarts. A cluster
-      # that is younger than that has time to get its first backup. Runs over a prefix that were repeated are a schedule:
-      # another one that goes on must not hide that it fails. One that runs less often than daily needs a longer time here.
+            Pages are repaired automatically from other nodes. Run lastgood verify to check for remaining corruption,
+            and replace the disk. See docs/troubleshooting.md#files-are-damaged
+      # The threshold is one day plus two hours for the run. A run may be reported to any node, which forgets it on
+      # restart. Clusters younger than the threshold are exempt. Repeated runs for a prefix are tracked separately, so
+      # that a working schedule cannot hide a failing one. Raise the threshold if backups run less often than daily.
       - alert: LastgoodBackupTooOld
         expr: >-
           (time() - max by (job) (max_over_time(lastgood_backup_finished_seconds[26h])) > 26 * 3600
@@ -221,6 +222,6 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "No run of backups of {{ $labels.job }} has saved all spaces{{ with $labels.prefix }} {{ . }}*{{ end }} for 26 hours"
+          summary: "{{ $labels.job }} has had no complete backup of all spaces{{ with $labels.prefix }} {{ . }}*{{ end }} for 26 hours"
           description: >-
-            Run lastgood backup run by hand to see why it fails, and check its timer. See docs/backup.md#run
+            Run lastgood backup run manually to see why it fails, and check its schedule. See docs/backup.md#run

@@ -61,17 +61,19 @@ class Change(NamedTuple):
     epilog="\b\nExample:\n  lastgood apply games.yaml --dry-run\n  lastgood apply /srv/checkout/lastgood --watch"
 )
 @click.argument("place", metavar="FILE|DIR", type=click.Path(exists=True, path_type=Path))
-@click.option("--dry-run", is_flag=True, help="Only print what differs.")
+@click.option("--dry-run", is_flag=True, help="Print the differences without applying them.")
 @click.option(
-    "--watch", is_flag=True, help="Keep running: follow the files, revert changes by others, make the backups."
+    "--watch", is_flag=True, help="Keep running: watch the files, revert outside changes and run scheduled backups."
 )
-@click.option("--prune", is_flag=True, help="Delete all spaces that no file names. `space restore` brings them back.")
+@click.option(
+    "--prune", is_flag=True, help="Delete all spaces that no file declares. `space restore` can restore them."
+)
 @click.option("--prefix", default=None, help="With --prune: only spaces with this prefix.")
 @client_options
 def apply(client: Client, place: Path, dry_run: bool, watch: bool, prune: bool, prefix: str | None) -> None:
-    """Set up spaces, policies, routes and backups as YAML files describe them. Prints each difference.
+    """Configure spaces, policies, routes and backups from YAML files, and print each difference.
 
-    Nothing is applied if any file has an error. Settings that the files don't name keep their values.
+    Nothing is applied if any file has an error. Settings omitted from the files keep their values.
     """
     if watch and (dry_run or prune):
         raise click.UsageError("--watch never deletes, and goes with neither --prune nor --dry-run")

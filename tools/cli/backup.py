@@ -57,15 +57,31 @@ def backup() -> None:
 )
 @click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
 @click.argument("spaces", type=SPACE, nargs=-1)
-@click.option("--prefix", default=None, help="All spaces with this prefix, instead of naming them; '' for all.")
-@click.option("--every", "every_s", type=EVERY, default=None, help="Repeat after 30m, 1h, 1d … until stopped.")
-@click.option("--full-every", type=click.IntRange(1), default=30, show_default=True, help="How often a full one.")
-@click.option("--full", is_flag=True, help="Make full backups, even of unchanged spaces. Use it after damage.")
-@click.option("--keep-last", type=click.IntRange(0), default=0, help="Keep the newest so many runs.  [default: all]")
-@click.option("--keep-hourly", type=click.IntRange(0), default=0, help="… and the newest of so many hours.")
-@click.option("--keep-daily", type=click.IntRange(0), default=0, help="… of so many days.")
-@click.option("--keep-weekly", type=click.IntRange(0), default=0, help="… of so many weeks.")
-@click.option("--keep-monthly", type=click.IntRange(0), default=0, help="… of so many months.")
+@click.option("--prefix", default=None, help="Back up all spaces with this prefix; use '' for all spaces.")
+@click.option(
+    "--every",
+    "every_s",
+    type=EVERY,
+    default=None,
+    help="Repeat at this interval, such as 30m, 1h or 1d, until stopped.",
+)
+@click.option(
+    "--full-every", type=click.IntRange(1), default=30, show_default=True, help="Make every Nth backup a full backup."
+)
+@click.option(
+    "--full", is_flag=True, help="Make full backups, even of unchanged spaces. Use this if backups are corrupt."
+)
+@click.option("--keep-last", type=click.IntRange(0), default=0, help="Keep the last N runs.  [default: all]")
+@click.option(
+    "--keep-hourly", type=click.IntRange(0), default=0, help="Also keep the last run of each hour, for N hours."
+)
+@click.option("--keep-daily", type=click.IntRange(0), default=0, help="Also keep the last run of each day, for N days.")
+@click.option(
+    "--keep-weekly", type=click.IntRange(0), default=0, help="Also keep the last run of each week, for N weeks."
+)
+@click.option(
+    "--keep-monthly", type=click.IntRange(0), default=0, help="Also keep the last run of each month, for N months."
+)
 @click.option(
     "--keep-deleted",
     "keep_deleted_s",
@@ -89,7 +105,7 @@ def run(
     bucket: BucketOptions,
     **keep: int,
 ) -> None:
-    """Back up what changed since the last backup, then delete old runs as the --keep options say.
+    """Back up the changes since the last backup, then prune old runs according to the --keep options.
 
     All spaces are saved as they were at one moment. An interrupted run is completed first. If a space fails, the others
     are still saved, and the exit status is 1.
@@ -133,9 +149,10 @@ def _local(place: str, bucket: BucketOptions, work: Callable[[Repository], Await
 @bucket_options
 @json_option
 def list_(place: str, space: str | None, bucket: BucketOptions, as_json: bool) -> None:
-    """List backups, oldest first, also damaged ones; without SPACE and --json also the runs. Needs no cluster.
+    """List backups, oldest first, including corrupt ones. Also lists runs unless SPACE or --json is given. Does not
+    require a cluster.
 
-    The exit status is 1 if there is none of the named space, or a directory has none at all.
+    The exit status is 1 if SPACE has no backups, or if a directory contains no backups at all.
     """
     out = Output(as_json=as_json)
     ran: list[tuple[str, str, str, int, str]] = []
@@ -191,9 +208,9 @@ def _row_of(run: Run) -> tuple[str, str, str, int, str]:
 @bucket_options
 @json_option
 def verify(place: str, ref: tuple[str, str | None] | None, bucket: BucketOptions, as_json: bool) -> None:
-    """Read every byte of the backups, compare all checksums, and check that each run is whole. Needs no cluster.
+    """Verify all backup checksums and check that each run is complete. Does not require a cluster.
 
-    The exit status is 1 if a backup is damaged or there is none.
+    Every byte is read. The exit status is 1 if a backup is corrupt or none is found.
     """
     out = Output(as_json=as_json)
     verifying = Verifying(out)
@@ -207,9 +224,9 @@ def verify(place: str, ref: tuple[str, str | None] | None, bucket: BucketOptions
 @bucket_options
 @json_option
 def delete(place: str, ref: tuple[str, str | None], bucket: BucketOptions, as_json: bool) -> None:
-    """Delete one backup, or all of a space, also the last one. Needs no cluster.
+    """Delete one backup, or all backups of a space, including the last. Does not require a cluster.
 
-    A backup that others build on is not deleted. Runs keep their other spaces.
+    A backup that other backups depend on is not deleted. Other spaces in the same run are not affected.
     """
     gone = _local(place, bucket, lambda repository: runs.delete(repository, *ref, now_utc()))
     Output(as_json=as_json).line({"space": ref[0], "deleted": gone}, f"{ref[0]}: deleted {len(gone)}")
@@ -224,16 +241,24 @@ def delete(place: str, ref: tuple[str, str | None], bucket: BucketOptions, as_js
 )
 @click.argument("place", metavar="FOLDER|s3://BUCKET/PREFIX")
 @click.argument("ref", metavar="[SPACE[@BACKUP]]", type=REF, required=False)
-@click.option("--all", "all_", is_flag=True, help="All spaces as they were at the moment of the last run.")
+@click.option("--all", "all_", is_flag=True, help="Restore all spaces as of the last run.")
 @click.option("--prefix", default=None, help="With --all: only spaces with this prefix, and no keys.")
 @click.option(
-    "--keys", "keys_below", default=None, metavar="PREFIX", help="The keys with this prefix; '' for all keys."
+    "--keys",
+    "keys_below",
+    default=None,
+    metavar="PREFIX",
+    help="Restore the keys with this prefix; use '' for all keys.",
 )
-@click.option("--at", type=TIME, default=None, help="With --all or --keys: use the last run that had ended by then.")
 @click.option(
-    "--cluster", default=None, metavar="ID", help="With --all: the cluster that made them.  [default: this one]"
+    "--at", type=TIME, default=None, help="With --all or --keys: use the last run that finished by this time."
 )
-@click.option("--space", "name", type=SPACE, default=None, help="Name of the restored space.  [default: the same]")
+@click.option(
+    "--cluster", default=None, metavar="ID", help="With --all: the cluster that was backed up.  [default: this cluster]"
+)
+@click.option(
+    "--space", "name", type=SPACE, default=None, help="Name of the restored space.  [default: the original name]"
+)
 @click.option("--replace", is_flag=True, help="Replace an existing space; `lastgood rollback` undoes it.")
 @click.option("--drill", is_flag=True, help="Only test the restore, and delete the result.")
 @bucket_options
@@ -252,8 +277,8 @@ def restore(
     drill: bool,
     bucket: BucketOptions,
 ) -> None:
-    """Restore a backup, by default the newest, or --all with the keys, or --keys alone. A space appears all at once,
-    after its checksum was compared.
+    """Restore a backup (the newest by default), all spaces and keys (--all), or only keys (--keys). Each space appears
+    atomically after its checksum has been verified.
 
     Run it again to continue an interrupted restore.
     """

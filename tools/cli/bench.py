@@ -22,14 +22,22 @@ _IN_FLIGHT: Final = (1, 16, 64, 256)
 
 
 @click.command(epilog="\b\nExample:\n  lastgood bench --seconds 5\n  lastgood bench --only writes,reads --json")
-@click.option("--seconds", type=click.FloatRange(0.2, 600), default=3.0, show_default=True, help="For each measure.")
-@click.option("--only", default=None, metavar="NAME,…", help="Of writes, reads, snapshots, rollback.")
-@click.option("--pages", type=click.IntRange(16), default=4096, show_default=True, help="Size of the rollback's space.")
+@click.option(
+    "--seconds", type=click.FloatRange(0.2, 600), default=3.0, show_default=True, help="Duration of each benchmark."
+)
+@click.option("--only", default=None, metavar="NAME,…", help="Benchmarks to run: writes, reads, snapshots, rollback.")
+@click.option(
+    "--pages",
+    type=click.IntRange(16),
+    default=4096,
+    show_default=True,
+    help="Number of pages in the rollback benchmark.",
+)
 @client_options
 def bench(client: Client, seconds: float, only: str | None, pages: int) -> None:
-    """Measure writes, linearizable reads, snapshots and rollback, in spaces of its own that are deleted afterwards.
+    """Benchmark writes, linearizable reads, snapshots and rollbacks, using temporary spaces.
 
-    With --json a document for each figure.
+    With --json, prints one JSON document per result.
     """
     measures: dict[str, Callable[[Client, lastgood.Store, float, int], Awaitable[None]]] = {
         "writes": _writes,

@@ -29,16 +29,20 @@ ENDS: Final = 128  # higher exit codes mean a signal, as for `git bisect run`
     "  lastgood bisect shop --good 'yesterday 18:00' --check './check_shop {}'"
 )
 @click.argument("space", type=SPACE)
-@click.option("--check", "words", metavar="CMD", type=PROGRAM, required=True, help="Exits 0 for a good state.")
-@click.option("--good", type=MOMENT, default=None, help="When it was good.  [default: the oldest that is kept]")
-@click.option("--bad", type=MOMENT, default=None, help="When it was bad.  [default: now]")
+@click.option(
+    "--check", "words", metavar="CMD", type=PROGRAM, required=True, help="Command that exits with 0 if a state is good."
+)
+@click.option(
+    "--good", type=MOMENT, default=None, help="A moment when the state was good.  [default: the oldest retained]"
+)
+@click.option("--bad", type=MOMENT, default=None, help="A moment when the state was bad.  [default: now]")
 @client_options
 def bisect(client: Client, space: str, words: list[str], good: str | None, bad: str | None) -> None:
-    """Find the change that broke a state, by checking some of the states that are kept.
+    """Find the change that broke a state by binary search through its history.
 
-    CMD, without a shell, gets the JSON of a state on its standard input, or the bytes of other content such as a SQLite
-    database; {} in CMD is replaced by the name of a file with that content. Exit status 0 means good, 125 that it can't
-    tell, any other up to 127 bad.
+    CMD runs without a shell. Its standard input is the state as JSON, or the raw bytes of other content such as a
+    SQLite database. {} in CMD is replaced with the name of a file that has the same content. Exit status 0 means good,
+    125 means the state cannot be tested, and any other status up to 127 means bad.
     """
 
     async def work(store: lastgood.Store) -> lastgood.Bisected:

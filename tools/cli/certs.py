@@ -39,13 +39,13 @@ DAYS = click.option(
     type=click.IntRange(1, authority.DAYS_MAX),
     default=authority.DAYS,
     show_default=True,
-    help=f"How long the certificates are valid. Macs and iPhones take less than {authority.APPLE_DAYS}.",
+    help=f"Validity period in days. macOS and iOS require fewer than {authority.APPLE_DAYS}.",
 )
 
 
 @click.group(cls=_Group, epilog=EXAMPLE)
 def certs() -> None:
-    """Make the certificates by which nodes know each other: `lastgood certs DIR`, `lastgood certs renew DIR`."""
+    """Create and renew node TLS certificates: `lastgood certs DIR`, `lastgood certs renew DIR`."""
 
 
 @certs.command(epilog=EXAMPLE)
@@ -55,12 +55,12 @@ def certs() -> None:
     "nodes",
     multiple=True,
     metavar="ID=HOST,…",
-    help="A node and the names and addresses that clients reach it by; repeat it.  [default: n1, n2, n3 on localhost]",
+    help="A node with the host names and addresses that clients use. Repeatable.  [default: n1, n2, n3 on localhost]",
 )
 @DAYS
 @json_option
 def make(folder: Path, nodes: tuple[str, ...], days: int, as_json: bool) -> None:
-    """Create a CA in DIR, unless it has one, and a certificate for each node. Overwrites nothing."""
+    """Create a certificate for each node in DIR, and a CA if there is none. Existing files are not overwritten."""
     wanted: dict[str, tuple[str, ...]] = {}
     for text in nodes or IDS:
         node_id, _, hosts = text.partition("=")
@@ -76,13 +76,15 @@ def make(folder: Path, nodes: tuple[str, ...], days: int, as_json: bool) -> None
 
 @certs.command(epilog=EXAMPLE)
 @FOLDER
-@click.option("--node", "node_ids", multiple=True, metavar="ID", help="Only this node; repeat it.  [default: all]")
+@click.option(
+    "--node", "node_ids", multiple=True, metavar="ID", help="Renew only this node. Repeatable.  [default: all]"
+)
 @DAYS
 @click.option("--new-ca", is_flag=True, help="Only add a new CA to ca.pem, for the next renewals.")
 @click.option("--drop-old-cas", is_flag=True, help="Only remove all CAs but the newest from ca.pem.")
 @json_option
 def renew(folder: Path, node_ids: tuple[str, ...], days: int, new_ca: bool, drop_old_cas: bool, as_json: bool) -> None:
-    """Replace certificates by new ones with the same names. Running nodes use them as soon as their files change.
+    """Renew certificates, keeping their names. Running nodes reload them when the files change.
 
     To replace the CA: run it with --new-ca and copy ca.pem to all nodes; run it without options and copy certificates
     and keys; run it with --drop-old-cas and copy ca.pem again.

@@ -18,13 +18,15 @@ from lastgood_server.tools.cli.state import change_text, tell_other_authors
     "  lastgood changed --prefix arena- --since '2h ago' --by 'game-server 2.3.1'"
 )
 @click.option("--prefix", default="", help="Only spaces with this prefix.")
-@click.option("--since", type=TIME, required=True, help="Beginning of the time: 10:15, '5m ago'.")
-@click.option("--until", type=TIME, default=None, help="End of the time.  [default: now]")
-@click.option("--by", metavar="PROGRAM|TOKEN", default=None, help="Only changes by this one.")
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, help="Show so many spaces.  [default: 20]")
+@click.option("--since", type=TIME, required=True, help="Start of the period, such as 10:15 or '5m ago'.")
+@click.option("--until", type=TIME, default=None, help="End of the period.  [default: now]")
+@click.option("--by", metavar="PROGRAM|TOKEN", default=None, help="Only changes by this program or token.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1000), default=20, help="Maximum number of spaces to show.  [default: 20]"
+)
 @client_options
 def changed(client: Client, prefix: str, since: str, until: str | None, by: str | None, limit: int) -> None:
-    """Show which spaces were changed or deleted within some time, by whom and when, and some fields that differ."""
+    """Show the spaces changed or deleted during a period, with authors, times and sample differences."""
     found = client.run(lambda store: store.changed(prefix, since=since, until=until, limit=limit, by=by))
 
     def human() -> None:

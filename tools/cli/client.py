@@ -301,22 +301,25 @@ def make_client(
     )
 
 
-json_option = click.option("--json", "as_json", is_flag=True, help="JSON on stdout, and nothing else there.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print only JSON on stdout.")
 raw_client_options = together(
     click.option(
         "--endpoints",
         envvar="LASTGOOD_ENDPOINTS",
         metavar="URL,…",
-        help="Nodes, as URLs or host:port.  [default: LASTGOOD_ENDPOINTS, else the local cluster started last]",
+        help="Nodes, as URLs or host:port.  [default: LASTGOOD_ENDPOINTS, or the most recently started local cluster]",
     ),
     click.option(
-        "--token-file", envvar="LASTGOOD_TOKEN_FILE", type=click.Path(dir_okay=False), help="File that holds the token."
+        "--token-file",
+        envvar="LASTGOOD_TOKEN_FILE",
+        type=click.Path(dir_okay=False),
+        help="File containing the access token.",
     ),
     click.option(
         "--cacert",
         envvar="LASTGOOD_CACERT",
         type=click.Path(exists=True, dir_okay=False),
-        help="Certificates to trust for https, PEM.",
+        help="PEM file of CA certificates to trust for HTTPS.",
     ),
     click.option(
         "--timeout",
@@ -324,7 +327,7 @@ raw_client_options = together(
         type=Duration(0.1, 86400),
         default="30s",
         show_default=True,
-        help="Time limit of a request.",
+        help="Timeout for each request.",
     ),
     json_option,
 )
@@ -343,4 +346,4 @@ def client_options(function: Callable[..., T]) -> Callable[..., T]:
 
     if "cluster" in signature(function).parameters:
         return command
-    return click.option("--cluster", "one_cluster", metavar="NAME", help="Of a fleet, only this cluster.")(command)
+    return click.option("--cluster", "one_cluster", metavar="NAME", help="In a fleet, use only this cluster.")(command)

@@ -34,11 +34,11 @@ _STDOUT: Final = (Path("-"), Path("/dev/stdout"))
 )
 @click.argument("space", type=SPACE)
 @click.argument("file", type=click.File("rb"))
-@click.option("--offset", type=NATURAL, required=True, help="Where the first byte goes.")
+@click.option("--offset", type=NATURAL, required=True, help="Byte offset to write at.")
 @click.option("--if-lvc", type=NATURAL, default=None, help="Refuse unless the space is at this version (LVC).")
 @client_options
 def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int | None) -> None:
-    """Write a file (or - for stdin) into a space: one transaction, on disk on a majority of nodes when this returns."""
+    """Write a file (or - for stdin) to a space in one transaction. Returns once a quorum has stored it on disk."""
     piece = file.read(TX_BYTES_MAX + 1)
     if len(piece) > TX_BYTES_MAX:
         raise click.UsageError(f"more than {TX_BYTES_MAX} bytes do not fit one transaction; use `lastgood import`")
@@ -60,11 +60,17 @@ def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int |
     "lastgood read room-17 --snapshot @v2.3.0 -o old.bin"
 )
 @click.argument("space", type=SPACE)
-@click.option("--offset", type=NATURAL, default=0, help="The first byte.")
-@click.option("--length", type=NATURAL, default=None, help="How many bytes.  [default: up to the end]")
+@click.option("--offset", type=NATURAL, default=0, help="Byte offset to read from.")
+@click.option("--length", type=NATURAL, default=None, help="Number of bytes to read.  [default: to the end]")
 @click.option("--snapshot", "ref", type=SNAPSHOT, default=None, metavar="ID|@LABEL", help="Read this snapshot.")
 @click.option("--at-lvc", type=NATURAL, default=None, help="Read the state right after this version (LVC).")
-@click.option("--at", "moment", type=MOMENT, default=None, help="Read what it was then: 14:05, '5m ago', lvc:17.")
+@click.option(
+    "--at",
+    "moment",
+    type=MOMENT,
+    default=None,
+    help="Read the state at this moment, such as 14:05, '5m ago' or lvc:17.",
+)
 @click.option("-o", "--output", type=click.Path(dir_okay=False, path_type=Path), default=None, help="Write to a file.")
 @client_options
 def read(
@@ -77,9 +83,9 @@ def read(
     moment: str | None,
     output: Path | None,
 ) -> None:
-    """Read bytes to stdout or a file. Long reads are consistent, too: they use a snapshot.
+    """Read bytes to stdout or a file. Large reads use a snapshot for consistency.
 
-    With --json the bytes are base64, unless they go to a file.
+    With --json, the bytes are base64-encoded unless they are written to a file.
     """
     if [ref, at_lvc, moment].count(None) < 2:
         raise click.UsageError("--snapshot, --at-lvc and --at exclude each other")
@@ -145,10 +151,10 @@ async def _pieces(
 @click.option("--create", is_flag=True, hidden=True)  # that is the default anyway
 @client_options
 def import_(client: Client, space: str, file: Path, create: bool) -> None:
-    """Replace the content of a space by a file, or by - for stdin. Creates the space if needed.
+    """Replace the content of a space with a file (or - for stdin). Creates the space if needed.
 
-    The new content appears all at once, when it is complete. A SQLite database may be in use meanwhile: the import
-    takes a consistent copy, including its write-ahead log. The old content is kept as a snapshot.
+    The content is replaced atomically when the upload is complete. A SQLite database may remain in use, because the
+    import takes a consistent copy that includes its write-ahead log. The old content is kept as a snapshot.
     """
     path = Path("/dev/stdin") if str(file) == "-" else file
 
@@ -174,9 +180,9 @@ def import_(client: Client, space: str, file: Path, create: bool) -> None:
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
 @client_options
 def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
-    """Write a space, as it is or was at a snapshot or a time, to a file or to - for stdout.
+    """Export the current or a past state of a space to a file (or - for stdout).
 
-    The bytes are of one moment. A file appears when it is complete.
+    The export is consistent as of a single moment. The file appears only when it is complete.
     """
     space, ref = source
     piped = file in _STDOUT

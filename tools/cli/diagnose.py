@@ -45,15 +45,15 @@ SPACE_FACTS: Final = (
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), required=False)
 @click.option("--config", "configs", multiple=True, type=click.Path(path_type=Path), help="A node.toml to include.")
 @click.option("--log", "logs", multiple=True, type=click.File("rb"), help="A node's log to include, or - for stdin.")
-@click.option("--hide-names", is_flag=True, help="Write space-1, space-2 … for the names of spaces.")
+@click.option("--hide-names", is_flag=True, help="Replace space names with space-1, space-2 and so on.")
 @client_options
 def diagnose(
     client: Client, file: Path | None, configs: tuple[Path, ...], logs: tuple[Any, ...], hide_names: bool
 ) -> None:
-    """Collect diagnostics in one FILE, to send with a request for help. Works while nodes are down too.
+    """Collect diagnostics in FILE for a support request. Works even if nodes are down.
 
-    Versions, status, settings, metrics, sizes of spaces, results of checks, clock differences and the newest lines of
-    the logs: no secrets, and nothing that is in the spaces. Logs and settings of a local cluster are included; add
+    The file contains versions, status, settings, metrics, space sizes, check results, clock skew and recent log lines.
+    It contains no secrets and no space content. Logs and settings of a local cluster are included automatically; add
     others with --log and --config.
     """
     now = datetime.now(UTC)

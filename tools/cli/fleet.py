@@ -35,12 +35,12 @@ _EXAMPLE = "lastgood fleet create a=http://10.0.0.1:7801 b=http://10.0.0.4:7801"
 
 @click.group(epilog=f"\b\nExample:\n  {_EXAMPLE}")
 def fleet() -> None:
-    """One service on several clusters: a hash of its name says in which of them a space is."""
+    """Shard spaces across several clusters by a hash of their names."""
 
 
 @fleet.command("create", epilog=f"\b\nExample:\n  {_EXAMPLE}")
 @click.argument("clusters", metavar="NAME=URL,…", nargs=-1, required=True)
-@click.option("--split", is_flag=True, help="The clusters are copies of one: each keeps only its own spaces.")
+@click.option("--split", is_flag=True, help="Split copies of one cluster, so that each keeps only its own spaces.")
 @raw_client_options
 def create(
     clusters: tuple[str, ...],
@@ -51,9 +51,10 @@ def create(
     timeout_s: float,
     as_json: bool,
 ) -> None:
-    """Make one fleet of new clusters, or of copies of one. Start your programs after that.
+    """Create a fleet from new clusters or from copies of one cluster. Run this before starting your applications.
 
-    NAME is a letter. One node of a cluster is enough: it tells of the others. Repeat the command to change addresses.
+    NAME is a single letter. One node per cluster is enough; the others are discovered. Run the command again to change
+    addresses.
     """
     given = dict(text.partition("=")[::2] for text in clusters)
     with wrong_usage(ValueError):

@@ -14,19 +14,21 @@ from lastgood_server.tools.cli.output import author, moment, shell_word, size_te
 from lastgood_server.tools.cli.refs import NATURAL, TIME
 
 VALUE_CHARS_SHOWN: Final = 60
-CAS: Final = click.option("--cas", type=NATURAL, default=None, help="Only if this is the key's modify index; 0: none.")
+CAS: Final = click.option(
+    "--cas", type=NATURAL, default=None, help="Require this modify index; 0 means that the key must not exist."
+)
 
 
 @click.group(epilog="\b\nExample:\n  lastgood kv put route/shop/current v2.3.1\n  lastgood kv list route/")
 def kv() -> None:
-    """Keys and values: small settings that services watch. Clients of Consul see the same ones."""
+    """Manage keys: small settings that services watch. Consul clients can access the same keys."""
 
 
 @kv.command("get", epilog="\b\nExample:\n  lastgood kv get route/shop/current")
 @click.argument("key")
 @client_options
 def get(client: Client, key: str) -> None:
-    """Write the value of a key to stdout, byte for byte. --json also tells its indexes."""
+    """Write the raw value of a key to stdout. With --json, also show its indexes."""
     found = client.run(lambda store: store.kv.get(key))
     if found is None:
         raise Failure(f"there is no key {key!r}")
@@ -55,7 +57,7 @@ class _TakesDashes(click.Command):
 )
 @click.argument("key")
 @click.argument("value")
-@click.option("--flags", type=click.IntRange(0, FLAGS_MAX), default=0, help="A number to keep with it.")
+@click.option("--flags", type=click.IntRange(0, FLAGS_MAX), default=0, help="A number to store with the value.")
 @CAS
 @client_options
 def put(client: Client, key: str, value: str, flags: int, cas: int | None) -> None:
@@ -68,11 +70,11 @@ def put(client: Client, key: str, value: str, flags: int, cas: int | None) -> No
 
 @kv.command("delete", epilog="\b\nExample:\n  lastgood kv delete route/shop/ --recurse")
 @click.argument("key")
-@click.option("--recurse", is_flag=True, help="All keys that begin with KEY.")
+@click.option("--recurse", is_flag=True, help="Delete all keys that begin with KEY.")
 @CAS
 @client_options
 def delete(client: Client, key: str, recurse: bool, cas: int | None) -> None:
-    """Remove a key; one that is not there is no error."""
+    """Delete a key. Succeeds even if the key does not exist."""
     if recurse and cas is not None:
         raise click.UsageError("--cas is of one key, --recurse of many")
 
@@ -91,7 +93,7 @@ def delete(client: Client, key: str, recurse: bool, cas: int | None) -> None:
 @click.argument("prefix", default="")
 @client_options
 def list_(client: Client, prefix: str) -> None:
-    """List all keys that begin with PREFIX. The index that comes last is one to roll back to."""
+    """List all keys that begin with PREFIX, followed by an index that you can roll back to later."""
     found = client.run(lambda store: store.kv.list(prefix))
 
     def human() -> None:
@@ -104,10 +106,16 @@ def list_(client: Client, prefix: str) -> None:
 
 @kv.command("history", epilog="\b\nExample:\n  lastgood kv history route/shop/ --limit 5")
 @click.argument("prefix", default="")
-@click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Only the newest so many.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 1000),
+    default=100,
+    show_default=True,
+    help="Maximum number of entries to show, newest first.",
+)
 @client_options
 def history(client: Client, prefix: str, limit: int) -> None:
-    """List the changes of keys that begin with PREFIX, newest first, as far as they are kept."""
+    """List the retained changes to keys that begin with PREFIX, newest first."""
     found = client.run(lambda store: store.kv.history(prefix, limit=limit))
     rows = [(one.index, moment(one.at), one.key, _shown(one.value), author(one)) for one in found]
     client.out.document(found, lambda: client.out.table(["index", "at", "key", "became", "by"], rows))
@@ -120,10 +128,15 @@ def history(client: Client, prefix: str, limit: int) -> None:
 )
 @click.argument("prefix")
 @click.argument("time", type=TIME, required=False)
-@click.option("--to", "index", type=click.IntRange(1), help="Not a time, but an index of `kv list` or `kv history`.")
-@click.option("--undo", type=click.IntRange(1), help="Only the keys that the change with this index changed.")
+@click.option(
+    "--to",
+    "index",
+    type=click.IntRange(1),
+    help="Roll back to this index from `kv list` or `kv history` instead of a time.",
+)
+@click.option("--undo", type=click.IntRange(1), help="Undo only the change with this index.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@click.option("--reason", default=None, help="Told with the event.")
+@click.option("--reason", default=None, help="Reason to record in the event.")
 @client_options
 def rollback(
     client: Client,

@@ -20,59 +20,59 @@ from lastgood_server.node.log.levels import RELEASE
 # description.
 _SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Try it on this machine": {
-        "up": ("local:up", "Start a local cluster, or those of its nodes that are down."),
-        "down": ("local:down", "Stop it; its data stays."),
+        "up": ("local:up", "Start a local cluster, or restart its stopped nodes."),
+        "down": ("local:down", "Stop a local cluster and keep its data."),
         "demo": ("lastgood_server.chaos.demo.command:demo", "See a game room survive a bad update and lost nodes."),
     },
     "State": {
         "space": ("space:space", "Create, list, show and delete spaces."),
         "state": ("state:state", "Show, replace and compare states, field by field."),
-        "log": ("state:log", "List the values that a field has had, and when."),
+        "log": ("state:log", "Show the history of a field."),
         "bisect": ("bisect:bisect", "Find the change that broke a state."),
         "sql": ("sql:sql", "Query and change a SQLite database, and compare its rows."),
-        "kv": ("kv:kv", "Keys and values: read, write, watch their past, roll back."),
+        "kv": ("kv:kv", "Read, write and roll back keys, and show their history."),
         "write": ("content:write", "Write a file or stdin into a space, as one transaction."),
         "read": ("content:read", "Read bytes, to stdout or a file."),
-        "import": ("content:import_", "Replace the content of a space by a file."),
+        "import": ("content:import_", "Replace the content of a space with a file."),
         "export": ("content:export", "Write a space or a snapshot to a file."),
     },
-    "Back to the last good state": {
+    "Snapshots, rollback and repair": {
         "snapshot": ("snapshot:snapshot", "Create, list, show, compare, pin and delete snapshots."),
-        "changed": ("changed:changed", "Show which spaces were changed within some time."),
-        "rollback": ("rollback:rollback", "Bring a space back to a snapshot, or to any recent write."),
-        "repair": ("repair:repair", "Mend states with your script, and keep all else."),
-        "update": ("update:update", "Updates that roll back unless they are confirmed."),
+        "changed": ("changed:changed", "Show which spaces changed during a period."),
+        "rollback": ("rollback:rollback", "Roll spaces back to a snapshot, version or time."),
+        "repair": ("repair:repair", "Repair states with a script, keeping other changes."),
+        "update": ("update:update", "Manage updates that roll back unless confirmed."),
         "wal": ("rollback:wal", "Show what each recent write replaced."),
     },
-    "New versions for some users first": {
+    "Gradual releases": {
         "route": ("route:route", "Set which version of a service each user gets."),
-        "release": ("release:release", "Move users and spaces to a version step by step, or back."),
+        "release": ("release:release", "Move users and spaces to a new version in steps."),
     },
     "Copies and backups": {
         "backup": ("backup:backup", "Back up to a directory or bucket; verify and restore."),
-        "send": ("send:send", "Send a snapshot to a file, a pipe, a bucket, a cluster."),
-        "receive": ("send:receive", "Receive a snapshot that was sent."),
+        "send": ("send:send", "Send a snapshot to a file, pipe, bucket or cluster."),
+        "receive": ("send:receive", "Receive a snapshot from `lastgood send`."),
     },
     "The cluster": {
         "status": ("status:status", "Show the leader and the state of each node."),
-        "safe-to-restart": ("status:safe_to_restart", "Tell whether a node may restart."),
+        "safe-to-restart": ("status:safe_to_restart", "Check whether a node is safe to restart."),
         "apply": ("apply:apply", "Set up spaces, routes and backups from YAML files."),
-        "history": ("status:history", "Tell what happened lately, who did it, and why."),
-        "fleet": ("fleet:fleet", "One service on several clusters."),
+        "history": ("status:history", "Show recent releases, updates, rollbacks and faults."),
+        "fleet": ("fleet:fleet", "Shard spaces across several clusters."),
         "members": ("members:members", "List, add and remove members."),
-        "leader": ("members:leader", "Show or move the leadership."),
+        "leader": ("members:leader", "Show the leader or transfer leadership."),
         "watch": ("status:watch", "Print events, or run a command with each new state."),
-        "transfers": ("status:transfers", "Show data that is being copied between nodes."),
+        "transfers": ("status:transfers", "Show running and recent transfers."),
     },
     "Run and check nodes": {
         "node": ("node:node", "Run one node in the foreground."),
-        "certs": ("certs:certs", "Make certificates for nodes."),
-        "token": ("token:token", "Make tokens for clients."),
-        "verify": ("verify:verify", "Check everything that nodes have stored for damage."),
-        "diagnose": ("diagnose:diagnose", "Collect in one file what a colleague needs to help."),
-        "recover": ("recover:recover", "Make a new cluster of one node after a majority was lost."),
-        "skip": ("skip:skip", "Go on after a log entry has halted nodes."),
-        "bench": ("bench:bench", "Measure a running cluster."),
+        "certs": ("certs:certs", "Create and renew TLS certificates for nodes."),
+        "token": ("token:token", "Create access tokens for clients."),
+        "verify": ("verify:verify", "Check all stored data for corruption."),
+        "diagnose": ("diagnose:diagnose", "Collect diagnostics for a support request."),
+        "recover": ("recover:recover", "Rebuild a cluster from one node after losing quorum."),
+        "skip": ("skip:skip", "Skip a log entry that has halted nodes."),
+        "bench": ("bench:bench", "Benchmark a running cluster."),
         "chaos": ("lastgood_server.chaos.cli:chaos", "Inject faults into a cluster and check its answers."),
     },
 }
@@ -89,7 +89,7 @@ Example:
   lastgood down
 
 \b
-Exit codes: 0 success, 1 refused, 2 wrong usage, 3 no node answered, 4 outcome unknown.
+Exit codes: 0 success, 1 refused, 2 usage error, 3 no node responded, 4 outcome unknown.
 
 \b
 Completion (bash; zsh and fish likewise):

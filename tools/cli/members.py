@@ -26,7 +26,7 @@ URL: Final = Word("URL", when(re.compile(r"https?://[^/\s]+/?").fullmatch), "is 
 
 @click.group(epilog="\b\nExample:\n  lastgood members list")
 def members() -> None:
-    """Members of the cluster: list, add, update, remove. One change at a time."""
+    """List, add, update and remove cluster members, one change at a time."""
 
 
 @members.command("list", epilog="\b\nExample:\n  lastgood members list --json")
@@ -41,7 +41,7 @@ def list_(client: Client) -> None:
 @click.argument("member_id", metavar="ID", type=MEMBER)
 @client_options
 def show_member(client: Client, member_id: str) -> None:
-    """Show one member: whether it votes yet, and its addresses."""
+    """Show a member's voting status and addresses."""
     member = client.run(lambda store: store.member(member_id))
     client.out.document(member, lambda: client.out.show(member, "member=id role incarnation http raft bulk"))
 
@@ -56,14 +56,22 @@ def show_member(client: Client, member_id: str) -> None:
     required=True,
     metavar="HOST:PORT",
     type=HOST_PORT,
-    help="Where the other members reach its raft listener.",
+    help="Raft address that other members connect to.",
 )
-@click.option("--bulk", required=True, metavar="HOST:PORT", type=HOST_PORT, help="Where they reach its bulk listener.")
-@click.option("--http", required=True, metavar="URL", type=URL, help="Where its API is.")
-@click.option("--wait", "wait_s", type=Duration(), default=0.0, help="How long to wait until it is a voter.")
+@click.option(
+    "--bulk",
+    required=True,
+    metavar="HOST:PORT",
+    type=HOST_PORT,
+    help="Address that other members use for snapshot transfers.",
+)
+@click.option("--http", required=True, metavar="URL", type=URL, help="URL of the member's HTTP API.")
+@click.option(
+    "--wait", "wait_s", type=Duration(), default=0.0, help="How long to wait for the member to become a voter."
+)
 @client_options
 def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s: float) -> None:
-    """Add a member. Once its node runs it gets the data by a transfer, and then votes.
+    """Add a member. Once started, the node receives a snapshot transfer and then becomes a voter.
 
     To replace a node that lost its disk, remove the member first, then add it again with an empty data directory.
     """
@@ -99,12 +107,14 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
     epilog="\b\nExample:\n  lastgood members update n4 --raft 10.0.1.4:7811 --bulk 10.0.1.4:7821 --http http://10.0.1.4:7801"
 )
 @click.argument("member_id", metavar="ID", type=MEMBER)
-@click.option("--raft", metavar="HOST:PORT", type=HOST_PORT, help="Where the other members reach its raft listener.")
-@click.option("--bulk", metavar="HOST:PORT", type=HOST_PORT, help="Where they reach its bulk listener.")
-@click.option("--http", metavar="URL", type=URL, help="Where its API is.")
+@click.option("--raft", metavar="HOST:PORT", type=HOST_PORT, help="Raft address that other members connect to.")
+@click.option(
+    "--bulk", metavar="HOST:PORT", type=HOST_PORT, help="Address that other members use for snapshot transfers."
+)
+@click.option("--http", metavar="URL", type=URL, help="URL of the member's HTTP API.")
 @client_options
 def update(client: Client, member_id: str, raft: str | None, bulk: str | None, http: str | None) -> None:
-    """Give a member other addresses. It keeps its data, its vote, and the addresses that you don't name."""
+    """Change a member's addresses. It keeps its data, its vote and any addresses that you omit."""
     if raft is bulk is http is None:
         raise click.UsageError("name --raft, --bulk or --http")
 
@@ -120,20 +130,20 @@ def update(client: Client, member_id: str, raft: str | None, bulk: str | None, h
 @click.argument("member_id", metavar="ID", type=MEMBER)
 @client_options
 def remove(client: Client, member_id: str) -> None:
-    """Remove a member, dead or alive. Its node stays idle until you stop it."""
+    """Remove a member, whether or not it is running. A running node stays idle until you stop it."""
     client.run(lambda store: store.remove_member(member_id))
     client.out.line({"removed": member_id}, f"{member_id} is removed")
 
 
 @click.group(epilog="\b\nExample:\n  lastgood leader show")
 def leader() -> None:
-    """Leader of the cluster: show, move."""
+    """Show the leader or transfer leadership."""
 
 
 @leader.command(epilog="\b\nExample:\n  lastgood leader show --json")
 @client_options
 def show(client: Client) -> None:
-    """Show who leads, and in which term."""
+    """Show the current leader and term."""
     cluster = client.run(lambda store: store.cluster())
     document = {"leader": cluster.leader, "term": cluster.term}
     client.out.document(document, lambda: client.out.show(cluster, "leader term"))
@@ -143,6 +153,6 @@ def show(client: Client) -> None:
 @click.argument("member_id", metavar="[ID]", type=MEMBER, required=False)
 @client_options
 def move(client: Client, member_id: str | None) -> None:
-    """Move the leadership to a member that has caught up: to ID, or to any. Writes pause for a few milliseconds."""
+    """Transfer leadership to ID, or to any member that has caught up. Writes pause for a few milliseconds."""
     done = client.run(lambda store: store.move_leader(member_id))
     client.out.document(done, lambda: client.out.show(done, "leader term"))

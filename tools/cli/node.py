@@ -35,14 +35,14 @@ Example (node.toml; every setting can also be given as LASTGOOD_<NAME>):
 @click.command("node", epilog=EXAMPLE)
 @click.option("--config", "path", metavar="FILE", default=None, help="TOML file with the settings of this node.")
 @click.option(
-    "--systemd-unit", "unit", is_flag=True, help=f"Print a unit file for it and end. [--config: {UNIT_CONFIG}]"
+    "--systemd-unit", "unit", is_flag=True, help=f"Print a systemd unit file and exit. [--config: {UNIT_CONFIG}]"
 )
-@click.option("--json", "as_json", is_flag=True, help="Accepted everywhere; the log of a node is JSON lines anyway.")
+@click.option("--json", "as_json", is_flag=True, help="Has no effect, because a node always logs JSON lines.")
 def node(path: str | None, unit: bool, as_json: bool) -> None:
     """Run one node in the foreground until SIGTERM or Ctrl-C.
 
-    Exit status 2: a setting is wrong; 1: it can't start; 70: it stopped because continuing could lose data, for example
-    after a failed fsync. The last line of its log says why, and what to do before it can start again.
+    The exit status is 2 if a setting is invalid, 1 if the node cannot start, and 70 if it stopped to avoid data loss,
+    for example after a failed fsync. The last log line gives the reason and what to do before restarting.
     """
     if unit:
         command = Path(sysconfig.get_path("scripts"), "lastgood")

@@ -40,13 +40,13 @@ from lastgood_server.wal.journal import RaftJournal
 
 @click.command(epilog="\b\nExample:\n  lastgood recover /var/lib/lastgood --as games-2")
 @click.argument("folder", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path))
-@click.option("--as", "cluster_id", metavar="ID", help="Id of the new cluster.  [default: random]")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--as", "cluster_id", metavar="ID", help="ID of the new cluster.  [default: random]")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @json_option
 def recover(folder: Path, cluster_id: str | None, yes: bool, as_json: bool) -> None:
-    """Make one stopped node the only member of a new cluster, after a majority was lost for good.
+    """Create a new single-member cluster from a stopped node after quorum is permanently lost.
 
-    DIR is the data directory of the node that is left. Changes that only the lost nodes had are missing afterwards.
+    DIR is the data directory of the surviving node. Changes stored only on the lost nodes are not recovered.
     """
     if not (folder / NAME).is_file():
         raise click.UsageError(f"{folder} is no node's data directory: it has no file `{NAME}`")

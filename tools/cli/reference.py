@@ -13,7 +13,7 @@ from lastgood.api import OPERATIONS
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools.cli.main import cli
 
-MADE: Final = "Made from the code by `make reference`; do not edit."
+MADE: Final = "Generated from the code by `make reference`; do not edit."
 SHARED_FROM: Final = 20  # an option that so many commands have is listed once
 
 
@@ -64,8 +64,8 @@ def routes() -> str:
         (f"`{one.method} {one.path}`", one.role.name.lower(), one.summary)
         for one in sorted(OPERATIONS, key=lambda one: (one.path, one.method))
     )
-    about = "`GET /openapi.json` has the parameters and answers of each; [http](http.md) has examples."
-    return f"# HTTP routes\n\n{MADE} {about}\n\n{table(('route', 'least role', 'meaning'), rows)}"
+    about = "`GET /openapi.json` describes all parameters and responses. See the [HTTP guide](http.md) for examples."
+    return f"# HTTP routes\n\n{MADE} {about}\n\n{table(('route', 'minimum role', 'meaning'), rows)}"
 
 
 def metrics() -> str:
@@ -73,7 +73,7 @@ def metrics() -> str:
         (f"`{one.name}{'_total' * (one.type == 'counter')}`", one.type, one.documentation)
         for one in Metrics().collect()
     )
-    about = "`GET /metrics` serves them, with the usual `process_*`; see [monitoring](monitoring.md)."
+    about = "`GET /metrics` serves these and the standard `process_*` metrics. See [monitoring](monitoring.md)."
     return f"# Metrics\n\n{MADE} {about}\n\n{table(('metric', 'type', 'meaning'), rows)}"
 
 

@@ -40,14 +40,14 @@ def _first(text: str) -> dict[str, list[str]] | None:
     "--spaces",
     "prefix",
     metavar="PREFIX",
-    help="Spaces with this prefix move with the route.  [default: those that moved with it before]",
+    help="Move spaces with this prefix along with the route.  [default: as in the previous release]",
 )
 @click.option(
     "--weights",
     type=Word("percent,…", _weights, "are no weights: numbers that rise to 100, with commas"),
     default=",".join(f"{one:g}" for one in WEIGHTS),
     show_default=True,
-    help="Share of the new version in each step.",
+    help="Percentage of users on the new version at each step.",
 )
 @click.option(
     "--every",
@@ -55,35 +55,37 @@ def _first(text: str) -> dict[str, list[str]] | None:
     type=Duration(0, EVERY_S_MAX),
     default="5m",
     show_default=True,
-    help="How long a step takes.",
+    help="Duration of each step.",
 )
 @click.option(
-    "--check", metavar="URL|PROMQL", help="A URL that must answer below 400, or PromQL that must not be 0 or empty."
+    "--check",
+    metavar="URL|PROMQL",
+    help="A URL that must return a status below 400, or a PromQL query whose result must not be 0 or empty.",
 )
-@click.option("--prometheus", metavar="URL", help="Where a PromQL expression is evaluated.")
+@click.option("--prometheus", metavar="URL", help="URL of the Prometheus server for PromQL checks.")
 @click.option(
     "--patience",
     "patience_s",
     type=Duration(0, EVERY_S_MAX),
     default="0s",
     show_default=True,
-    help="How long the check may fail in total; time in which it passes is subtracted.",
+    help="How long the check may fail in total, less the time during which it passes.",
 )
 @click.option(
     "--first",
     type=Word("attribute=value,…", _first, "is none of user=ann,bob and group=beta"),
-    help="Users who get the version first, in a step of their own.",
+    help="Users who get the new version first, in a separate step.",
 )
 @click.option("--approve", is_flag=True, help="After each step wait for `lastgood route resume`.")
-@click.option("--url", help="Where gateways find the new version.")
+@click.option("--url", help="URL of the new version, for gateways.")
 @client_options
 def release(
     client: Client, service: str, version: str, check: str | None, prometheus: str | None, **options: Any
 ) -> None:
     """Release a version of a service step by step, with its spaces.
 
-    The check is repeated all the time. If it fails, or this command ends for whatever reason, route and spaces are
-    rolled back within about a second. `lastgood route` pauses the release and rolls it back from elsewhere.
+    The check runs continuously. If it fails, or this command is interrupted for any reason, the route and the spaces
+    are rolled back within about a second. Use `lastgood route` to pause or roll back the release from another terminal.
     """
 
     def tell(step: lastgood.ReleaseStep) -> None:

@@ -52,16 +52,21 @@ class _Progress:
     "  lastgood repair tenfold --undo --add 'players/*/gold'"
 )
 @click.argument("name")
-@click.option("--prefix", default=None, help="All spaces whose name starts so.")
-@click.option("--names", type=click.File("rb"), help="The spaces in this file, one a line.")
+@click.option("--prefix", default=None, help="Repair all spaces with this prefix.")
+@click.option("--names", type=click.File("rb"), help="Repair the spaces listed in this file, one per line.")
 @click.option("--since", metavar="MOMENT", callback=_moment, help="The last moment before the damage.")
-@click.option("--until", metavar="MOMENT", callback=_moment, help="The first moment after it.  [default: now]")
-@click.option("--run", "command", metavar="COMMAND", help="The script. A shell starts it once.")
-@click.option("--steps", is_flag=True, help="Also give it each state between the two moments.")
-@click.option("--or-before", is_flag=True, help="Where a moment is not kept, take the last one before it.")
-@click.option("--rolled-back-too", is_flag=True, help="Also repair spaces that were rolled back since.")
+@click.option("--until", metavar="MOMENT", callback=_moment, help="The first moment after the damage.  [default: now]")
+@click.option("--run", "command", metavar="COMMAND", help="Repair script, started once through a shell.")
+@click.option("--steps", is_flag=True, help="Also pass the script every state between the two moments.")
+@click.option("--or-before", is_flag=True, help="Use the nearest earlier state if a moment is no longer retained.")
+@click.option("--rolled-back-too", is_flag=True, help="Also repair spaces that have since been rolled back.")
 @click.option("--undo", is_flag=True, help="Restore the fields that this repair has changed.")
-@click.option("--add", multiple=True, metavar="PATH", help="With --undo: this number gets the difference back.")
+@click.option(
+    "--add",
+    multiple=True,
+    metavar="PATH",
+    help="With --undo: treat this field as a counter and reverse only the repair's delta.",
+)
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @client_options
 def repair(
@@ -79,13 +84,14 @@ def repair(
     add: tuple[str, ...],
     dry_run: bool,
 ) -> None:
-    """Repair the spaces that changed between two moments with a script of yours, and keep all else.
+    """Run your repair script on the spaces that changed between two moments, preserving all other changes.
 
-    For each space the script reads a line of JSON with "space", "before", "after" and "now". It answers a line with
-    "space" and the repaired "now", or with "space" and "leave": "why". It is asked for all spaces before one is
-    changed, and again for a space that was saved meanwhile, so it must have no side effects.
+    For each space, the script reads a JSON line with "space", "before", "after" and "now". It prints a line with
+    "space" and the corrected "now", or with "space" and "leave": "why" to skip the space. The script is called for
+    every space before any is changed, and again if a space is saved concurrently, so it must have no side effects.
 
-    A NAME repairs each space at most once: repeat the command to go on. Spaces that are left are named, with status 1.
+    A repair with a given NAME changes each space at most once, so you can rerun the command to resume. If any spaces
+    are skipped, they are reported and the exit status is 1.
     """
     with wrong_usage(ValueError):
         check_name(name)

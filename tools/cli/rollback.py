@@ -46,22 +46,24 @@ _choice = partial(click.option, multiple=True, callback=_once)
 )
 @click.argument("space", metavar="[SPACE]", type=SPACE_OR_MOMENT, required=False)
 @click.argument("target", metavar="[MOMENT]", type=MOMENT, required=False)
-@click.option("--prefix", default=None, help="All spaces whose name starts so, instead of one: all or none.")
-@click.option(
-    "--lvc", type=NATURAL, default=None, help="Roll back to right after this version (LVC), not to a snapshot."
-)
+@click.option("--prefix", default=None, help="Atomically roll back all spaces with this prefix.")
+@click.option("--lvc", type=NATURAL, default=None, help="Roll back to this version (LVC).")
 @click.option("--update", default=None, metavar="LABEL|ID", help="Roll back to before this update, confirmed or not.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--if-lvc", type=NATURAL, default=None, help="Refuse unless the space is at this version (LVC).")
-@click.option("--keep-new", is_flag=True, help="Of many: don't delete the spaces that were made since.")
+@click.option("--keep-new", is_flag=True, help="With multiple spaces: keep those created after the target moment.")
 @click.option(
-    "--or-before", is_flag=True, help="Of many, to a time: what is not kept so finely goes to its last state before."
+    "--or-before",
+    is_flag=True,
+    help="With multiple spaces: use the nearest earlier state if that time is no longer retained.",
 )
-@_choice("--where", metavar="CONDITION", help="Only spaces in which this is so (gold < 0).")
+@_choice("--where", metavar="CONDITION", help="Only spaces that match this condition, such as 'gold < 0'.")
 @_choice("--only", metavar="PATH", help="Only this part of the state, or this table.")
-@_choice("--by", metavar="PROGRAM|TOKEN", help="Only spaces that this one has changed since.")
-@_choice("--names", type=click.File("rb"), help="Only the spaces in this file, one a line.")
-@click.option("--reason", default=None, help="Saved in the event.")
+@_choice(
+    "--by", metavar="PROGRAM|TOKEN", help="Only spaces that this program or token changed after the target moment."
+)
+@_choice("--names", type=click.File("rb"), help="Only the spaces listed in this file, one per line.")
+@click.option("--reason", default=None, help="Reason to record in the event.")
 @client_options
 def rollback(
     client: Client,
@@ -80,18 +82,19 @@ def rollback(
     names: IO[bytes] | None,
     reason: str | None,
 ) -> None:
-    """Roll a space back to a snapshot or a time, to the state right after a change, or to before an update; or many at
-    once.
+    """Roll one or more spaces back to a snapshot, a time, a version, or the state before an update.
 
     MOMENT is a snapshot's number, @LABEL, lvc:N, update:LABEL or a time: 14:05, 'yesterday 18:00', '5m ago',
     2026-12-21T14:05+01:00.
 
-    The LVC numbers the changes of a space, transactions and rollbacks; `lastgood wal` lists them. `lastgood space show`
-    tells how far back they go. The state before the rollback is kept as a snapshot, so you can undo it.
+    Every transaction and rollback increments the version (LVC) of a space. `lastgood wal` lists the versions, and
+    `lastgood space show` reports their retention. The state before the rollback is kept as a snapshot, so you can undo
+    the rollback.
 
-    CONDITION compares fields of the state: 'gold < 0', 'players/*/gold < 0 and round > 5'; of SQLite databases it is a
-    query that returns rows where something is bad. Without a MOMENT each space rolls back to its own newest state that
-    is not so. With --only all other fields keep what has been changed since; good changes of that field go too.
+    CONDITION compares fields of the state, such as 'gold < 0' or 'players/*/gold < 0 and round > 5'. For SQLite
+    databases, it is a query that returns rows if the data is bad. Without a MOMENT, each space is rolled back to its
+    latest state that does not match. With --only, other fields keep their current values, but valid changes to the
+    selected field are also rolled back.
     """
     chosen: dict[str, Any] = {
         "where": where,
@@ -353,10 +356,10 @@ def _tell_authors(
 @click.command(epilog="\b\nExample:\n  lastgood wal room-17 --limit 20\n  lastgood wal room-17 --json | head -1")
 @click.argument("space", type=SPACE)
 @click.option("--from-seq", type=NATURAL, default=0, help="Begin with this log_seq.")
-@click.option("--limit", type=click.IntRange(1), default=None, help="At most so many.")
+@click.option("--limit", type=click.IntRange(1), default=None, help="Maximum number of records to show.")
 @client_options
 def wal(client: Client, space: str, from_seq: int, limit: int | None) -> None:
-    """Show the changes that a space can be rolled back over, oldest first. --json also shows the old bytes."""
+    """Show the undo log of a space, oldest first. With --json, also show the overwritten bytes."""
 
     async def ask(store: lastgood.Store) -> list[lastgood.WalRecord]:
         handle = await store.space(space)

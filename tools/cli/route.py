@@ -30,14 +30,16 @@ AGAIN_S: Final = 5.0  # after a failed reload
     "lastgood route weight shop 50\n  lastgood route promote shop"
 )
 def route() -> None:
-    """Routes: give a new version of a service to a share of its users first."""
+    """Route a percentage of users to a new version of a service."""
 
 
 @route.command("start", epilog="\b\nExample:\n  lastgood route start shop v2 --percent 10")
 @click.argument("service", type=SPACE)
 @click.argument("version", type=SPACE)
-@click.option("--percent", type=PERCENT, default=0, show_default=True, help="Share of the users that gets it.")
-@click.option("--url", help="Where gateways find this version, such as http://10.0.0.7:8080.")
+@click.option(
+    "--percent", type=PERCENT, default=0, show_default=True, help="Percentage of users to route to this version."
+)
+@click.option("--url", help="URL of this version for gateways, such as http://10.0.0.7:8080.")
 @client_options
 def start(client: Client, service: str, version: str, percent: float, url: str | None) -> None:
     """Start a new version. The first version of a service gets all users."""
@@ -55,7 +57,7 @@ def start(client: Client, service: str, version: str, percent: float, url: str |
 @click.argument("percent", type=PERCENT)
 @client_options
 def weight(client: Client, service: str, percent: float) -> None:
-    """Give the new version another share of the users."""
+    """Change the percentage of users on the new version."""
     _change(client, lambda store: store.routes.weight(service, percent))
 
 
@@ -63,7 +65,7 @@ def weight(client: Client, service: str, percent: float) -> None:
 @click.argument("service", type=SPACE)
 @client_options
 def promote(client: Client, service: str) -> None:
-    """Give the new version to everybody."""
+    """Route all users to the new version."""
     _change(client, lambda store: store.routes.promote(service))
 
 
@@ -71,16 +73,14 @@ def promote(client: Client, service: str) -> None:
     "rollback", epilog="\b\nExample:\n  lastgood route rollback shop\n  lastgood route rollback game --spaces"
 )
 @click.argument("service", type=SPACE)
-@click.option(
-    "--spaces", is_flag=True, help="After a release: also undo what was written to its spaces since it began."
-)
-@click.option("--reason", default="rolled back", help="With --spaces: kept with the events.")
+@click.option("--spaces", is_flag=True, help="Also roll the release's spaces back to their state before the release.")
+@click.option("--reason", default="rolled back", help="With --spaces: reason to record in the events.")
 @client_options
 def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
-    """Roll back to the rules of the version before, also after it was promoted.
+    """Restore the routing rules of the previous version, even after a promotion.
 
-    A release that is under way ends, and its spaces roll back with the route. With --spaces that also works long
-    after the release: each space is rolled back to before it. The replaced state is kept as a snapshot.
+    A release in progress is aborted, and its spaces are rolled back with the route. Use --spaces to roll back the
+    spaces of a release that has already finished. The replaced state is kept as a snapshot.
     """
     if not spaces:
         _change(client, lambda store: store.routes.rollback(service))
@@ -95,10 +95,10 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
 
 @route.command("pause", epilog="\b\nExample:\n  lastgood route pause shop --reason 'Ann looks at the orders'")
 @click.argument("service", type=SPACE)
-@click.option("--reason", default="paused", help="Shown to others, and kept with the event.")
+@click.option("--reason", default="paused", help="Reason to show to other users and record in the event.")
 @client_options
 def pause(client: Client, service: str, reason: str) -> None:
-    """Keep a release at its present share. Its check keeps running."""
+    """Pause a release at its current percentage. Its check keeps running."""
     _change(client, lambda store: store.routes.pause(service, reason))
 
 
@@ -106,7 +106,7 @@ def pause(client: Client, service: str, reason: str) -> None:
 @click.argument("service", type=SPACE)
 @client_options
 def resume(client: Client, service: str) -> None:
-    """Let a release go on that was paused, or that waits for approval."""
+    """Resume a release that is paused or awaiting approval."""
     _change(client, lambda store: store.routes.resume(service))
 
 
@@ -181,7 +181,7 @@ def _release_text(release: lastgood.ReleaseState | None) -> str | None:
 
 @route.group("render", epilog="\b\nExample:\n  lastgood route render nginx shop --output shop.conf")
 def render() -> None:
-    """Write a route as configuration of another program."""
+    """Generate configuration for another program from a route."""
 
 
 @render.command(
@@ -190,11 +190,15 @@ def render() -> None:
     "lastgood route render nginx shop --output /etc/nginx/conf.d/shop.conf --watch --reload 'nginx -s reload'",
 )
 @click.argument("service", type=SPACE)
-@click.option("--user", default="$cookie_user", show_default=True, help="Variable of NGINX that holds the user's id.")
-@click.option("--attr", "attrs", multiple=True, metavar="NAME=$VARIABLE", help="The same for an attribute of cohorts.")
-@click.option("--output", "-o", type=click.Path(dir_okay=False), help="Replace this file, in place of printing.")
-@click.option("--reload", "reload_", metavar="COMMAND", help="Run this after the file has changed.")
-@click.option("--watch", is_flag=True, help="Keep running, and do it again whenever the route changes.")
+@click.option("--user", default="$cookie_user", show_default=True, help="NGINX variable that contains the user ID.")
+@click.option(
+    "--attr", "attrs", multiple=True, metavar="NAME=$VARIABLE", help="NGINX variable that contains a cohort attribute."
+)
+@click.option(
+    "--output", "-o", type=click.Path(dir_okay=False), help="Replace this file instead of printing to stdout."
+)
+@click.option("--reload", "reload_", metavar="COMMAND", help="Command to run after the file changes.")
+@click.option("--watch", is_flag=True, help="Keep running and regenerate the configuration when the route changes.")
 @client_options
 def render_nginx(
     client: Client,
@@ -205,7 +209,7 @@ def render_nginx(
     reload_: str | None,
     watch: bool,
 ) -> None:
-    """Write the route for NGINX, which then sends each user to the same version as the SDK.
+    """Generate NGINX configuration that routes each user to the same version as the SDK does.
 
     Include the file in the `http` block: it sets $SERVICE_version, and $SERVICE_url if the route has URLs.
     """

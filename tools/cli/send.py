@@ -81,7 +81,8 @@ def bucket_options(function: Callable[..., T]) -> Callable[..., T]:
     @click.option(
         "--s3-credentials",
         type=click.Path(exists=True, dir_okay=False),
-        help="File as ~/.aws/credentials.  [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, else that file]",
+        help="File in the format of ~/.aws/credentials.  [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, then "
+        "~/.aws/credentials]",
     )
     @click.option(
         "--retry-s",
@@ -143,7 +144,11 @@ REFUSALS: Final = {
     WrongRoot: "wrong_root",
 }
 codec_option = click.option(
-    "--codec", type=click.Choice(sorted(CODEC_NAMES)), default="lz4", show_default=True, help="How pages are packed."
+    "--codec",
+    type=click.Choice(sorted(CODEC_NAMES)),
+    default="lz4",
+    show_default=True,
+    help="Compression codec for pages.",
 )
 
 
@@ -172,11 +177,19 @@ CAUGHT: Final[tuple[type[Exception], ...]] = (Interrupted, *REFUSALS)
 @click.argument("target", metavar="[FILE|-|FOLDER/|s3://BUCKET/PREFIX]", required=False)
 @click.option("--from", "base", metavar="ID|@LABEL|ROOT", help="Send only what differs from this snapshot.")
 @click.option("--to", "to", metavar="URL,…", help="Send to this cluster instead of a file.")
-@click.option("--to-token-file", type=click.Path(exists=True, dir_okay=False), help="Token for that cluster.")
-@click.option("--to-cacert", type=click.Path(exists=True, dir_okay=False), help="Certificates to trust there, PEM.")
-@click.option("--to-space", type=SPACE, default=None, help="Name of the space there.  [default: the same]")
-@click.option("--replace", is_flag=True, help="Replace an existing space there; `lastgood rollback` undoes it.")
-@click.option("--resume", "resume", metavar="TOKEN", help="Continue a pipe; `receive --pending` shows it.")
+@click.option(
+    "--to-token-file", type=click.Path(exists=True, dir_okay=False), help="Token file for the destination cluster."
+)
+@click.option(
+    "--to-cacert",
+    type=click.Path(exists=True, dir_okay=False),
+    help="PEM file of CA certificates for the destination cluster.",
+)
+@click.option("--to-space", type=SPACE, default=None, help="Name of the destination space.  [default: the source name]")
+@click.option("--replace", is_flag=True, help="Replace an existing destination space; `lastgood rollback` undoes it.")
+@click.option(
+    "--resume", "resume", metavar="TOKEN", help="Resume a piped transfer with the token from `receive --pending`."
+)
 @codec_option
 @bucket_options
 @client_options
@@ -194,10 +207,10 @@ def send(
     codec: str,
     bucket: BucketOptions,
 ) -> None:
-    """Send a snapshot, or what a space was at a time, to a file, a pipe, a directory, a bucket or another cluster.
+    """Send a snapshot or a past state of a space to a file, pipe, directory, bucket or another cluster.
 
-    Run it again to continue after a failure; for a pipe also give --resume. Without @MOMENT it takes a snapshot and
-    deletes it afterwards.
+    Run the command again to resume after a failure; for a pipe, also pass --resume. Without @MOMENT, a temporary
+    snapshot is taken.
     """
     if (target is None) == (to is None):
         raise click.UsageError("name a file, -, a directory or a bucket, or give --to")
@@ -372,9 +385,9 @@ def _token(text: str) -> ResumeToken:
     "  lastgood receive --pending\n  lastgood receive --abort lgs1-…"
 )
 @click.argument("source", metavar="[FILE|-|FOLDER/|s3://BUCKET/PREFIX]", required=False)
-@click.option("--space", "name", type=SPACE, default=None, help="Name of the space.  [default: as it was sent]")
+@click.option("--space", "name", type=SPACE, default=None, help="Name of the space.  [default: the source name]")
 @click.option("--replace", is_flag=True, help="Replace an existing space; `lastgood rollback` undoes it.")
-@click.option("--pending", is_flag=True, help="List incomplete streams and the tokens that continue them.")
+@click.option("--pending", is_flag=True, help="List incomplete streams and their resume tokens.")
 @click.option("--abort", metavar="TOKEN", help="Delete an incomplete stream.")
 @bucket_options
 @client_options
@@ -387,10 +400,10 @@ def receive(
     abort: str | None,
     bucket: BucketOptions,
 ) -> None:
-    """Receive a snapshot that was sent. The space appears all at once, after its checksum was compared.
+    """Receive a snapshot from `lastgood send`. The space appears atomically after its checksum has been verified.
 
-    Run it again to continue after a failure, within seven days and on any machine. For a pipe the sender needs
-    the token that this command prints when it stops; --pending shows it again.
+    To resume after a failure, run the command again on any machine within seven days. For a pipe, the sender needs the
+    token that this command prints when it stops; --pending also shows it.
     """
     if sum((source is not None, pending, abort is not None)) != 1:
         raise click.UsageError("name a file, -, a directory or a bucket; or give --pending, or --abort")

@@ -24,16 +24,19 @@ AGAIN_S: Final = 0.2
 
 @click.command(epilog="\b\nExample:\n  lastgood skip 1234 --dry-run\n  lastgood skip 1234")
 @click.argument("entry", type=click.IntRange(1, 2**63 - 1))
-@click.option("--copy", is_flag=True, help="Keep the entry: halted nodes copy the state of one that has applied it.")
+@click.option(
+    "--copy", is_flag=True, help="Keep the entry, and send halted nodes a snapshot from a node that has applied it."
+)
 @click.option(
     "--without",
     multiple=True,
     metavar="ID",
     type=MEMBER,
-    help="Go on although this member may have applied the entry. A skip then loses what it acknowledged of it.",
+    help="Proceed even though this member may have applied the entry. Skipping then loses any writes in the entry "
+    "that it acknowledged.",
 )
 @click.option("--all-updates", is_flag=True, help="End every open update without a rollback.")
-@click.option("--dry-run", is_flag=True, help="Only tell what would happen.")
+@click.option("--dry-run", is_flag=True, help="Only show what would happen.")
 @raw_client_options
 def skip(
     entry: int,
@@ -47,10 +50,10 @@ def skip(
     timeout_s: float,
     as_json: bool,
 ) -> None:
-    """Let all nodes go on without a log entry that can't be applied. Its requests get the error `skipped`.
+    """Skip a log entry that cannot be applied, so that nodes can resume. Its requests fail with `skipped`.
 
-    The halted nodes must have been started again; it starts those of a local cluster itself. It waits up to --timeout
-    for them, and refuses if a member has applied the entry. It is safe to run it twice.
+    Restart the halted nodes first; nodes of a local cluster are restarted automatically. The command waits up to
+    --timeout for them, and fails if any member has applied the entry. It is safe to run twice.
     """
     if copy and all_updates:
         raise click.UsageError("--copy skips nothing, so it takes no --all-updates")

@@ -25,11 +25,18 @@ def snapshot() -> None:
     "lastgood snapshot create room-1 room-2 --label release",
 )
 @click.argument("spaces", type=SPACE, nargs=-1)
-@click.option("--prefix", default=None, help="All spaces with this prefix, instead of naming them.")
-@click.option("--label", type=LABEL, default=None, help="@LABEL then names it, until a newer one has that label.")
+@click.option("--prefix", default=None, help="Select all spaces with this prefix.")
+@click.option(
+    "--label",
+    type=LABEL,
+    default=None,
+    help="Label for the snapshot. @LABEL refers to the newest snapshot with that label.",
+)
 @click.option("--kind", type=click.Choice(["auto", "incremental", "full"]), default="auto", show_default=True)
-@click.option("--ttl-s", "--ttl", type=Duration(1), default=None, help="Delete it after that time, such as 12h.")
-@click.option("--pin", is_flag=True, help="Keep it until it is unpinned.")
+@click.option(
+    "--ttl-s", "--ttl", type=Duration(1), default=None, help="Delete the snapshot after this duration, such as 12h."
+)
+@click.option("--pin", is_flag=True, help="Keep the snapshot until it is unpinned.")
 @client_options
 def create(
     client: Client, spaces: tuple[str, ...], prefix: str | None, label: str | None, kind: str, **options: Any
@@ -65,7 +72,7 @@ def create(
 
 @snapshot.command("list", epilog="\b\nExample:\n  lastgood snapshot list room-17")
 @click.argument("space", type=SPACE)
-@click.option("--limit", type=click.IntRange(1), default=None, help="Only the newest so many.")
+@click.option("--limit", type=click.IntRange(1), default=None, help="Maximum number of entries to show, newest first.")
 @client_options
 def list_(client: Client, space: str, limit: int | None) -> None:
     """List the snapshots of a space, newest first."""

@@ -22,13 +22,32 @@ def space() -> None:
 
 
 _policy_options = together(
-    click.option("--dirty-ratio", type=click.FloatRange(0, 1, min_open=True), help="Share of changes.  [0.15]"),
-    click.option("--dirty-pages-min", type=click.IntRange(0), help="… and at least so many.  [default: 16]"),
-    click.option("--lvc-delta", type=click.IntRange(1), help="After so many transactions.  [default: 10000]"),
-    click.option("--interval-s", "--interval", type=Duration(), help="How often, such as 5m.  [default: off]"),
-    click.option("--ring", type=click.IntRange(1, 65536), help="How many without a label to keep.  [default: 16]"),
-    click.option("--labelled", type=click.IntRange(1, 65536), help="How many with a label to keep.  [default: 64]"),
-    click.option("--ttl-s", "--ttl", type=Duration(1), help="Delete them after that time.  [default: never]"),
+    click.option(
+        "--dirty-ratio",
+        type=click.FloatRange(0, 1, min_open=True),
+        help="Take a new baseline snapshot when this fraction of pages is dirty.  [default: 0.15]",
+    ),
+    click.option(
+        "--dirty-pages-min",
+        type=click.IntRange(0),
+        help="Minimum number of dirty pages for --dirty-ratio to apply.  [default: 16]",
+    ),
+    click.option(
+        "--lvc-delta", type=click.IntRange(1), help="Take a snapshot after this many transactions.  [default: 10000]"
+    ),
+    click.option(
+        "--interval-s",
+        "--interval",
+        type=Duration(),
+        help="Take a snapshot at this interval, such as 5m.  [default: off]",
+    ),
+    click.option(
+        "--ring", type=click.IntRange(1, 65536), help="Number of unlabelled snapshots to keep.  [default: 16]"
+    ),
+    click.option(
+        "--labelled", type=click.IntRange(1, 65536), help="Number of labelled snapshots to keep.  [default: 64]"
+    ),
+    click.option("--ttl-s", "--ttl", type=Duration(1), help="Delete snapshots after this duration.  [default: never]"),
     click.option("--undo-bytes", type=BYTES, help="Size of the undo log.  [default: 64 MiB]"),
     click.option(
         "--conditional/--no-conditional", default=None, help="Refuse writes without a condition.  [default: no]"
@@ -41,9 +60,13 @@ _policy_options = together(
     epilog="\b\nExample:\n  lastgood space create room-17 --ring 32\n  lastgood space create copy --from room-17@good",
 )
 @click.argument("name", type=SPACE)
-@click.option("--page-size", type=click.IntRange(4096, 65536), help="A power of two.  [default: 4096]")
-@click.option("--max-pages", type=click.IntRange(1), help="The space can't grow beyond so many pages.")
-@click.option("--from", "source", type=SPACE_AT, help="Start as that space is, or was at that moment.")
+@click.option(
+    "--page-size", type=click.IntRange(4096, 65536), help="Page size in bytes, a power of two.  [default: 4096]"
+)
+@click.option("--max-pages", type=click.IntRange(1), help="Maximum size of the space in pages.")
+@click.option(
+    "--from", "source", type=SPACE_AT, help="Copy the initial content from the current or a past state of this space."
+)
 @_policy_options
 @client_options
 def create(
@@ -56,9 +79,9 @@ def create(
 ) -> None:
     """Create a space. Does nothing if it exists with the same settings.
 
-    Snapshots are automatic after a share of the pages changed (--dirty-ratio, --dirty-pages-min), after --lvc-delta
-    transactions, and every --interval-s seconds. --ring keeps the newest requested and the newest automatic ones,
-    --labelled the newest with a label and those of updates.
+    Snapshots are taken automatically when enough pages are dirty (--dirty-ratio, --dirty-pages-min), after --lvc-delta
+    transactions, and every --interval-s seconds. --ring limits requested and automatic snapshots separately. --labelled
+    limits labelled snapshots, including those taken for updates.
     """
     if page_size is not None and page_size & (page_size - 1):
         raise click.BadParameter(f"{page_size} is not a power of two", param_hint="--page-size")
@@ -87,12 +110,12 @@ def create(
 @space.command("set", epilog="\b\nExample:\n  lastgood space set room-17 --labelled 200 --interval-s 3600")
 @click.argument("name", type=SPACE)
 @_policy_options
-@click.option("--no-ttl", is_flag=True, help="Snapshots taken from now on stay, whatever their age.")
+@click.option("--no-ttl", is_flag=True, help="Disable expiry for future snapshots.")
 @client_options
 def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> None:
-    """Change the policy of a space. Settings that you leave out keep their values.
+    """Change the policy of a space. Omitted settings keep their values.
 
-    --interval-s 0 ends the snapshots by time. Snapshots beyond a smaller --ring or --labelled are deleted at once.
+    --interval-s 0 disables periodic snapshots. Lowering --ring or --labelled deletes excess snapshots immediately.
     """
     given: dict[str, float | None] = {key: value for key, value in policy.items() if value is not None}
     if no_ttl and "ttl_s" in given:
@@ -106,20 +129,20 @@ def set_(client: Client, name: str, no_ttl: bool, **policy: float | None) -> Non
 
 
 @space.command("list", epilog="\b\nExample:\n  lastgood space list --prefix room-\n  lastgood space list --sort writes")
-@click.option("--prefix", default=None, help="Only names that start so.")
+@click.option("--prefix", default=None, help="Only spaces with this prefix.")
 @click.option(
     "--sort",
     type=click.Choice(["name", "size", "writes"]),
     default="name",
-    help="The largest, or the busiest, first.  [default: name]",
+    help="Sort order; the largest or busiest spaces come first.  [default: name]",
 )
-@click.option("--deleted", is_flag=True, help="Those that were deleted and can be restored, newest first.")
+@click.option("--deleted", is_flag=True, help="List deleted spaces that can be restored, newest first.")
 @client_options
 def list_(client: Client, prefix: str | None, sort: str, deleted: bool) -> None:
     """List spaces.
 
-    STORED is what the pages with data take on each node's disk, without snapshots. --sort writes counts the writes
-    during one second. Idle spaces are sorted by their writes since they were created.
+    STORED is the disk space that data pages use on each node, excluding snapshots. --sort writes measures writes for
+    one second. Idle spaces are sorted by their total number of writes.
     """
 
     if deleted:
@@ -156,7 +179,7 @@ def list_(client: Client, prefix: str | None, sort: str, deleted: bool) -> None:
 @click.argument("name", type=SPACE)
 @client_options
 def show(client: Client, name: str) -> None:
-    """Show one space, and how far back its history goes: by change, second, minute, hour and day."""
+    """Show a space and its history retention at each resolution: change, second, minute, hour and day."""
     reach: lastgood.Reach | None = None
 
     async def ask(store: lastgood.Store) -> lastgood.SpaceInfo:
@@ -182,7 +205,7 @@ def show(client: Client, name: str) -> None:
 @click.option("--if-lvc", type=NATURAL, default=None, help="Refuse unless the space is at this version (LVC).")
 @client_options
 def delete(client: Client, name: str, if_lvc: int | None) -> None:
-    """Delete a space with its snapshots. `lastgood space restore` brings one of up to 1 GiB back, within a week."""
+    """Delete a space and its snapshots. `lastgood space restore` can restore spaces of up to 1 GiB for a week."""
 
     async def work(store: lastgood.Store) -> str:
         await (await store.space(name)).delete(if_lvc=if_lvc)
@@ -201,12 +224,12 @@ def delete(client: Client, name: str, if_lvc: int | None) -> None:
 
 @space.command("restore", epilog="\b\nExample:\n  lastgood space list --deleted\n  lastgood space restore room-17")
 @click.argument("names", metavar="NAME…", type=SPACE, nargs=-1, required=True)
-@click.option("--uid", type=click.IntRange(1), help="Which one, where several of that name were deleted.")
+@click.option("--uid", type=click.IntRange(1), help="UID of the space, if several deleted spaces have this name.")
 @client_options
 def restore(client: Client, names: tuple[str, ...], uid: int | None) -> None:
-    """Bring deleted spaces back, with their snapshots.
+    """Restore deleted spaces and their snapshots.
 
-    They are kept for a week, or less if the disk space is needed.
+    Deleted spaces are retained for a week, or less if disk space is needed.
     """
     if uid is not None and len(names) > 1:
         raise click.UsageError("--uid is of a single space")

@@ -42,10 +42,10 @@ MARKS: Final = {"added": "+", "removed": "-", "changed": "~"}
 )
 @click.argument("space", metavar="SPACE[@MOMENT]", type=SPACE_AT)
 @click.argument("queries", metavar="[QUERY]…", nargs=-1)
-@click.option("--mode", type=click.Choice(list(MODES)), help="How answers look, as .mode sets it.")
-@click.option("--csv", "as_csv", is_flag=True, help="Comma-separated values, with a line of names.")
-@click.option("--headers/--no-headers", default=None, help="Show the names of columns.  [default: as the mode has it]")
-@click.option("--diff", is_flag=True, help="Show the rows that differ between then and now.")
+@click.option("--mode", type=click.Choice(list(MODES)), help="Output format, as for .mode.")
+@click.option("--csv", "as_csv", is_flag=True, help="Print CSV with a header row.")
+@click.option("--headers/--no-headers", default=None, help="Show column names.  [default: depends on the mode]")
+@click.option("--diff", is_flag=True, help="Show the rows that differ between the given moment and now.")
 @client_options
 def sql(
     client: Client,
@@ -56,10 +56,10 @@ def sql(
     headers: bool | None,
     diff: bool,
 ) -> None:
-    """Run SQL on the SQLite database in a space, as it is or was at a snapshot or a time.
+    """Run SQL on the current or a past state of the SQLite database in a space.
 
-    SQL and commands as .dump come from QUERY or from a file on stdin, up to the first error. On a terminal it is a
-    shell with history and completion, and .help lists what it can do.
+    SQL statements and dot commands such as .dump are read from QUERY or stdin. Execution stops at the first error. On a
+    terminal, this starts a shell with history and completion; enter .help to list its commands.
     """
     name, at = space
     if diff and (at is None or queries):

@@ -39,7 +39,7 @@ def state() -> None:
 @click.argument("path", default="")
 @client_options
 def show(client: Client, space: tuple[str, str | None], path: str) -> None:
-    """Show the state, or the field at PATH (players/ann/gold), now, in a snapshot or at a time."""
+    """Show the current or a past state, or only the field at PATH (such as players/ann/gold)."""
     name, ref = space
     params = {"path": pointer(path)}
 
@@ -55,10 +55,10 @@ def show(client: Client, space: tuple[str, str | None], path: str) -> None:
 @state.command("set", epilog="\b\nExample:\n  lastgood state set room-17 state.json --if-lvc 41")
 @click.argument("space", type=SPACE)
 @click.argument("file", type=click.File("rb"))
-@click.option("--if-lvc", type=click.IntRange(min=0), help="Refuse if the space is not at this version any more.")
+@click.option("--if-lvc", type=click.IntRange(min=0), help="Refuse unless the space is at this version (LVC).")
 @client_options
 def set_(client: Client, space: str, file: IO[bytes], if_lvc: int | None) -> None:
-    """Make the JSON of a file (or - for stdin) the state of a space."""
+    """Replace the state of a space with JSON from a file (or - for stdin)."""
     with wrong_usage(ValueError, what=f"{file.name}: "):
         body = decode_text(file.read()).encode()
 
@@ -96,7 +96,7 @@ def _tell_written(client: Client, space: str, done: Written) -> None:
 def edit(client: Client, space: str) -> None:
     """Open the state of a space in $VISUAL or $EDITOR, and save the result.
 
-    Refuses if somebody else has saved in the meantime, and keeps your text in a file.
+    If another client saves while you are editing, the command fails and keeps your edits in a file.
     """
 
     async def ask(store: lastgood.Store) -> Reply:
@@ -163,7 +163,8 @@ def _spelled(body: bytes) -> str:
 def diff(client: Client, space: str, first: str, second: str) -> None:
     """Show the fields that differ between two moments.
 
-    Each is a snapshot's ID, @LABEL, lvc:N, update:LABEL, a time as 14:05 or '5m ago', or live, as TO is by default.
+    A moment is a snapshot ID, @LABEL, lvc:N, update:LABEL, a time such as 14:05 or '5m ago', or live. TO defaults to
+    live.
     """
     found = client.run(lambda store: difference(store, space, first, second))
     client.out.document(found, lambda: tell(client.out, found))
@@ -175,15 +176,16 @@ def diff(client: Client, space: str, first: str, second: str) -> None:
 )
 @click.argument("space", metavar="SPACE[@MOMENT]", type=SPACE_AT)
 @click.argument("path", default="")
-@click.option("--limit", type=click.IntRange(1), default=None, help="Only the newest so many.")
+@click.option("--limit", type=click.IntRange(1), default=None, help="Maximum number of entries to show, newest first.")
 @client_options
 def log(client: Client, space: tuple[str, str | None], path: str, limit: int | None) -> None:
-    """List the values that a field (players/ann/gold) has had, newest first: when it got them, and by which version.
+    """Show the history of a field (such as players/ann/gold) with times and versions, newest first.
 
     In a SQLite database, the path names a row (accounts/17: table and primary key, or rowid) or one of its columns
     (accounts/17/balance).
 
-    With a MOMENT, the list begins there. The oldest value that is known has no time: the field may have had it before.
+    If MOMENT is given, the list starts there. The oldest known value has no time, because it may predate the retained
+    history.
     """
     name, ref = space
 

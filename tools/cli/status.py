@@ -39,11 +39,11 @@ KEPT: Final = "all_spaces_have for_the_last limited_by"
 @click.command(epilog="\b\nExample:\n  lastgood status --endpoints 127.0.0.1:7801,127.0.0.1:7802")
 @client_options
 def status(client: Client) -> None:
-    """Show the leader, the state of each node and its disk, how far back spaces can go, and what needs attention.
+    """Show the leader, node and disk status, history retention, and any problems that need attention.
 
-    FREE is the free space on the node's disk. FULL IN is the time until it runs out, at the rate of the last ten
-    minutes. RESTART is "yes" where the others can store writes without the node. The last table is about the
-    leader's archive; LIMITED BY names a space that has less history than the others.
+    FREE is the free space on the node's disk. FULL IN is the time until the disk is full, at the rate of the last ten
+    minutes. RESTART is "yes" if the other nodes can commit writes without this one. The last table describes the
+    leader's archive; LIMITED BY shows a space that has less history than the others.
     """
     clusters: dict[str, lastgood.ClusterStatus] = {}
     open_steps: list[str] = []
@@ -194,13 +194,13 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
 
 @click.command(epilog="\b\nExample:\n  lastgood safe-to-restart n2 && ssh db2 systemctl restart lastgood")
 @click.argument("node", metavar="NODE", type=MEMBER)
-@click.option("--wait", "wait_s", type=Duration(), default=0.0, help="How long to wait until it can.")
+@click.option("--wait", "wait_s", type=Duration(), default=0.0, help="How long to wait for a restart to become safe.")
 @client_options
 def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
-    """Tell whether a node can be restarted now: exits with 0 when the others can store writes meanwhile, else with 1.
+    """Check whether a node is safe to restart. Exits with 0 if the others can commit writes without it, or 1 if not.
 
-    --wait gives up at once if there are fewer than three voters: then no restart is ever safe.
-    An orchestrator can ask GET /v1/cluster/members/NODE/safe-to-restart, which answers 200 or 409.
+    --wait fails immediately with fewer than three voters, because a restart is then never safe. Orchestrators can use
+    GET /v1/cluster/members/NODE/safe-to-restart, which returns 200 or 409.
     """
 
     async def ask(store: lastgood.Store) -> lastgood.SafeRestart:
@@ -227,11 +227,13 @@ def safe_to_restart(client: Client, node: str, wait_s: float) -> None:
 @click.argument("space", type=SPACE, required=False)
 @click.option("--space", "named", type=SPACE, default=None, help="Only events of this space.")
 @click.option("--types", default=None, metavar="TYPE,…", help="Only events of these types.")
-@click.option("--after", type=NATURAL, default=None, help="Start after this event; 0 = with the oldest that is kept.")
-@click.option("--count", type=click.IntRange(1), default=None, help="End after so many events.")
+@click.option(
+    "--after", type=NATURAL, default=None, help="Start after this event; 0 starts at the oldest retained event."
+)
+@click.option("--count", type=click.IntRange(1), default=None, help="Exit after this many events.")
 @click.option("--exec", "words", type=PROGRAM, metavar="CMD", help="Run CMD FILE with each new state of SPACE.")
-@click.option("--every", "every_s", type=EVERY, default=None, help="How often --exec looks for one.  [default: 2s]")
-@click.option("--unconfirmed", is_flag=True, help="With --exec: also what an open update has written.")
+@click.option("--every", "every_s", type=EVERY, default=None, help="Polling interval for --exec.  [default: 2s]")
+@click.option("--unconfirmed", is_flag=True, help="With --exec: include the writes of open updates.")
 @client_options
 def watch(
     client: Client,
@@ -244,11 +246,12 @@ def watch(
     every_s: int | None,
     unconfirmed: bool,
 ) -> None:
-    """Print events as they come, until Ctrl-C; or run a command with each new state of a space.
+    """Stream events until Ctrl-C, or run a command for each new state of a space.
 
-    --exec starts CMD, without a shell, once the state has arrived completely. FILE holds the JSON of a saved object,
-    else the bytes. The writes of an open update are passed on once it is confirmed. With --unconfirmed they are passed
-    on at once, and the old state follows if the update is rolled back. When CMD fails it is started again later.
+    --exec runs CMD without a shell once the state is fully downloaded. FILE contains a saved state as JSON, or
+    otherwise the raw bytes. Writes made during an update are delivered once it is confirmed. With --unconfirmed, they
+    are delivered immediately, followed by the old state if the update is rolled back. If CMD fails, it is retried
+    later.
     """
     if space is not None and named is not None:
         raise click.UsageError("SPACE and --space exclude each other")
@@ -303,7 +306,7 @@ def _event_text(event: lastgood.Event) -> str:
 @click.command(epilog="\b\nExample:\n  lastgood transfers --json")
 @client_options
 def transfers(client: Client) -> None:
-    """Show data that is being copied between nodes, and what ended in the last ten minutes."""
+    """Show transfers that are running or finished in the last ten minutes."""
 
     async def ask_one(url: str) -> list[lastgood.Transfer] | lastgood.LastgoodError:
         try:
@@ -345,12 +348,18 @@ NEWEST_S: Final = 3.0  # after that the node answers from what it knows itself
 
 
 @click.command(epilog="\b\nExample:\n  lastgood history\n  lastgood history --limit 5 --json")
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Only the newest so many.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 1000),
+    default=20,
+    show_default=True,
+    help="Maximum number of entries to show, newest first.",
+)
 @client_options
 def history(client: Client, limit: int) -> None:
-    """Tell what happened lately, newest first: releases, updates, rollbacks, and troubles of nodes.
+    """Show recent releases, updates, rollbacks and node faults, newest first.
 
-    Of nodes it tells what the asked one has seen since it was started.
+    Node faults are limited to those that the responding node has seen since it started.
     """
 
     async def newest(store: lastgood.Store) -> list[lastgood.Happening]:

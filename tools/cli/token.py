@@ -18,10 +18,10 @@ def token() -> None:
 
 
 @token.command(epilog="\b\nExample:\n  lastgood token new --role admin --name ops --out ops.token >> tokens")
-@click.option("--role", type=click.Choice(list(ROLES)), required=True, help="What its holder may do.")
-@click.option("--name", required=True, help="Who holds it; for people who read the file.")
-@click.option("--spaces", multiple=True, metavar="PREFIX,…", help="Limit it to the spaces that begin with these.")
-@click.option("--keys", multiple=True, metavar="PREFIX,…", help="Limit it to the keys that begin with these.")
+@click.option("--role", type=click.Choice(list(ROLES)), required=True, help="Role that the token grants.")
+@click.option("--name", required=True, help="Name that identifies the token's holder.")
+@click.option("--spaces", multiple=True, metavar="PREFIX,…", help="Restrict the token to spaces with these prefixes.")
+@click.option("--keys", multiple=True, metavar="PREFIX,…", help="Restrict the token to keys with these prefixes.")
 @click.option(
     "--out",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -30,10 +30,10 @@ def token() -> None:
 )
 @json_option
 def new(role: str, name: str, spaces: tuple[str, ...], keys: tuple[str, ...], out: Path | None, as_json: bool) -> None:
-    """Make a token: print it once, and the line for the token_file of every node.
+    """Create a token and print it once, along with the line to add to every node's token_file.
 
-    The line holds only a digest; the token can't be derived from it. With --out only the line is printed.
-    With only one of --spaces and --keys, the token has nothing of the other kind.
+    The line contains only a digest, from which the token cannot be derived. With --out, only the line is printed. A
+    token with only --spaces has no access to keys, and a token with only --keys has no access to spaces.
     """
     made = new_token()
     limits = Prefixes(spaces, keys).words

@@ -29,7 +29,7 @@ aside = partial(click.echo, err=True)
     "lastgood update confirm room-17"
 )
 def update() -> None:
-    """Updates: spaces that are rolled back unless the change is confirmed in time."""
+    """Manage updates, which roll spaces back unless they are confirmed in time."""
 
 
 @update.command(
@@ -38,14 +38,14 @@ def update() -> None:
     "lastgood update open --prefix room- --label v2.3.1 --deadline 30s",
 )
 @click.argument("spaces", type=SPACE, nargs=-1)
-@click.option("--prefix", default=None, help="All spaces with this prefix, instead of naming them.")
+@click.option("--prefix", default=None, help="Select all spaces with this prefix.")
 @click.option("--label", type=LABEL, required=True, help="Name of the update, such as the new version.")
 @click.option(
     "--deadline-s",
     "--deadline",
     type=Duration(0.01, 604_800),
     required=True,
-    help="Roll back unless it is confirmed within that time, such as 30s or 10m.",
+    help="Roll back unless the update is confirmed within this duration, such as 30s or 10m.",
 )
 @client_options
 def open_(client: Client, spaces: tuple[str, ...], prefix: str | None, label: str, deadline_s: float) -> None:
@@ -67,7 +67,7 @@ def open_(client: Client, spaces: tuple[str, ...], prefix: str | None, label: st
 @click.argument("which", metavar="ID | LABEL | SPACE [ID]", nargs=-1, required=True)
 @client_options
 def confirm(client: Client, which: tuple[str, ...]) -> None:
-    """Keep what was written since the update was opened. A space or a label means the open update that has it."""
+    """Confirm an update and keep its writes. A space name or label selects the matching open update."""
     found = _end(client, which, _confirm)
     client.out.document(found, lambda: _show(client.out, found))
 
@@ -78,10 +78,12 @@ def confirm(client: Client, which: tuple[str, ...]) -> None:
     "  lastgood update abort v2.3.1",
 )
 @click.argument("which", metavar="ID | LABEL | SPACE [ID]", nargs=-1, required=True)
-@click.option("--reason", default=None, help="Kept with the update and in its events.")
+@click.option("--reason", default=None, help="Reason to record with the update and in its events.")
 @client_options
 def abort(client: Client, which: tuple[str, ...], reason: str | None) -> None:
-    """Roll all its spaces back now. A space or a label means the open update that has it. A number is always an id."""
+    """Abort an update and roll back its spaces. A space name or label selects the matching open update; a number is
+    always an update ID.
+    """
     if reason is not None and len(reason) > REASON_CHARS_MAX:
         raise click.UsageError(f"--reason has {len(reason)} characters, at most {REASON_CHARS_MAX}")
     found = _end(client, which, lambda store, number: store.updates.abort(number, reason))
@@ -93,10 +95,12 @@ def abort(client: Client, which: tuple[str, ...], reason: str | None) -> None:
     epilog="\b\nExample:\n  lastgood update show v2.3.1\n  lastgood update show 12 --spaces --json | grep player-7",
 )
 @click.argument("which", metavar="ID | LABEL")
-@click.option("--spaces", is_flag=True, help="List its spaces: of more than 1,024, those that were changed.")
+@click.option(
+    "--spaces", is_flag=True, help="List the update's spaces, or only the changed ones if there are more than 1,024."
+)
 @client_options
 def show(client: Client, which: str, spaces: bool) -> None:
-    """Show an update, by its label the newest: how many spaces were changed, and how many were made meanwhile."""
+    """Show an update and how many spaces were changed or created during it. A label selects the newest match."""
 
     async def ask(store: lastgood.Store) -> lastgood.Update:
         _, number = _named((which,))
@@ -114,7 +118,11 @@ def show(client: Client, which: str, spaces: bool) -> None:
 @update.command("list", epilog="\b\nExample:\n  lastgood update list\n  lastgood update list room-17 --limit 5")
 @click.argument("space", type=SPACE, required=False)
 @click.option(
-    "--limit", type=click.IntRange(1, LIST_MAX), default=100, show_default=True, help="Only the newest so many."
+    "--limit",
+    type=click.IntRange(1, LIST_MAX),
+    default=100,
+    show_default=True,
+    help="Maximum number of entries to show, newest first.",
 )
 @client_options
 def list_(client: Client, space: str | None, limit: int) -> None:

@@ -56,11 +56,11 @@ def verify(
     timeout_s: float,
     as_json: bool,
 ) -> None:
-    """Check everything that nodes have stored for damage.
+    """Check all stored data for corruption.
 
-    DIR is the data directory of a stopped node, or the directory of a stopped local cluster; it changes nothing.
-    Without DIR the running nodes check themselves, and repair damaged pages from each other. The exit status is 0 only
-    if everything is intact.
+    DIR is the directory of a stopped node or a stopped local cluster, and is not modified. Without DIR, the running
+    nodes check their own data and repair corrupt pages from their peers. The exit status is 0 only if all data is
+    intact.
     """
     out = Output(as_json=as_json)
     if folder is None:

@@ -33,11 +33,11 @@ class DiskStatus(Struct, frozen=True):
     path: The node's data directory.
     free_bytes: Free bytes that the node may use.
     total_bytes: Size of the file system.
-    needed_bytes: The node refuses writes if less than this is free. The value is lower if deleted data has left
-        reusable room.
+    needed_bytes: The node refuses writes when free space falls below this value. The value is lower if the node can
+        reuse the space of deleted data.
     full: Whether free space was below `needed_bytes` within the last two seconds.
-    full_in_s: Seconds until the disk is full at the present rate; null if it is not filling up, or was not observed for
-        long enough.
+    full_in_s: Seconds until the disk is full at the current rate; null if usage is not growing or has not been observed
+        for long enough.
 
     >>> disk = next(node.disk for node in (await store.cluster()).nodes if node.disk)
     >>> disk.full, disk.needed_bytes < disk.free_bytes < disk.total_bytes
@@ -55,18 +55,18 @@ class DiskStatus(Struct, frozen=True):
 class NodeStatus(Struct, frozen=True):
     """One node as the cluster sees it.
 
-    role: What the node does: lead, follow, stand for election, or learn without a vote.
-    reachable: Whether the leader hears from it.
-    match_index: Index up to which its log is known to be the leader's.
-    lag_entries: Log entries that it is behind.
-    state: `installing` while it gets a transfer, `repairing` while it replaces damaged pages.
-    version: Release that it runs, null where that is not known.
+    role: The node's Raft role: leader, follower, candidate or non-voting learner.
+    reachable: Whether the leader can reach the node.
+    match_index: Highest index up to which the node's log is known to match the leader's.
+    lag_entries: Replication lag in log entries.
+    state: `installing` during a snapshot transfer, `repairing` while the node replaces corrupt pages.
+    version: Release that the node runs, or null if unknown.
     level: Highest feature level that it supports.
-    disk: Its disk, as reported to the leader within the last seconds; null without a report.
-    clock_ahead_s: How far its clock is ahead of those of most nodes; null without a report.
-    safe_to_restart: Whether the others can store writes without it; null without an answer from a leader.
-    unanswered: Its addresses that don't answer other members although it runs, in words.
-    copy: The copy of another node's state that it is getting, as reported to the leader; null if there is none.
+    disk: Disk usage as recently reported to the leader, or null if there is no report.
+    clock_ahead_s: Seconds by which the node's clock is ahead of the majority's, or null if there is no report.
+    safe_to_restart: Whether the other nodes can commit writes without this one; null if no leader responded.
+    unanswered: Describes the addresses of this running node that other members cannot reach.
+    copy: The snapshot transfer that the node is receiving, as reported to the leader; null if there is none.
 
     >>> sorted((node.id, node.role) for node in (await store.cluster()).nodes)
     [('n1', '...'), ('n2', '...'), ('n3', '...')]
@@ -91,11 +91,11 @@ class NodeStatus(Struct, frozen=True):
 
 
 class OtherCluster(Struct, frozen=True):
-    """Another running cluster with the same history: `lastgood recover` made one from the other.
+    """Another running cluster with the same history, because `lastgood recover` created one from the other.
 
-    cluster_id: Its id.
+    cluster_id: ID of the other cluster.
     successor: True if it was recovered from this cluster, false if this cluster was recovered from it.
-    nodes: Its nodes that were heard from in the last 15 seconds.
+    nodes: Nodes of the other cluster that were seen in the last 15 seconds.
 
     >>> (await store.cluster()).others
     []
@@ -107,24 +107,27 @@ class OtherCluster(Struct, frozen=True):
 
 
 class ClusterStatus(Struct, frozen=True):
-    """The cluster as its leader sees it, or as the asked node does when there is no leader.
+    """Cluster status according to the leader, or to the responding node if there is no leader.
 
-    cluster_id: Id of the cluster, the same for all of its nodes.
-    commit_index: Index of the last log entry that a majority has on disk.
+    cluster_id: ID of the cluster, the same for all of its nodes.
+    commit_index: Index of the last log entry that a quorum has stored on disk.
     nodes: All members.
     cluster_version: Feature level that all members agreed on.
-    refused_full: Requests that the leader refused within five minutes because too few disks had room.
-    refused_busy: Requests that it refused within five minutes because there were too many.
-    archive_s: For how many seconds back it has each second of all spaces, at most a day; null without an archive.
-    archive_space: The space that limits this time, because it has a large share of the archive; else null.
+    refused_full: Requests that the leader refused in the last five minutes because too few nodes had free disk space.
+    refused_busy: Requests that the leader refused in the last five minutes because it was overloaded.
+    archive_s: Seconds of history retained for all spaces at one-second resolution, at most a day; null if there is no
+        archive.
+    archive_space: The space that limits `archive_s` because it uses a large part of the archive, or null.
     tokens_differ: Nodes whose token file differs from the majority's. A token may then work on some nodes only.
     identity: Unique key of the cluster, even among clusters of the same name; empty until the cluster is open.
-    others: Running clusters that were recovered from this one, or the reverse. Only one of the two can stay.
-    archive_changes_s: Like `archive_s`, for each change.
-    archive_changes_space: The space that limits this time, because it writes so much; else null.
-    archive_minutes_s: Like `archive_s`, for each minute, and at most 7 days.
-    archive_minutes_space: The space that limits this time, because it has a large share of the archive; else null.
-    tokens_refused: Nodes that can't use their token file, and go on with the tokens that they had before.
+    others: Running clusters that were recovered from this one, or from which this one was recovered. Keep only one of
+        the two running.
+    archive_changes_s: Seconds of history for which every change is retained, at most a day.
+    archive_changes_space: The space that limits `archive_changes_s` because of its write volume, or null.
+    archive_minutes_s: Seconds of history retained at one-minute resolution, at most 7 days.
+    archive_minutes_space: The space that limits `archive_minutes_s` because it uses a large part of the archive, or
+        null.
+    tokens_refused: Nodes that cannot load their token file and still use the previous tokens.
 
     >>> status = await store.cluster()
     >>> len(status.nodes), status.commit_index >= status.applied_index
@@ -158,7 +161,7 @@ class GetCluster(Nothing):
 
 
 class ClusterTime(Struct, frozen=True):
-    """A time by the clock of the cluster.
+    """A time according to the cluster clock.
 
     at: The time (RFC 3339).
     """
@@ -168,11 +171,11 @@ class ClusterTime(Struct, frozen=True):
 
 @operation("GET", "/v1/time", Role.READ, ClusterTime, "outside_window", reach="anyone")
 class GetTime(Request, kw_only=True):
-    """Returns what the clock of the cluster shows, or what it showed some time ago.
+    """Returns the time on the cluster clock, either now or a given interval ago.
 
-    This is the leader's clock. Log entries carry its time, and past moments are named by it.
+    The cluster clock is the leader's clock. Log entries and past moments use its timestamps.
 
-    ago_ms: So many milliseconds ago.
+    ago_ms: Return the time this many milliseconds ago.
     """
 
     ago_ms: Natural = 0
@@ -181,8 +184,8 @@ class GetTime(Request, kw_only=True):
 class Member(Struct, frozen=True):
     """A member of the cluster.
 
-    role: A `learner` copies the log and becomes a `voter` by itself once it has caught up.
-    incarnation: Number of its data directory, null until that is known.
+    role: A `learner` replicates the log and is promoted to `voter` automatically once it has caught up.
+    incarnation: Number that identifies the member's data directory, or null if not yet known.
 
     >>> me = [node for node in (await store.cluster()).nodes if node.id == "n1"][0]
     >>> (await store.add_member("n1", raft=me.raft, bulk=me.bulk, http=me.http)).role
@@ -201,9 +204,9 @@ class Member(Struct, frozen=True):
 
 @operation("GET", "/v1/cluster/members/{id}", Role.READ, Member, "not_found", reach="closed")
 class GetMember(Question, kw_only=True):
-    """Returns one member: whether it votes yet, and whether its data directory is known.
+    """Returns a member, including its voting status and the identity of its data directory.
 
-    id: Id of the member.
+    id: ID of the member.
     """
 
     id: MemberId
@@ -211,11 +214,11 @@ class GetMember(Question, kw_only=True):
 
 @operation("POST", "/v1/cluster/members", Role.ADMIN, Member, "conflict", status=(201, 200), reach="closed")
 class AddMember(Accountable, kw_only=True):
-    """Adds a member as a learner, which becomes a voter by itself once it has caught up.
+    """Adds a member as a learner, which is promoted to voter automatically once it has caught up.
 
-    All other nodes must reach the member under these addresses.
+    All other nodes must be able to reach the member at these addresses.
 
-    id: Id of the new member, as in its configuration.
+    id: ID of the new member, as in its configuration.
     """
 
     id: MemberId
@@ -226,11 +229,11 @@ class AddMember(Accountable, kw_only=True):
 
 @operation("PUT", "/v1/cluster/members/{id}", Role.ADMIN, Member, "not_found", "conflict", reach="closed")
 class UpdateMember(Accountable, kw_only=True):
-    """Gives a member other addresses; it keeps its data and its vote.
+    """Changes a member's addresses. The member keeps its data and its vote.
 
-    From then on they come before those in the settings of any node.
+    The new addresses take precedence over those in any node's configuration.
 
-    id: Id of the member.
+    id: ID of the member.
     """
 
     id: MemberId
@@ -241,16 +244,16 @@ class UpdateMember(Accountable, kw_only=True):
 
 @operation("DELETE", "/v1/cluster/members/{id}", Role.ADMIN, None, "not_found", "conflict", status=204, reach="closed")
 class RemoveMember(Accountable, kw_only=True):
-    """Removes a member; a leader hands the leadership over first.
+    """Removes a member. If it is the leader, it transfers leadership first.
 
-    id: Id of the member.
+    id: ID of the member.
     """
 
     id: MemberId
 
 
 class SafeRestart(Struct, frozen=True):
-    """A node that can be restarted now: the others can store writes meanwhile.
+    """A node that is safe to restart because the other nodes can commit writes without it.
 
     >>> (await store.safe_to_restart("n1")).id
     'n1'
@@ -270,9 +273,9 @@ class SafeRestart(Struct, frozen=True):
     reach="closed",
 )
 class SafeToRestart(Request, kw_only=True):
-    """Returns 200 when the others can store writes while this node restarts, else 409 with the reason.
+    """Returns 200 if the other nodes can commit writes while this node restarts, or 409 with the reason.
 
-    id: The node that is to be restarted.
+    id: ID of the node to restart.
     """
 
     id: MemberId
@@ -292,10 +295,10 @@ class Leadership(Struct, frozen=True):
 
 @operation("GET", "/v1/cluster/leader", Role.READ, Leadership, *READ, reach="anyone")
 class GetLeader(Request, kw_only=True):
-    """Returns the leader that the asked node knows, without asking any other node.
+    """Returns the leader known to the responding node, without contacting other nodes.
 
-    after_term: With `wait`, the answer comes as soon as the node knows a leader of a later term.
-    wait: How long to wait for that at most, as `500ms` or `10s`; over HTTP 50 s at most.
+    after_term: With `wait`, respond as soon as the node knows a leader with a higher term than this.
+    wait: Maximum time to wait, such as `500ms` or `10s`. The limit over HTTP is 50 s.
     """
 
     after_term: Natural = 0
@@ -304,11 +307,11 @@ class GetLeader(Request, kw_only=True):
 
 @operation("POST", "/v1/cluster/leader", Role.ADMIN, Leadership, "not_found", "conflict", *READ, reach="closed")
 class MoveLeader(Request, kw_only=True):
-    """Moves the leadership to a member that has caught up.
+    """Transfers leadership to a member that has caught up.
 
-    This is not in the log, so no key can make it happen only once.
+    The transfer is not recorded in the log, so it does not support idempotency keys.
 
-    id: The member that is to lead; without it, one that has all of the log.
+    id: ID of the new leader. Defaults to any member that has the complete log.
     """
 
     id: MemberId | None = None
@@ -318,7 +321,7 @@ class KeptUpdate(Struct, frozen=True):
     """An update that ends as confirmed, because it can't be rolled back.
 
     id: Number of the update.
-    label: Its label; empty if the cluster has forgotten the update.
+    label: Label of the update; empty if the update's record is no longer retained.
     """
 
     id: int
@@ -329,11 +332,12 @@ class SkippedEntry(Struct, frozen=True):
     """Result of skipping a log entry that can't be applied.
 
     entry: Index of the entry.
-    action: `skip`; `copy` of a state; `skipped_before`; or `none`, because it is applied and no member is halted.
-    halted: Members that go on now.
+    action: `skip`; `copy` (a snapshot transfer); `skipped_before`; or `none` if the entry is applied and no member is
+        halted.
+    halted: Halted members that now resume.
     operations: Number of the entry's operations.
-    named: Kind and space of the first 20.
-    not_rolled_back: Updates whose changes stay.
+    named: Kind and space of the first 20 operations.
+    not_rolled_back: Updates whose changes are kept.
     """
 
     entry: int
@@ -346,15 +350,16 @@ class SkippedEntry(Struct, frozen=True):
 
 @operation("POST", "/v1/cluster/skips", Role.ADMIN, SkippedEntry, "conflict", *READ, "storage_full", reach="closed")
 class SkipEntry(Request, kw_only=True):
-    """Lets all members go on without a log entry at which they have halted.
+    """Skips a log entry that has halted the members, so that they can resume.
 
-    It is refused if a member has applied the entry. It may be repeated.
+    The request is refused if any member has applied the entry. It is safe to retry.
 
     entry: Index of the entry.
-    copy: Keep the entry: halted members copy the state of one that has applied it.
-    without: Members that can't tell whether they have applied the entry. What they acknowledged of it is lost.
+    copy: Keep the entry, and send halted members a snapshot from a member that has applied it.
+    without: Proceed without these members, which cannot report whether they applied the entry. Any writes in the entry
+        that they acknowledged are lost.
     all_updates: End every open update without a rollback, not only the one whose rollback failed.
-    dry_run: Only tell what would happen.
+    dry_run: Report what would happen without changing anything.
     """
 
     entry: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
@@ -371,7 +376,7 @@ class Check(Struct):
     """One check of `/livez` or `/readyz`.
 
     name: What was checked.
-    ok: Whether it holds.
+    ok: Whether the check passed.
     detail: What is wrong, or what was found.
     """
 
@@ -382,12 +387,12 @@ class Check(Struct):
 
 @operation("GET", "/livez", Role.NOBODY, list[Check], status=(200, 503), reach="anyone")
 class GetLivez(Nothing):
-    """Tells whether this process is alive."""
+    """Reports whether this process is alive."""
 
 
 @operation("GET", "/readyz", Role.NOBODY, list[Check], status=(200, 503), reach="anyone")
 class GetReadyz(Nothing):
-    """Tells whether this node can serve: it knows a leader, has caught up and gets no transfer."""
+    """Reports whether this node is ready: it knows a leader, has caught up and is not receiving a snapshot."""
 
 
 @operation("GET", "/metrics", Role.READ, content="text", reach="anyone")
@@ -397,29 +402,29 @@ class GetMetrics(Nothing):
 
 @operation("GET", "/openapi.json", Role.READ, dict[str, Any], reach="anyone")
 class GetOpenapi(Nothing):
-    """Returns this document."""
+    """Returns the OpenAPI document."""
 
 
 class StorageReport(Struct):
-    """Progress of one check of a node's storage. The segment of the journal that is being written is not read.
+    """Progress of a storage check on one node. The active journal segment is not checked.
 
-    node: Id of the node.
+    node: ID of the node.
     pass: Number of the check since the node started.
     state: Whether a check has ever run, is running or is done.
-    whole: Whether everything that was read is intact; null until the check is done.
+    whole: Whether all data read is intact; null until the check has finished.
     applied_index: Index of the log at which the check began.
     pages: Pages that were read.
     page_bytes: Bytes of these pages.
-    pages_unhashed: Pages that changed since the last checkpoint, so that there is nothing yet to compare them with.
-    pages_rotten: Pages that were damaged. They are repaired from other nodes.
-    journal_segments: Files of the journal that were read.
-    journal_frames: Records in them.
+    pages_unhashed: Pages that changed since the last checkpoint and have no checksum yet.
+    pages_rotten: Corrupt pages found. They are repaired from other nodes.
+    journal_segments: Journal segments read.
+    journal_frames: Journal records read.
     journal_bytes: Bytes of these records.
     undo_records: Records of the undo log that were read.
     undo_bytes: Bytes of these records.
     rows: Rows of the checkpoint that were read.
     row_bytes: Bytes of these rows.
-    damages: Damage that is left, in words.
+    damages: Descriptions of any remaining corruption.
     """
 
     node: str
@@ -443,21 +448,21 @@ class StorageReport(Struct):
 
 @operation("POST", "/v1/verify", Role.ADMIN, StorageReport, status=202, reach="closed")
 class PostVerify(Nothing):
-    """Begins to read and check everything that the asked node has stored."""
+    """Starts an integrity check of all data stored on the responding node."""
 
 
 @operation("GET", "/v1/verify", Role.READ, StorageReport, reach="closed")
 class GetVerify(Nothing):
-    """Returns what the newest check of the asked node's storage has read and found."""
+    """Returns the progress and results of the responding node's latest integrity check."""
 
 
 class TokenInfo(Struct, frozen=True):
     """The caller, as the node sees it.
 
-    name: Name of the token, null where none is needed.
-    role: What it may do.
-    spaces: Prefixes of the spaces that it is limited to. Absent, like `keys`, for a token without limits.
-    keys: Prefixes of the keys that it is limited to.
+    name: Name of the token, or null if authentication is disabled.
+    role: Role of the token.
+    spaces: Space prefixes that the token is restricted to. For an unrestricted token, this and `keys` are absent.
+    keys: Key prefixes that the token is restricted to.
     """
 
     name: str | None
@@ -468,18 +473,18 @@ class TokenInfo(Struct, frozen=True):
 
 @operation("GET", "/v1/token", Role.READ, TokenInfo, content="value", reach="anyone")
 class GetToken(Nothing):
-    """Returns the name, the role and the limits of the token that came with the request."""
+    """Returns the name, role and restrictions of the request's token."""
 
 
 # ---------------------------------------------------------------- the stream
 
 
 class SessionOpened(Struct, frozen=True):
-    """A session, in which each change has a number of its own and is applied once.
+    """A session, in which each write has a sequence number and is applied at most once.
 
     session: Number of the session.
-    window: How far above `ack` the number of a change may be.
-    idle_s: The session ends after so many seconds without a change.
+    window: Maximum amount by which a write's sequence number may exceed `ack`.
+    idle_s: The session expires after this many seconds without a write.
     """
 
     session: int
@@ -489,26 +494,25 @@ class SessionOpened(Struct, frozen=True):
 
 @operation("POST", "/v1/sessions", Role.WRITE, SessionOpened, id="postSession", status=201, reach="anyone")
 class OpenSession(Seated, kw_only=True):
-    """Opens a session for a client of the stream."""
+    """Opens a session for a stream client."""
 
 
 @operation("GET", "/v1/stream", Role.READ, id="stream", status=101, content="websocket", reach="anyone")
 class OpenStream(Nothing):
-    """Opens a WebSocket on which many operations are under way at once, in msgpack."""
+    """Opens a WebSocket that carries concurrent operations encoded as MessagePack."""
 
 
 # ---------------------------------------------------------------- what a node remembers of itself
 
 
 class NodeSample(Struct, frozen=True):
-    """Figures of a node at one moment.
+    """A sample of a node's metrics.
 
-    at: When that was (RFC 3339).
+    at: Time of the sample (RFC 3339).
     snapshot_s: 99th percentile of snapshot durations since the previous sample, in seconds; null if there were none.
-    rollback_success: Share of the rollbacks of the last five minutes that succeeded.
-    memory_bytes: Memory that the node took, without pages of files.
-    changes: Number of changes of all spaces since the sample before, not counting those that the node replayed after
-        its start.
+    rollback_success: Fraction of rollbacks in the last five minutes that succeeded.
+    memory_bytes: Memory used by the node, excluding file-backed pages.
+    changes: Number of changes to all spaces since the previous sample, excluding those replayed at startup.
     """
 
     at: str
@@ -519,10 +523,10 @@ class NodeSample(Struct, frozen=True):
 
 
 class BackedUp(Struct, frozen=True):
-    """A run of backups that had saved all of its spaces.
+    """A backup run that saved all of its spaces.
 
-    prefix: What their names begin with. Empty: all spaces.
-    at: When the node heard of it (RFC 3339).
+    prefix: Name prefix of the spaces; empty for all spaces.
+    at: When the run was reported to the node (RFC 3339).
     """
 
     prefix: str
@@ -530,13 +534,13 @@ class BackedUp(Struct, frozen=True):
 
 
 class NodeSamples(Struct, frozen=True):
-    """Samples of a node's last hour, or of the time since its start.
+    """A node's metric samples for the last hour, or since startup if that is more recent.
 
-    samples: One for every ten seconds, oldest first.
-    snapshots: How many snapshots it has timed since its start; the leader times them.
-    snapshots_failed: How many failed.
+    samples: One sample every ten seconds, oldest first.
+    snapshots: Number of snapshots timed since startup. Only the leader times snapshots.
+    snapshots_failed: Number of snapshots that failed.
     snapshot_s: 99th percentile of their durations, in seconds; null if there were none.
-    memory_limit_bytes: Memory that it may take.
+    memory_limit_bytes: Memory limit of the node.
     backups: The last complete backup run that was reported to this node, for each prefix.
     """
 
@@ -550,4 +554,4 @@ class NodeSamples(Struct, frozen=True):
 
 @operation("GET", "/v1/samples", Role.READ, NodeSamples, reach="closed")
 class ListSamples(Request, kw_only=True):
-    """Returns samples of the asked node's last hour."""
+    """Returns the responding node's metric samples for the last hour."""

@@ -17,13 +17,13 @@ KEY: Final = f"/v1/kv/{REST}"
 
 
 class ConsulKey(Struct, frozen=True, rename="pascal"):
-    """A key as Consul writes it.
+    """A key in Consul's format.
 
     LockIndex: Always 0: there are no locks.
     Key: The key.
     Flags: The number that was written with it.
     Value: Its value in base64, null if it is empty.
-    CreateIndex: Index of the change that made the key.
+    CreateIndex: Index of the change that created the key.
     ModifyIndex: Index of its newest change, for `cas`.
     """
 
@@ -45,10 +45,10 @@ class ConsulResult(Struct, frozen=True):
 
 
 class ConsulResults(Struct, frozen=True, rename="pascal"):
-    """The answer to a transaction.
+    """The response to a transaction.
 
-    Results: What was read or written, null if nothing happened.
-    Errors: Which operations could not happen, and why; null if all did.
+    Results: Keys read or written, or null if the transaction failed.
+    Errors: Failed operations with their reasons, or null if all succeeded.
     """
 
     results: list[ConsulResult] | None
@@ -58,11 +58,11 @@ class ConsulResults(Struct, frozen=True, rename="pascal"):
 class ConsulRequest(Request, kw_only=True):
     """Parameters of every Consul request.
 
-    dc: Ignored: there is one cluster.
-    token: A token, for clients that send it here. Better are `X-Consul-Token` and `Authorization`.
-    pretty: Indents the answer.
-    stale: Answer what the asked node has. Ignored by changes and transactions.
-    consistent: Show every change that was acknowledged before. This is the default.
+    dc: Ignored, because there is only one datacenter.
+    token: Access token. Prefer the `X-Consul-Token` or `Authorization` header.
+    pretty: Indent the response.
+    stale: Read the responding node's local state. Ignored by writes and transactions.
+    consistent: Include every previously acknowledged write. This is the default.
     """
 
     dc: str | None = None
@@ -82,16 +82,16 @@ class ConsulChange(ConsulRequest, kw_only=True):
     "GET", KEY, Role.READ, list[ConsulKey] | list[str], *READ, status=(200, 404), content="consul", reach="translated"
 )
 class GetKv(ConsulRequest, kw_only=True):
-    """Returns a key, or all below it, in Consul's format.
+    """Returns a key, or all keys with a prefix, in Consul's format.
 
-    key: The key or prefix, slashes and all.
-    recurse: Return all keys that begin with this.
-    raw: Answer the bytes of the value alone.
-    keys: Return only the names of the keys below this.
-    separator: Cut the names after the next one of these, as folders of a path.
-    seperator: The same, as old clients spell it.
+    key: The key or prefix, which may contain slashes.
+    recurse: Treat `key` as a prefix and return all matching keys.
+    raw: Return only the raw value.
+    keys: Treat `key` as a prefix and return only the names of matching keys.
+    separator: Truncate each name after the first separator that follows the prefix, as in a directory listing.
+    seperator: Alias of `separator` for older clients.
     index: Wait for a change after this `X-Consul-Index`.
-    wait: How long at most, as `10s` or `5m`; 0: the default. No wait is longer than 50 s.
+    wait: Maximum time to wait, such as `10s` or `5m`; 0 selects the default. Waits are capped at 50 s.
     """
 
     key: str
@@ -108,14 +108,14 @@ class GetKv(ConsulRequest, kw_only=True):
     "PUT", KEY, Role.WRITE, bool, *READ, "update_in_progress", "storage_full", content="consul", reach="translated"
 )
 class PutKv(ConsulChange, kw_only=True):
-    """Writes a key and answers `true`, or `false` if `cas` does not hold.
+    """Writes a key and returns `true`, or `false` if the `cas` check fails.
 
-    key: The key, slashes and all.
-    data: The value, whatever its media type.
-    flags: A number to keep with it, below 2^64.
-    cas: The `ModifyIndex` that the key must have; 0: it must not be there.
-    acquire: Refused: there are no locks.
-    release: Refused: there are no locks.
+    key: The key, which may contain slashes.
+    data: The value, in any media type.
+    flags: An unsigned 64-bit integer to store with the value.
+    cas: The `ModifyIndex` that the key must have, or 0 if the key must not exist.
+    acquire: Refused, because locks are not supported.
+    release: Refused, because locks are not supported.
     """
 
     key: str
@@ -128,10 +128,10 @@ class PutKv(ConsulChange, kw_only=True):
 
 @operation("DELETE", KEY, Role.WRITE, bool, *READ, "update_in_progress", content="consul", reach="translated")
 class DeleteKv(ConsulChange, kw_only=True):
-    """Removes a key and answers `true`, or `false` if `cas` does not hold.
+    """Deletes a key and returns `true`, or `false` if the `cas` check fails.
 
-    key: The key, slashes and all.
-    recurse: Remove all keys that begin with this.
+    key: The key, which may contain slashes.
+    recurse: Treat `key` as a prefix and delete all matching keys.
     cas: The `ModifyIndex` that the key must have.
     """
 
@@ -152,7 +152,7 @@ class DeleteKv(ConsulChange, kw_only=True):
     reach="translated",
 )
 class PutTxn(ConsulChange, kw_only=True):
-    """Does up to 128 operations on keys, all or none. One that changes any needs the role write.
+    """Runs up to 128 key operations atomically. A transaction that changes keys requires the write role.
 
     data: A JSON array of `{"KV": {"Verb", "Key", "Value", "Flags", "Index"}}`.
     """

@@ -27,7 +27,7 @@ from lastgood.api.snapshots import RolledBack
 
 
 class Event(Struct, frozen=True):
-    """Something that happened. `seq` is None for a node's own events; `facts` are the members beyond the named ones.
+    """A cluster event. `seq` is None for node-local events, and `facts` holds the type-specific fields.
 
     >>> before = await room.snapshot("good")
     >>> async for event in store.events(space=room.name, after=0):
@@ -59,10 +59,10 @@ def event_of(members: dict[str, Any]) -> Event:
 
 
 class Rollback(RolledBack, frozen=True, kw_only=True):
-    """A rollback, as its event reports it. `update`: id of the update whose end it was, or None. `by`: name of the
-    token that asked for it, or None.
+    """A rollback event. `update` is the ID of the update that it ended, and `by` is the name of the token that
+    requested it. Either may be None.
 
-    With `seq` 0 its event is no longer kept: only `epoch` and `lvc` are known, as they are now.
+    If `seq` is 0, the event is no longer retained, and only the current `epoch` and `lvc` are known.
 
     >>> begun, before = room.epoch, await room.snapshot("good")
     >>> done = await room.rollback(before, reason="just so")
@@ -87,16 +87,16 @@ def rollback_of(event: Event) -> Rollback:
 
 
 class EventBody(Struct):
-    """Members of every event. Further members depend on `type`.
+    """Fields common to all events. Additional fields depend on `type`.
 
-    type: What happened, as `snapshot.created` or `rollback.confirmed`.
-    space: Name of the space that it happened to, null if to none.
-    index: Index of the log entry that made it happen, null for a node's own events.
+    type: Event type, such as `snapshot.created` or `rollback.confirmed`.
+    space: Name of the affected space, or null.
+    index: Index of the log entry that caused the event; null for node-local events.
     at: When it happened (RFC 3339).
-    seq: Number of the event, to resume from; a node's own events have none.
-    node: Id of the node whose own event it is.
-    by: Name of the token that asked for what happened, if there was one.
-    program: Name of the program that asked for it, if one did.
+    seq: Sequence number from which a client can resume. Node-local events have none.
+    node: For a node-local event, the ID of the node.
+    by: Name of the token that requested the action, if any.
+    program: Name of the program that requested the action, if any.
     address: Address of that program.
     """
 
@@ -113,13 +113,13 @@ class EventBody(Struct):
 
 @operation("GET", "/v1/events", Role.READ, list[EventBody], "gone", *READ, content="events", reach="named")
 class GetEvents(Request, kw_only=True):
-    """Returns events, or follows them as server-sent events if `Accept` asks for that.
+    """Returns events, or streams them as server-sent events if the `Accept` header requests it.
 
     index: Return only events after this `seq`.
-    wait: How long to wait for an event if there is none yet, as `500ms` or `10s`; over HTTP 50 s at most.
+    wait: Maximum time to wait for an event, such as `500ms` or `10s`. The limit over HTTP is 50 s.
     space: Only events of this space.
     types: Only events of these types, separated by commas.
-    last_event_id: The last event that a client of server-sent events has seen; it gets those after it.
+    last_event_id: Resume a server-sent event stream after this event.
     """
 
     index: Natural | None = None
@@ -137,12 +137,12 @@ LinkState = Annotated[str, one_of("healthy", "waiting", "retransmitting", "packe
 
 
 class TransferPeer(Struct, frozen=True):
-    """One peer of an incoming transfer: the state of the connection to it, and the bytes of pages that came from it.
+    """A peer of an incoming snapshot transfer, with its connection state and the bytes received from it.
 
-    peer: Id of the node.
-    state: What the connection does: `source` sends pages. `joining` and `helping` come from older nodes only.
-    done_bytes: Bytes of pages that came from this peer.
-    link: Always `healthy`; older nodes told more.
+    peer: ID of the node.
+    state: `source` if the peer is sending pages. Only older nodes report `joining` and `helping`.
+    done_bytes: Page bytes received from this peer.
+    link: Always `healthy`. Only older nodes report other values.
     """
 
     peer: str
@@ -152,13 +152,13 @@ class TransferPeer(Struct, frozen=True):
 
 
 class TransferLinkChange(Struct, frozen=True):
-    """A link of an incoming transfer went over into another state, as older nodes tell it.
+    """A change in the link state of an incoming transfer. Only older nodes report these.
 
     at: When it happened (RFC 3339).
-    before: State that it left.
-    after: State that it is in since then.
-    reason: What made it change.
-    limit_bytes_per_s: Limit of the rate after it, null if there is none.
+    before: Previous state.
+    after: New state.
+    reason: Cause of the change.
+    limit_bytes_per_s: Rate limit after the change, or null if unlimited.
     """
 
     at: str | None
@@ -170,9 +170,9 @@ class TransferLinkChange(Struct, frozen=True):
 
 
 class TransferLink(Struct, frozen=True):
-    """Always `healthy`, without changes; older nodes told more.
+    """Link state of a transfer. Only older nodes report changes, or a state other than `healthy`.
 
-    state: How well the connection does.
+    state: Health of the connection.
     changes: The latest changes of this state.
     """
 
@@ -181,20 +181,20 @@ class TransferLink(Struct, frozen=True):
 
 
 class Transfer(Struct, frozen=True):
-    """A running or lately finished transfer of the asked node.
+    """A running or recently finished transfer on the responding node.
 
     purpose: What is transferred, and why.
-    state: How far it is; one that is `retrying` goes on where it stopped.
+    state: Current phase. A transfer that is `retrying` resumes where it stopped.
     resent_bytes: Bytes that were sent more than once because of interruptions.
-    rate_bytes_per_s: Present rate.
-    limit_bytes_per_s: Limit of the rate, null if there is none.
+    rate_bytes_per_s: Current throughput.
+    limit_bytes_per_s: Rate limit, or null if unlimited.
     started: When it began (RFC 3339).
-    eta_s: Seconds that it will still take at this rate.
+    eta_s: Estimated seconds remaining at the current throughput.
     peers: Nodes that the state comes from.
     link: Always `healthy`.
-    index: Index of the log that an incoming state is of.
+    index: Log index of the incoming snapshot.
     lag_entries: Log entries that the node was behind.
-    reason: Why it does not go on, or failed.
+    reason: Why the transfer is stalled or has failed.
 
     >>> [transfer.state for transfer in await store.transfers() if transfer.done_bytes < 0]
     []
@@ -224,12 +224,12 @@ class Transfer(Struct, frozen=True):
 
 @operation("PUT", "/v1/transfers/{id}", Role.WRITE, Transfer, reach="closed")
 class TellTransfer(Request, kw_only=True):
-    """Tells a node how far the client is with a stream that it sends or receives, at least every 15 s.
+    """Reports the progress of a stream that a client is sending or receiving. Call it at least every 15 s.
 
-    id: Id that the client gave to the stream.
-    purpose: What the stream is for; `backup-run` is the end of a run that has backed up all spaces below a prefix.
-    prefix: Of a run of backups: what the names of its spaces begin with. Empty: all spaces.
-    state: How it stands.
+    id: Stream ID chosen by the client.
+    purpose: Purpose of the stream. `backup-run` reports a completed backup of all spaces with a prefix.
+    prefix: For a backup run, the name prefix of its spaces; empty for all spaces.
+    state: Current state of the stream.
     reason: Why it failed.
     """
 
@@ -249,9 +249,9 @@ class TellTransfer(Request, kw_only=True):
 
 @operation("GET", "/v1/transfers", Role.READ, list[Transfer], reach="closed")
 class ListTransfers(Request, kw_only=True):
-    """Lists the transfers of the asked node, newest first.
+    """Lists the transfers on the responding node, newest first.
 
-    before: Number that the page before ended with, as its `Link` says.
+    before: Pagination cursor from the `Link` header of the previous page.
     """
 
     limit: Limit = 100
@@ -263,11 +263,11 @@ class ListTransfers(Request, kw_only=True):
 
 
 class HappeningStep(Struct, frozen=True):
-    """One step of something that took a while.
+    """One step of a long-running activity.
 
-    at: When it was made (RFC 3339).
-    what: What it did.
-    by: Name of the token that asked for it, null if no client did.
+    at: Time of the step (RFC 3339).
+    what: Description of the step.
+    by: Name of the requesting token, or null if no client requested it.
     """
 
     at: str
@@ -276,9 +276,9 @@ class HappeningStep(Struct, frozen=True):
 
 
 class TouchedSpace(Struct, frozen=True):
-    """A space that something happened to.
+    """A space affected by an activity.
 
-    back: Id of the snapshot that undoes the action, null if there is none.
+    back: ID of the snapshot that undoes the action, null if there is none.
     """
 
     space: str
@@ -288,22 +288,22 @@ class TouchedSpace(Struct, frozen=True):
 class Happening(Struct, frozen=True):
     """One entry of the activity history: an action of a client, or a fault.
 
-    at: When it was last heard of (RFC 3339).
+    at: Time of the latest related event (RFC 3339).
     began: When it began.
-    kind: What it was.
-    what: What happened, in words.
+    kind: Kind of activity.
+    what: Human-readable description.
     state: `open`: in progress; `done`; `back`: something was rolled back; `trouble`: a fault, present or past.
-    by: Name of the token that asked for it, null if no client did.
-    reason: Why.
-    spaces: How many spaces it touched.
-    named: The first of these.
-    undone: How many changes of spaces it undid.
-    steps: How it went, oldest first.
-    update: Id of the update that it was, null if it was none.
-    service: Name of the service whose route it moved, null if it moved none.
+    by: Name of the requesting token, or null if no client requested it.
+    reason: Reason for the activity.
+    spaces: Number of affected spaces.
+    named: The first few affected spaces.
+    undone: Number of changes rolled back.
+    steps: Steps of the activity, oldest first.
+    update: ID of the related update, or null.
+    service: Name of the service whose route changed, or null.
     undo: For a rollback of many spaces, the label that undoes it; null if it has been undone.
-    only: The part of the spaces that rolled back. Absent if all of them did.
-    program: Name of the program that asked for it, null if none did or it is not known any more.
+    only: Path of the part that was rolled back. Absent if entire states were rolled back.
+    program: Name of the requesting program; null if there was none or it is no longer known.
     address: Address of that program.
 
     >>> before = await room.snapshot("good")
@@ -356,9 +356,9 @@ def rollback_text(facts: dict[str, Any], named: list[TouchedSpace]) -> str:
 
 @operation("GET", "/v1/history", Role.READ, list[Happening], reach="closed")
 class ListHistory(Question, kw_only=True):
-    """Tells what happened lately, newest first: releases, updates, rollbacks, and troubles of nodes.
+    """Lists recent releases, updates, rollbacks and node faults, newest first.
 
-    limit: At most so many.
+    limit: Maximum number of entries to return.
     """
 
     limit: Limit = 100

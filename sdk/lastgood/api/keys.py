@@ -42,10 +42,10 @@ class KeyEntry(Struct, frozen=True):
     """A key and its value.
 
     key: The key.
-    value: Its value, any bytes.
+    value: The value, as arbitrary bytes.
     flags: A number that the client stored with the value.
-    create_index: Index of the change that made the key.
-    modify_index: Index of its newest change, which `cas` asks for.
+    create_index: Index of the change that created the key.
+    modify_index: Index of the key's latest change, for use with `cas`.
 
     >>> await store.kv.put("motd", b"hello")
     True
@@ -61,9 +61,10 @@ class KeyEntry(Struct, frozen=True):
 
 
 class Found(Struct, frozen=True):
-    """Keys that were found, in their order.
+    """Matching keys, sorted by name.
 
-    index: Rises with every change of the requested keys, including deletions. Send it back to wait for the next change.
+    index: Increases with every change to the requested keys, including deletions. Pass it in the next request to wait
+        for a change.
     entries: The keys.
 
     >>> found = await store.kv.list("none/")
@@ -76,14 +77,15 @@ class Found(Struct, frozen=True):
 
 
 class KeyStep(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """One step of a list that happens as a whole or not at all.
+    """One step of an atomic key transaction.
 
     verb: What to do: `set` and `cas` write; `delete`, `delete-cas` and `delete-tree` remove; `check-index` and
         `check-not-exists` are conditions; `get`, `get-or-empty` and `get-tree` read.
-    key: The key; for `-tree` a prefix.
+    key: The key, or a prefix for the `-tree` verbs.
     value: The value to write, at most 512 KiB.
-    flags: A number to keep with it, below 2^64.
-    index: The `modify_index` that the key must have, for `cas`, `delete-cas` and `check-index`; 0: it is not there.
+    flags: An unsigned 64-bit integer to store with the value.
+    index: For `cas`, `delete-cas` and `check-index`, the `modify_index` that the key must have, or 0 if the key must
+        not exist.
 
     >>> first = lastgood.KeyStep("set", "route/shop/current", b"v2")
     >>> (await store.kv.txn([first, lastgood.KeyStep("delete", "route/shop/old")])).entries[0].key
@@ -102,12 +104,12 @@ class KeyChange(Struct, frozen=True):
 
     key: The key.
     index: Index of the change.
-    at: When it was made (RFC 3339).
-    value: What the key became; null: it was removed.
+    at: Time of the step (RFC 3339).
+    value: The new value, or null if the key was deleted.
     flags: The number that was written with it.
-    by: Name of the token that it was made with, null if there was none or it is not known any more.
-    program: Name of the program that made it, null if it is not known any more.
-    address: Address of that program, null if it is not known any more.
+    by: Name of the token used; null if there was none or it is no longer known.
+    program: Name of the program that made the change, or null if no longer known.
+    address: Address of that program, or null if no longer known.
 
     >>> await store.kv.put("motd", b"bye")
     True
@@ -128,9 +130,9 @@ class KeyChange(Struct, frozen=True):
 class KeyBack(Struct, frozen=True):
     """A key that a rollback would change.
 
-    key: Its name.
-    value: What it is now; null if it is not there.
-    then: What it would be.
+    key: Name of the key.
+    value: Current value, or null if the key does not exist.
+    then: Value after the rollback.
 
     >>> known = (await store.kv.list("motd")).index
     >>> await store.kv.put("motd", b"oops")
@@ -148,11 +150,11 @@ class KeysRolledBack(Struct, frozen=True):
     """A finished rollback of keys.
 
     index: Index of this change.
-    to_index: Index whose state is back.
-    keys: How many keys changed by it.
+    to_index: Index whose state was restored.
+    keys: Number of keys changed.
     dry_run: True for a dry run: nothing has changed.
-    changes: For a dry run the first keys that would change: at most 1,000, with 4 MiB.
-    undo: The index to undo it with. Absent if no key changed.
+    changes: For a dry run, the keys that would change, up to 1,000 keys or 4 MiB.
+    undo: Index to pass to undo this rollback. Absent if no key changed.
 
     >>> before = await store.kv.list("motd")
     >>> await store.kv.put("motd", b"oops")
@@ -171,14 +173,14 @@ class KeysRolledBack(Struct, frozen=True):
 
 @operation("GET", "/v1/keys", Role.READ, Found, "too_large", "rate_limited", reach="named")
 class ListKeys(Question, kw_only=True):
-    """Returns one key, or all below a prefix; with `index`, waits until one of them has changed.
+    """Returns a key, or all keys with a prefix. With `index`, waits until one of them changes.
 
     key: The one key to return.
-    prefix: Return all keys that begin with this.
-    only: `keys`: without their values.
-    after: Return only keys behind this one, and no more than 1 MiB of them; empty: from the first one on.
-    index: Wait for a change after this `index` of an earlier answer.
-    wait: How long to wait at most, as `500ms` or `10s`; over HTTP no longer than 50 s.
+    prefix: Return all keys with this prefix.
+    only: Set to `keys` to omit the values.
+    after: Return up to 1 MiB of keys that sort after this one. An empty value starts at the first key.
+    index: Wait for a change after this `index` from an earlier response.
+    wait: Maximum time to wait, such as `500ms` or `10s`. The limit over HTTP is 50 s.
     """
 
     key: KeyName | None = None
@@ -191,11 +193,12 @@ class ListKeys(Question, kw_only=True):
 
 @operation("POST", "/v1/keys", Role.WRITE, Found, "conflict", "update_in_progress", "too_large", reach="named")
 class PostKeys(Signed, kw_only=True):
-    """Changes keys by a list of steps that all happen, or none.
+    """Applies a list of key operations atomically.
 
     While a release is running, other changes of its route are refused.
 
-    steps: The steps, in order. Those that read can't be repeated, so they take no idempotency key.
+    steps: The steps, in order. A transaction with read steps does not accept an idempotency key, because its results
+        cannot be replayed.
     """
 
     steps: Annotated[list[KeyStep], Meta(min_length=1, max_length=KEY_STEPS_MAX)]
@@ -204,10 +207,10 @@ class PostKeys(Signed, kw_only=True):
 
 @operation("GET", "/v1/keys/history", Role.READ, list[KeyChange], "too_large", reach="named")
 class ListKeyChanges(Question, kw_only=True):
-    """Lists the newest changes of the keys below a prefix that are still kept, newest first.
+    """Lists the retained changes to keys with a prefix, newest first.
 
-    prefix: All keys that begin with this; without it, all keys.
-    only: `key`: only the key that is `prefix` itself.
+    prefix: Key prefix. Defaults to all keys.
+    only: Set to `key` to match `prefix` exactly.
     """
 
     prefix: KeyPrefix = ""
@@ -226,13 +229,13 @@ class ListKeyChanges(Question, kw_only=True):
     reach="named",
 )
 class PostKeysRollback(Accountable, kw_only=True):
-    """Brings all keys below a prefix back to what they were, in one step.
+    """Rolls back all keys with a prefix atomically.
 
-    prefix: All keys that begin with this; empty: all keys.
-    index: The `index` of an answer or of a change; the state right after it comes back. Give either this or `at`.
-    at: A time (RFC 3339), or how long ago: `10m ago`.
-    dry_run: Only tell what would change.
-    undo: Roll back only the keys that the change at `index` changed, to what they were before it.
+    prefix: Key prefix; empty for all keys.
+    index: Restore the state immediately after this `index` from a response or change. Specify either this or `at`.
+    at: An RFC 3339 timestamp, or a relative time such as `10m ago`.
+    dry_run: Report what would change without changing anything.
+    undo: Undo only the change at `index`, restoring the previous values of its keys.
     """
 
     prefix: KeyPrefix

@@ -65,7 +65,7 @@ HOLDER_PATTERN: Final = f"^{_NAME}{END}"
 
 
 class Names(enum.Enum):
-    """Marks the type of a member that names data. A limited token must have a prefix of its value."""
+    """Marks a field that names data. A restricted token must allow a prefix of the field's value."""
 
     SPACE = enum.auto()
     SPACES = enum.auto()  # by a prefix
@@ -126,7 +126,7 @@ def one_of(*values: str) -> Meta:
 
 
 class Role(enum.IntEnum):
-    """Rights of a token; a higher role includes the lower ones. NOBODY may look at the probes."""
+    """Permissions of a token. A higher role includes the lower ones; NOBODY may access only the probes."""
 
     NOBODY = 0
     READ = 1
@@ -141,19 +141,19 @@ class Request(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True, kw
 
 
 class Question(Request, kw_only=True):
-    """A request that changes nothing, so a node may also answer it from its own state."""
+    """A read-only request, which a node may also serve from its local state."""
 
     consistency: Consistency = "linearizable"
 
 
 class SpaceQuestion(Question, kw_only=True):
-    """About one space."""
+    """A read-only request for one space."""
 
     space: SpaceName
 
 
 class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Author of a change. `token`: its name, None where nodes ask for none. `program`: as it names itself."""
+    """Author of a change: the token's name (None without authentication) and the program's self-reported name."""
 
     token: str | None
     program: str
@@ -163,8 +163,8 @@ class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class Seated(Request, kw_only=True):
     """A change. It may have an idempotency key, or a sequence number in a session (stream only).
 
-    `seq` is its number in `session`; everything below `ack` has been answered. Filled in when it is first sent.
-    `author`: the node that was asked fills it in, whatever a client says.
+    `seq` is its sequence number in `session`, and the client has received every response below `ack`. These are set
+    when the request is first sent. The receiving node sets `author`, overriding any value from the client.
     """
 
     idempotency_key: IdempotencyKey | None = None
@@ -175,9 +175,9 @@ class Seated(Request, kw_only=True):
 
 
 class Signed(Seated, kw_only=True):
-    """A change whose events tell its author.
+    """A change whose events record its author.
 
-    `by` is the name of the author's token. The node that was asked fills it in, whatever a client says.
+    `by` is the name of the author's token. The receiving node sets it, overriding any value from the client.
     """
 
     by: str | UnsetType = UNSET
@@ -193,9 +193,9 @@ class Nothing(Request, kw_only=True):
 
 @dataclass(frozen=True, eq=False)
 class Operation:
-    """One operation. `answer`: type of the body, None for none; `statuses` of success, the usual one first.
+    """An API operation. `answer` is the response type or None; `statuses` are its success codes, the usual first.
 
-    `errors`: codes beyond those that follow from its members.
+    `errors` lists error codes in addition to those implied by the request's fields.
     """
 
     id: str

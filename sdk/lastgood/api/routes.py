@@ -28,11 +28,11 @@ class RouteChoice(Struct, frozen=True):
 class GetRoute(Question, kw_only=True):
     """Returns the version of a service that serves a user.
 
-    Attributes of the user, which cohorts match, are parameters such as `attr.group=beta`.
+    Pass the user attributes that cohorts match as parameters, such as `attr.group=beta`.
 
     service: Name of the service.
-    user: Id of the user; without it only cohorts count.
-    attr: Attributes of the user by their names.
+    user: ID of the user. If omitted, only cohort rules apply.
+    attr: User attributes by name.
     """
 
     service: ServiceName

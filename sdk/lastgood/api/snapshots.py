@@ -45,19 +45,19 @@ REASONS: Final = (
 
 
 class Snapshot(Struct, frozen=True):
-    """An immutable point of a space.
+    """An immutable point-in-time state of a space.
 
     space: Name of the space that it was taken of.
-    label: Name that it was given, null if none.
+    label: Label of the snapshot, or null.
     reason: Why it was taken: on request, by a rule of the policy, before a rollback or update, or for a `moment` that
         many spaces roll back to.
-    base: Id of the snapshot that it is a difference to, null for a full one.
-    root: Checksum over all of its pages, null while it is computed.
-    pages: Pages that hold something.
+    base: ID of the snapshot that this one is based on; null for a full snapshot.
+    root: Checksum of all pages, or null while it is being computed.
+    pages: Number of pages that contain data.
     dirty_pages: Pages that changed since `base`.
     bytes: `dirty_pages` × page size.
-    expires: When it is deleted (RFC 3339), null for never.
-    pins: Holders that keep it. It is not deleted while there is one.
+    expires: Expiry time (RFC 3339), or null if the snapshot does not expire.
+    pins: Holders that have pinned the snapshot. A pinned snapshot is not deleted.
 
     >>> before = await room.snapshot("v2.3.0")
     >>> before.id, before.label, before.kind, before.pins
@@ -87,10 +87,10 @@ class Snapshot(Struct, frozen=True):
 
 @operation("POST", f"{SPACE}/snapshots", Role.WRITE, Snapshot, status=201, reach="named")
 class CreateSnapshot(Seated, kw_only=True):
-    """Takes a snapshot and answers when its checksum is known.
+    """Takes a snapshot and responds once its checksum has been computed.
 
-    kind: `auto` lets the cluster choose; `full` begins a new baseline; `import` is as auto, and neither `ring` nor
-        `labelled` removes it until the next import.
+    kind: `auto` lets the cluster choose, and `full` starts a new baseline. `import` is like `auto`, but exempts the
+        snapshot from the `ring` and `labelled` limits until the next import.
     """
 
     space: SpaceName
@@ -104,8 +104,8 @@ class CreateSnapshot(Seated, kw_only=True):
 class Cut(Struct, frozen=True):
     """Snapshots of many spaces at one log index.
 
-    snapshots: One of each space, if there are at most 1,024; else it is empty.
-    spaces: How many spaces there are snapshots of. Absent where `snapshots` has them all.
+    snapshots: One snapshot per space; empty if there are more than 1,024 spaces.
+    spaces: Number of spaces. Absent if `snapshots` lists them all.
 
     >>> cut = await store.snapshot_many([room.name], label="all")
     >>> [one.label for one in cut.snapshots]
@@ -176,7 +176,7 @@ class UnpinSnapshot(PinSnapshot, kw_only=True):
 
 @operation("GET", f"{SNAPSHOT}/data", Role.READ, Read, status=(200, 206, 304), content="bytes", reach="named")
 class GetSnapshotData(SpaceQuestion, kw_only=True):
-    """Returns bytes of a snapshot, which never change."""
+    """Returns bytes from a snapshot. The content is immutable."""
 
     snapshot: SnapshotRef
     offset: Natural | None = None
@@ -192,8 +192,8 @@ class GetDigests(SpaceQuestion, kw_only=True):
 
     docs/format.md describes the rows.
 
-    from: Number of the first leaf; a leaf stands for 256 pages.
-    limit: Return at most so many leaves.
+    from: Number of the first leaf. Each leaf covers 256 pages.
+    limit: Maximum number of leaves to return.
     """
 
     snapshot: SnapshotRef
@@ -203,9 +203,9 @@ class GetDigests(SpaceQuestion, kw_only=True):
 
 @operation("GET", f"{SNAPSHOT}/pages", Role.READ, Read, "range_not_satisfiable", content="bytes", reach="named")
 class ReadPages(SpaceQuestion, kw_only=True):
-    """Returns scattered pages of a snapshot, one after the other.
+    """Returns the selected pages of a snapshot, concatenated.
 
-    ranges: Page numbers, as `3,8-11`, in ascending order; together at most 1 MiB.
+    ranges: Page numbers in ascending order, such as `3,8-11`, totalling at most 1 MiB.
     """
 
     snapshot: SnapshotRef
@@ -217,12 +217,12 @@ class ReadPages(SpaceQuestion, kw_only=True):
 class SpaceContent(Struct, frozen=True):
     """All bytes of a small space at one version.
 
-    data: The bytes, null if they are more than 256 KiB or no longer kept.
-    root: Their checksum.
-    lvc: Their version, 0 if it is no longer kept.
-    snapshot: Id of the snapshot that they are from, null if none.
-    epoch: Present epoch of the space, null if that was deleted.
-    holders: Who has pinned any snapshot of the space.
+    data: The content, or null if it exceeds 256 KiB or is no longer retained.
+    root: Checksum of the content.
+    lvc: Version of the content, or 0 if it is no longer retained.
+    snapshot: ID of the snapshot that was read, or null.
+    epoch: Current epoch of the space, or null if the space was deleted.
+    holders: Holders of pins on any snapshot of the space.
     """
 
     data: bytes | None
@@ -237,12 +237,12 @@ class SpaceContent(Struct, frozen=True):
 class ReadContents(Question, kw_only=True):
     """Returns the bytes of many small spaces as they were after one log entry.
 
-    The answer has the order of `uids`, and null for a space that was not there. It ends early after 1 MiB.
+    Results are in the order of `uids`, with null for a space that did not exist. The list is truncated after 1 MiB.
 
-    uids: Up to 256 uids of this cluster's spaces, as `3,8,11`. They may be deleted ones.
-    index: Index of the entry, as a snapshot tells it.
-    at_ms: Time of the entry in milliseconds since 1970. With it the bytes come from the undo log.
-    label: With this instead they come from the snapshots that the entry took.
+    uids: Up to 256 UIDs of spaces in this cluster, such as `3,8,11`. Deleted spaces are allowed.
+    index: Index of the log entry, as reported by a snapshot.
+    at_ms: Unix time of the entry in milliseconds. If set, the content is read from the undo log.
+    label: Read from the snapshots that the entry took with this label, instead of using `at_ms`.
     """
 
     uids: Annotated[str, Meta(pattern=f"^[0-9]{{1,19}}(?:,[0-9]{{1,19}}){{0,255}}{END}")]
@@ -270,10 +270,10 @@ class Diff(Struct, frozen=True):
 
 @operation("GET", f"{SPACE}/snapshots/{{a}}/diff/{{b}}", Role.READ, Diff, reach="named")
 class DiffSnapshots(SpaceQuestion, kw_only=True):
-    """Returns which pages differ between two snapshots, or between a snapshot and the present state.
+    """Returns the pages that differ between two snapshots, or between a snapshot and the current state.
 
-    a: The first snapshot: its id or `@label`.
-    b: The second one, or `live` for the present state.
+    a: The first snapshot: its ID or `@label`.
+    b: The second snapshot, or `live` for the current state.
     """
 
     a: SnapshotRef
@@ -284,11 +284,11 @@ class DiffSnapshots(SpaceQuestion, kw_only=True):
 
 
 class Writer(Struct, frozen=True):
-    """A client that is connected and has written to the space lately.
+    """A connected client that has recently written to the space.
 
-    client: How it names itself: the SDK tells program, process id and host, others their `User-Agent`.
-    address: Where it connects from.
-    wrote: When it last wrote, to a few seconds (RFC 3339).
+    client: Self-reported identity: program, process ID and host for the SDK, or `User-Agent` for other clients.
+    address: Network address of the client.
+    wrote: Time of the client's last write, accurate to a few seconds (RFC 3339).
     """
 
     client: str
@@ -297,7 +297,7 @@ class Writer(Struct, frozen=True):
 
 
 class Overwritten(Struct, frozen=True):
-    """Changes by one program that a rollback overwrites, good or bad.
+    """Changes by one program that a rollback overwrites, including valid changes.
 
     by: Name of its token, null if there was none.
     program: Name of the program. Null for changes whose author is no longer known, or was not looked up because there
@@ -311,15 +311,15 @@ class Overwritten(Struct, frozen=True):
 
 
 class RolledBack(Struct, frozen=True):
-    """A rollback that happened.
+    """Result of a completed rollback.
 
-    snapshot: Id of the snapshot that it rolled back to, null if a version was named.
+    snapshot: ID of the restored snapshot, or null if the target was a version.
     pages_reverted: Number of pages that it changed.
     verified: Whether the content was compared with its checksums.
-    took_ms: Milliseconds that it took, null in the answer to a repeated request.
-    writers: Connected clients that have written to the space lately, newest first. Absent if there are none.
-    undone: How many changes it rolled back, without earlier rollbacks. Absent below feature level 4.
-    authors: Who made these changes, the one with most first. Only the newest are looked up; a dry run looks further.
+    took_ms: Duration in milliseconds; null in the response to a retry.
+    writers: Connected clients that recently wrote to the space, most recent first. Absent if there are none.
+    undone: Number of changes rolled back, excluding earlier rollbacks. Absent below feature level 4.
+    authors: Authors of these changes, most active first. Only recent changes are attributed; a dry run examines more.
 
     >>> before = await room.snapshot("good")
     >>> written = await room.write(0, b"bad")
@@ -347,10 +347,10 @@ class DryRun(Struct, frozen=True):
     """Changes that a rollback would make.
 
     pages_changed: Number of pages that it would change.
-    dry_run: Always true: nothing has happened.
-    to_lvc: Version that it would go back to. Absent if another space had the name then.
-    undone: How many changes it would roll back, without earlier rollbacks.
-    authors: Who made these changes, the one with most first. Absent if there are none.
+    dry_run: Always true, because nothing was changed.
+    to_lvc: Version that would be restored. Absent if the name belonged to a different space at that time.
+    undone: Number of changes that would be rolled back, excluding earlier rollbacks.
+    authors: Authors of these changes, most active first. Absent if there are none.
 
     >>> before = await room.snapshot()
     >>> written = await room.write(0, b"changed")
@@ -385,13 +385,14 @@ class RollbackIf(Request, kw_only=True):
     reach="named",
 )
 class PostRollback(Accountable, kw_only=True):
-    """Brings a space back to a snapshot, to a version, or to before an update.
+    """Rolls a space back to a snapshot, a version, a time, or the state before an update.
 
-    to: The moment: a snapshot's id or `@label`, or any other as in `at`. Give either this, `lvc`, `update` or `at`.
+    to: A snapshot ID, `@label`, or any moment that `at` accepts. Specify exactly one of `to`, `lvc`, `update` and `at`.
     lvc: The version to roll back to. `undo_from_lvc` of the space is the oldest.
-    update: Label or id of an update over the space, however it ended; of several with that label the newest.
-    dry_run: Only tell what would change.
-    at: The moment: a time (RFC 3339), or any of the others as `17`, `@good`, `lvc:1042` and `update:v2`.
+    update: Label or ID of an update that covered the space, regardless of its outcome. A label selects the most recent
+        match.
+    dry_run: Report what would change without changing anything.
+    at: An RFC 3339 timestamp, or another moment such as `17`, `@good`, `lvc:1042` or `update:v2`.
     """
 
     space: SpaceName
@@ -406,12 +407,12 @@ class PostRollback(Accountable, kw_only=True):
 
 
 class SpaceMended(Struct, frozen=True):
-    """One space of a rollback of only what is bad.
+    """Result of a selective rollback for one space.
 
-    lvc: Version that it, or a part of it, rolled back to.
-    at: End of the time in which the space had that version (RFC 3339).
+    lvc: Version to which the space, or the selected part, was rolled back.
+    at: End of the period during which the space had that version (RFC 3339).
     changes: Some of the fields that differ, as they were before and after the rollback.
-    more: Whether there are more of these.
+    more: Whether more fields differ than are listed.
     """
 
     space: str
@@ -424,33 +425,36 @@ class SpaceMended(Struct, frozen=True):
 class SpacesRolledBack(Struct, frozen=True):
     """Result of a rollback of many spaces, or of its dry run.
 
-    prefix: All spaces whose names begin with this, null for those of an update.
-    changed: Number of spaces that had changed since.
-    writes: Number of changes that were undone in them, good or bad. With `only`: those that changed a value which went
-        back.
-    made: Number of spaces that were created after the moment, and so were deleted; `lastgood space restore` brings them
-        back.
-    restored: Number of spaces that had been deleted since and are back.
-    undo: Label of the snapshots that undo this rollback, null if nothing has happened.
-    epoch: Epoch that all of them have now, null if nothing has happened.
+    prefix: Name prefix of the spaces, or null if an update selected them.
+    changed: Number of spaces that had changed since the target moment.
+    writes: Number of changes rolled back, including valid ones. With `only`, counts only changes to the restored
+        values.
+    made: Number of spaces deleted because they were created after the target moment. `lastgood space restore` restores
+        them.
+    restored: Number of spaces restored because they were deleted after the target moment.
+    undo: Label of the snapshots that undo this rollback, or null if nothing was changed.
+    epoch: New epoch of the spaces, or null if nothing was changed.
     dry_run: True for a dry run: nothing has changed.
-    took_ms: Milliseconds that it took, null where nothing has happened.
-    writers: Connected clients that have written to these spaces lately, newest first. Absent if there are none.
-    to: What they rolled back to: a label, an update, or a time (RFC 3339).
-    earlier: Number of spaces of which only a state from before that time was kept. Only with `or_before`.
-    deleted: Names of the first of these spaces that were deleted. Absent if none was.
-    seen: Number of spaces that were looked at. Only for a selective rollback, like `spaces` and `without`.
-    spaces: The first 10,000 of those that rolled back.
-    without: Selected spaces that stay unchanged, with the reason or the members that have no good value. After 10,000
-        the last item counts the others.
-    authors: Who made the changes that `writes` counts, the one with most first. Absent if there are none.
-    at_most: True if `writes` may be too high, because not each change could be looked at. Absent otherwise.
-    only: The part of the states that rolled back, also if an undo has not named it. Absent for whole states.
-    prefixes: Of a dry run to a `@label` without a prefix: all that have this label, newest first. The first rolls back.
-    missing: From the SDK in a fleet: the clusters that have not rolled back, with the reason. Absent if all have.
-    other_authors: With `changed_by`: up to 1,000 other programs and tokens that have changed these spaces since.
+    took_ms: Duration in milliseconds, or null if nothing was changed.
+    writers: Connected clients that recently wrote to these spaces, most recent first. Absent if there are none.
+    to: Target of the rollback: a label, an update or a time (RFC 3339).
+    earlier: With `or_before`, the number of spaces for which only an earlier state was retained.
+    deleted: Names of the first few deleted spaces. Absent if none were deleted.
+    seen: Number of spaces examined. Like `spaces` and `without`, present only for a selective rollback.
+    spaces: The first 10,000 spaces that were rolled back.
+    without: Selected spaces that were skipped, each with the reason or the fields that have no good value. Beyond
+        10,000 spaces, the last item gives the number omitted.
+    authors: Authors of the changes counted in `writes`, most active first. Absent if there are none.
+    at_most: True if `writes` is an upper bound because some changes could not be examined. Absent otherwise.
+    only: Path that was rolled back, even if an undo request did not specify it. Absent for entire states.
+    prefixes: For a dry run to a `@label` without a prefix, all prefixes with that label, newest first. The rollback
+        applies to the first.
+    missing: Set by the SDK in a fleet: the clusters that were not rolled back, with the reason. Absent if all
+        succeeded.
+    other_authors: With `changed_by`, up to 1,000 other programs and tokens that changed these spaces after the target
+        moment.
     unknown_paths: Paths of `where` at which no state has a value to compare. Absent if there are none.
-    notice: A warning that spaces which were deleted since may no longer be kept. Usually absent.
+    notice: A warning that spaces deleted after the target moment may no longer be retained. Usually absent.
 
     >>> cut = await store.snapshot_many(prefix=room.name, label="good")
     >>> written = await room.write(0, b"bad")
@@ -498,26 +502,26 @@ class SpacesRolledBack(Struct, frozen=True):
     reach="named",
 )
 class PostRollbacks(Accountable, kw_only=True):
-    """Brings many spaces back to one moment, all or none.
+    """Rolls multiple spaces back to the same moment atomically.
 
-    prefix: All spaces whose names begin with this; without it those of the update, or of the newest `@label`.
-    to: `@label` of snapshots that were taken of all of them, or any other moment as in `at`. Give either this, `update`
-        or `at`.
-    update: Label or id of an update over them, however it ended; of several with that label the newest. If the spaces
-        below `prefix` had updates of their own with that label, each rolls back to its newest one.
-    dry_run: Only tell what would change.
-    keep_new: Leave spaces that were made since as they are, instead of deleting them.
-    fence: Give new epochs to all spaces whose names begin with this, so that writes with an old one are refused.
+    prefix: Name prefix of the spaces. Defaults to the spaces of the update or of the newest `@label`.
+    to: The `@label` of snapshots taken of all the spaces, or any moment that `at` accepts. Specify exactly one of `to`,
+        `update` and `at`.
+    update: Label or ID of an update that covered the spaces, regardless of its outcome. A label selects the most recent
+        match. If the spaces under `prefix` had separate updates with that label, each space uses its most recent one.
+    dry_run: Report what would change without changing anything.
+    keep_new: Keep spaces created after the target moment instead of deleting them.
+    fence: Assign new epochs to all spaces with this prefix, so that writes with an old epoch are refused.
     steps: Changes of keys, applied atomically with the rollback.
     at: The moment: a time (RFC 3339), `@label` or `update:LABEL`. For a time, at most 131,072 spaces and 1 GiB of pages
         may have changed since.
     or_before: If a space's state at that time is no longer kept, use its latest earlier state. Without this option the
         whole rollback is refused.
-    where: Roll back only spaces that match: a condition on their states, such as `players/*/gold < 0`, or a query that
-        returns rows of a SQLite database. Without a moment, each gets its own newest state that does not match.
-        With this, `only`, `changed_by` or `names` no space is deleted or restored.
-    only: Roll back only this part of the states, `players/*/gold`, or one table of a SQLite database.
-    changed_by: Roll back only spaces that this program or token has changed since.
+    where: Roll back only spaces that match this condition, such as `players/*/gold < 0`, or SQLite databases for which
+        this query returns rows. If no moment is given, each space is restored to its latest state that does not match.
+        No space is deleted or undeleted when `where`, `only`, `changed_by` or `names` is set.
+    only: Roll back only this path, such as `players/*/gold`, or this table of a SQLite database.
+    changed_by: Roll back only spaces that this program or token changed after the target moment.
     names: Roll back only these spaces.
     """
 
@@ -539,10 +543,10 @@ class PostRollbacks(Accountable, kw_only=True):
 
 @operation("POST", f"{SPACE}/adopt", Role.WRITE, RolledBack, "conflict", "update_in_progress", reach="named")
 class PostAdopt(Accountable, kw_only=True):
-    """Replaces the content of a space by a snapshot of another space; a rollback undoes that.
+    """Replaces a space's content with a snapshot of another space. A rollback can undo this.
 
     from: The snapshot to take the content from.
-    label: Take a snapshot of the result in the same step, with this name.
+    label: Atomically take a snapshot of the result with this label.
     owner: Number of the space's owner, if it has one.
     """
 

@@ -37,8 +37,8 @@ PageSize = Literal[4096, 8192, 16384, 32768, 65536]
 
 
 class Policy(Request, kw_only=True):
-    """When snapshots are due, how long things are kept, and whether writes need a condition. A setting that is left
-    out gets the server's default, and is not compared with an existing space.
+    """Controls when snapshots are taken, how long data is retained, and whether writes require a condition. Omitted
+    settings use the server's defaults and are not compared with those of an existing space.
 
     >>> small = await store.space("small-ring", create=True, policy=lastgood.Policy(ring=4))
     >>> (await small.info()).policy.ring
@@ -58,7 +58,7 @@ class Policy(Request, kw_only=True):
 
 
 class PolicyState(Struct, frozen=True):
-    """The policy in force.
+    """The effective policy of a space.
 
     >>> (await room.info()).policy.ring
     16
@@ -76,16 +76,16 @@ class PolicyState(Struct, frozen=True):
 
 
 class SpaceInfo(Struct, frozen=True):
-    """A space at one moment.
+    """Size, version, settings and state of a space.
 
     name: Name of the space.
-    pages: Pages that hold something.
+    pages: Number of pages that contain data.
     state: `updating` while an update waits for its confirmation, `rolling_back` during a rollback.
     dirty_pages: Pages that changed since the last snapshot.
     baseline_dirty_pages: Pages that changed since the last full or hybrid snapshot.
-    dirty_ratio: `baseline_dirty_pages` as a share of `pages`.
-    baseline: Id of the last full or hybrid snapshot, null if there is none.
-    last_snapshot: Id of the newest snapshot, null if there is none.
+    dirty_ratio: `baseline_dirty_pages` as a fraction of `pages`.
+    baseline: ID of the last full or hybrid snapshot, null if there is none.
+    last_snapshot: ID of the newest snapshot, null if there is none.
     undo_from_lvc: Oldest version that the space can roll back to without a snapshot.
     owner: Number of the owner, the only client that may write; null if there is none.
 
@@ -117,9 +117,9 @@ class SpaceInfo(Struct, frozen=True):
 
 
 class Fork(Request, kw_only=True):
-    """Another space as it was.
+    """A past state of another space, used as a source of content.
 
-    snapshot: The snapshot's id or `@label`, or another moment: a time (RFC 3339), `lvc:N` or `update:LABEL`.
+    snapshot: The snapshot ID or `@label`, or another moment: a time (RFC 3339), `lvc:N` or `update:LABEL`.
     """
 
     space: SpaceName
@@ -128,10 +128,10 @@ class Fork(Request, kw_only=True):
 
 @operation("PUT", SPACE, Role.WRITE, SpaceInfo, "conflict", status=(201, 200), reach="named")
 class PutSpace(Seated, kw_only=True):
-    """Creates a space, or answers with the one that exists if it has the same settings.
+    """Creates a space, or returns the existing space if it has the same settings.
 
-    from: Begin with the content of this snapshot.
-    label: Take a first snapshot of that content in the same step, with this name.
+    from: Initialize the space from this snapshot.
+    label: Atomically take a snapshot of the initial content with this label.
     """
 
     space: SpaceName
@@ -144,7 +144,7 @@ class PutSpace(Seated, kw_only=True):
 
 @operation("PATCH", SPACE, Role.WRITE, SpaceInfo, reach="named")
 class PatchSpace(Accountable, kw_only=True):
-    """Changes a space's policy; settings that are left out keep their values."""
+    """Changes a space's policy. Omitted settings keep their values."""
 
     space: SpaceName
     policy: Policy
@@ -153,10 +153,10 @@ class PatchSpace(Accountable, kw_only=True):
 
 @operation("GET", "/v1/spaces", Role.READ, list[SpaceInfo], reach="named")
 class ListSpaces(Question, kw_only=True):
-    """Lists the spaces in order of their names.
+    """Lists spaces, sorted by name.
 
     after: Return only spaces whose names come after this one.
-    prefix: Return only spaces whose names begin with this.
+    prefix: Return only spaces with this name prefix.
     """
 
     limit: Limit = 100
@@ -165,14 +165,14 @@ class ListSpaces(Question, kw_only=True):
 
 
 class ListedSpace(Struct, frozen=True):
-    """A space as a list shows it.
+    """Summary of a space in a listing.
 
     name: Name of the space.
     state: `updating` while an update waits for its confirmation, `rolling_back` during a rollback.
     size: Length of its content in bytes.
     undo_from_lvc: Oldest version that the space can roll back to without a snapshot.
-    last_snapshot: Id of the newest snapshot, null if there is none.
-    changed: When it was changed last (RFC 3339), null if it never was or that is not kept.
+    last_snapshot: ID of the newest snapshot, null if there is none.
+    changed: Time of the last change (RFC 3339); null if the space never changed or the time is no longer retained.
 
     >>> (listed,) = (await store.browse(room.name)).spaces
     >>> listed.lvc, listed.changed
@@ -192,7 +192,7 @@ class ListedSpace(Struct, frozen=True):
 class SpacesFound(Struct, frozen=True):
     """One page of the spaces that match a search.
 
-    count: How many there are.
+    count: Total number of matching spaces.
     spaces: The requested page, sorted.
 
     >>> written = await room.write(0, b"new")
@@ -207,14 +207,15 @@ class SpacesFound(Struct, frozen=True):
 
 @operation("GET", "/v1/catalogue", Role.READ, SpacesFound, reach="closed")
 class BrowseSpaces(Question, kw_only=True):
-    """Lists spaces in an order of your choice, and tells how many there are.
+    """Lists spaces in the requested order, with a total count.
 
-    Sorted by size or change, only the first 1,000 are available. With many spaces the order may be a few seconds old.
+    When sorting by size or change time, only the first 1,000 are available. With many spaces, the order may be a few
+    seconds out of date.
 
-    contains: Return only spaces whose names have this in them.
-    sort: By `name`; or the largest first (`size`), or the most recently changed first (`changed`).
-    from: Place of the first one.
-    only: `misplaced`: in a fleet, only spaces of this cluster that belong in another one.
+    contains: Return only spaces whose names contain this string.
+    sort: Sort by `name`, `size` (largest first) or `changed` (most recent first).
+    from: Offset of the first result.
+    only: Set to `misplaced` to list only spaces that belong in another cluster of the fleet.
     """
 
     contains: str = ""
@@ -230,10 +231,10 @@ class DeletedSpace(Struct, frozen=True):
     name: Name that the space had.
     size: Length of its content in bytes.
     deleted: When it was deleted (RFC 3339).
-    until: When it is removed for good (RFC 3339); earlier if the disk space is needed.
-    update: Id of the update whose end deleted it, null if a client deleted it.
-    held_by: Id of the open update that brings it back unless it is confirmed, null if there is none.
-    undo: If a rollback of many spaces deleted it, the label that undoes that one, as long as it is kept.
+    until: When the space will be removed permanently (RFC 3339). It may be removed earlier if disk space is needed.
+    update: ID of the update whose rollback deleted the space, or null if a client deleted it.
+    held_by: ID of the open update that will restore the space unless confirmed, or null.
+    undo: If a rollback of multiple spaces deleted the space, the label that undoes that rollback, while retained.
 
     >>> await room.delete()
     >>> [one.name == room.name async for one in store.deleted_spaces(room.name)]
@@ -257,8 +258,8 @@ class DeletedSpace(Struct, frozen=True):
 class ListDeletedSpaces(Question, kw_only=True):
     """Lists the spaces that were deleted and can be restored, newest first.
 
-    prefix: Return only spaces whose names begin with this.
-    from: Place of the first one.
+    prefix: Return only spaces with this name prefix.
+    from: Offset of the first result.
     uid: Return only the space with this uid.
     """
 
@@ -270,9 +271,9 @@ class ListDeletedSpaces(Question, kw_only=True):
 
 @operation("POST", f"{SPACE}/restore", Role.WRITE, SpaceInfo, "conflict", reach="named")
 class RestoreSpace(Accountable, kw_only=True):
-    """Brings back the space of that name that was deleted last, with all of its snapshots.
+    """Restores the most recently deleted space with this name, including its snapshots.
 
-    uid: The one to bring back, where several of that name were deleted.
+    uid: UID of the space to restore, if several deleted spaces have this name.
     """
 
     space: SpaceName
@@ -283,8 +284,9 @@ class RestoreSpace(Accountable, kw_only=True):
 class GetSpace(SpaceQuestion, kw_only=True):
     """Returns the size, version, settings and state of a space.
 
-    holder: Holder id of the caller. If another holder has an update open on the space, the answer waits until that
-        holder proves to be alive or the update ends. So the caller never loads the writes of a dead process.
+    holder: Holder ID of the caller. If another holder has an open update on the space, the request waits until that
+        holder proves to be alive or the update ends. This prevents the caller from loading the writes of a dead
+        process.
     """
 
     holder: Holder | None = None
@@ -303,7 +305,7 @@ class DeleteSpace(Accountable, kw_only=True):
     "DELETE", "/v1/fleet/copies/{space}", Role.ADMIN, None, "pinned", "update_in_progress", status=204, reach="closed"
 )
 class DeleteCopy(Accountable, kw_only=True):
-    """Deletes a space for good, because another cluster of the fleet has it. No rollback brings it back.
+    """Deletes a space permanently because another cluster of the fleet holds it. A rollback cannot restore it.
 
     `lastgood fleet create --split` calls this after it has compared the copies.
     """
@@ -315,7 +317,7 @@ class DeleteCopy(Accountable, kw_only=True):
 class Owned(Struct, frozen=True):
     """Owner of a space: its only writer from `epoch` on.
 
-    owner: Number of the owner, which each of its writes names; null if the space has no owner.
+    owner: Owner number, which the owner sends with every write; null if the space has no owner.
 
     >>> mine = await room.take_over()
     >>> mine.owner == mine.epoch == room.epoch
@@ -335,12 +337,12 @@ class Owned(Struct, frozen=True):
 class TakeOver(Accountable, kw_only=True):
     """Makes the caller the owner of a space: writes without the new owner's number are refused.
 
-    The space gets a new epoch. A rollback leaves the owner as it is. If there was an owner, a guard of another process
-    is aborted, because its end would roll back what the new owner writes. A guard over a prefix stays open if it is of
-    another program than the former owner.
+    The space gets a new epoch. Rollbacks do not change the owner. If the space already had an owner, any guard held by
+    another process is aborted, because it could later roll back the new owner's writes. A guard on a prefix stays open
+    if it belongs to a different program than the previous owner.
 
-    leave: Remove the owner instead, so that any client may write. With `epoch` it removes no later owner.
-    holder: Id of the caller as a holder of updates. Its own guard stays open.
+    leave: Remove the owner instead, so that any client may write. Set `epoch` to avoid removing a later owner.
+    holder: Holder ID of the caller. The caller's own guard stays open.
     """
 
     space: SpaceName
@@ -355,10 +357,10 @@ class TakeOver(Accountable, kw_only=True):
 
 
 class SpaceVersion(Struct, frozen=True):
-    """The present version of a space.
+    """The current version of a space.
 
     name: Name of the space.
-    state: `updating` while an update waits for its confirmation, `deleted` where there is no such space; else `active`.
+    state: `updating` while an update awaits confirmation, `deleted` if the space does not exist, otherwise `active`.
 
     >>> written = await room.write(0, b"new")
     >>> async for now in room.watch():
@@ -377,8 +379,9 @@ class SpaceVersion(Struct, frozen=True):
 class SpacesWatched(Struct, frozen=True):
     """Spaces that have changed.
 
-    index: Send it back to wait for the next change.
-    spaces: Spaces that have changed since the given `index`. Null if that is no longer known: list all spaces then.
+    index: Pass this in the next request to wait for a change.
+    spaces: Spaces that have changed since the given `index`. If null, the index is too old and you must list all
+        spaces.
 
     >>> now = await store.watched(room.name)
     >>> written = await room.write(0, b"new")
@@ -392,14 +395,14 @@ class SpacesWatched(Struct, frozen=True):
 
 @operation("GET", "/v1/watch", Role.READ, SpacesWatched, "rate_limited", reach="named")
 class WatchSpaces(Question, kw_only=True):
-    """Tells which spaces have changed; with `index`, waits until one has.
+    """Returns the spaces that have changed. With `index`, waits for a change.
 
     If a space changes often, only its newest version is reported.
 
     space: The one space to watch.
-    prefix: Watch all spaces whose names begin with this.
-    index: Wait for a change after this `index` of an earlier answer.
-    wait: How long to wait at most, as `500ms`, `10s` or `5m`.
+    prefix: Watch all spaces with this name prefix.
+    index: Wait for a change after this `index` from an earlier response.
+    wait: Maximum time to wait, such as `500ms`, `10s` or `5m`.
     """
 
     space: SpaceName | None = None
@@ -428,7 +431,7 @@ class Written(Struct, frozen=True):
 
 @operation("PUT", f"{SPACE}/data", Role.WRITE, Written, reach="named")
 class PutData(Seated, kw_only=True):
-    """Writes bytes at an offset, all of them or none.
+    """Writes bytes at an offset atomically.
 
     data: The bytes to write.
     """
@@ -454,7 +457,7 @@ class Write(Struct, forbid_unknown_fields=True):
 class If(Request, kw_only=True):
     """Conditions of a transaction.
 
-    pages: The version that each of these pages must have, by its number: `{"7": 41}`.
+    pages: Required version of each page, keyed by page number, such as `{"7": 41}`.
     """
 
     lvc: Natural | None = None
@@ -464,12 +467,13 @@ class If(Request, kw_only=True):
 
 @operation("POST", f"{SPACE}/tx", Role.WRITE, Written, "conflict", body="tx", reach="named")
 class PostTx(Seated, kw_only=True):
-    """Writes many ranges of a space, in order, all of them or none.
+    """Writes multiple byte ranges to a space atomically and in order.
 
     writes: The ranges to write.
-    size: Make the content this long, after the writes.
+    size: Resize the content to this length after the writes.
     tx_id: A name for the transaction, which the undo log shows.
-    turn: Name of a holder as for `takeTurn`: write under its write lease, or refuse if another holder has the lease.
+    turn: Holder name from `takeTurn`. The write uses that holder's lease and is refused if another holder has the
+        lease.
     """
 
     space: SpaceName
@@ -486,9 +490,9 @@ class PostTx(Seated, kw_only=True):
 
 
 class Read(Struct, frozen=True):
-    """Bytes of one version. `size` is the space's (None if the answer lacks it); `data` ends where it does.
+    """Bytes of one version, truncated at the end of the space. `size` is the space's size, or None if unknown.
 
-    settled: Whether no update is open over the space. Only told for the present state, and on the stream.
+    settled: True if the space has no open update. Reported only for reads of the current state over the stream.
 
     >>> written = await room.write(0, b"0123456789")
     >>> got = await room.read_version(2, 3)
@@ -537,13 +541,13 @@ class GetData(SpaceQuestion, kw_only=True):
 class Then(Struct, frozen=True):
     """Version of a space at a moment.
 
-    lvc: Version that it had: `lvc:N` names the same state again, on the node that was asked.
-    snapshot: Id of the snapshot that the moment was named by, null for a time or a version.
-    at: When that version was made (RFC 3339), null if that is not known any more.
-    tx_id: Name of the transaction that made it, null for a rollback, or if it is not known any more.
-    by: Name of the token that it was made with, null if there was none or it is not known any more.
-    program: Name of the program that made it, null if it is not known any more.
-    address: Address of that program, null if it is not known any more.
+    lvc: Version at that moment. On the responding node, `lvc:N` refers to the same state.
+    snapshot: ID of the snapshot that the moment refers to; null for a time or a version.
+    at: When that version was written (RFC 3339), or null if no longer known.
+    tx_id: Name of the transaction that wrote it; null for a rollback or if no longer known.
+    by: Name of the token used; null if there was none or it is no longer known.
+    program: Name of the program that made the change, or null if no longer known.
+    address: Address of that program, or null if no longer known.
 
     >>> saved = await room.save({"gold": 17})
     >>> (await room.moment(f"lvc:{saved.lvc}")).lvc == saved.lvc
@@ -563,9 +567,9 @@ class Then(Struct, frozen=True):
 
 @operation("GET", f"{SPACE}/moment", Role.READ, Then, "outside_window", "storage_full", reach="named")
 class GetMoment(SpaceQuestion, kw_only=True):
-    """Returns which version a space had at a moment, or names the nearest moments that are kept.
+    """Returns a space's version at a moment, or reports the nearest retained moments.
 
-    at: The moment: a time (RFC 3339), a snapshot's id, `@label`, `lvc:N` or `update:LABEL`.
+    at: The moment: a time (RFC 3339), a snapshot ID, `@label`, `lvc:N` or `update:LABEL`.
     """
 
     at: Moment
@@ -574,11 +578,11 @@ class GetMoment(SpaceQuestion, kw_only=True):
 class Reach(Struct, frozen=True):
     """The oldest time that a space can roll back to, at each resolution (RFC 3339); null where nothing is kept.
 
-    change: As it was after each change.
-    second: As it was at each second.
-    minute: As it was at each minute.
-    hour: As it was at each hour.
-    day: As it was on each day.
+    change: Start of the history that includes every change.
+    second: Start of the history at one-second resolution.
+    minute: Start of the history at one-minute resolution.
+    hour: Start of the history at one-hour resolution.
+    day: Start of the history at one-day resolution.
 
     >>> reach = await room.reach()
     >>> reach.change <= (await room.info()).created
@@ -594,15 +598,15 @@ class Reach(Struct, frozen=True):
 
 @operation("GET", f"{SPACE}/reach", Role.READ, Reach, reach="named")
 class GetReach(SpaceQuestion, kw_only=True):
-    """Returns how far back a space can be read and rolled back."""
+    """Returns how much history is retained for reading and rolling back a space."""
 
 
 class PageState(Struct, frozen=True):
     """One page of a space.
 
-    page: Number of the page, from 0 up.
-    version: Version of the space that changed it last, 0 for never.
-    digest: Checksum of the page, null while it is not computed.
+    page: Zero-based page number.
+    version: Version that last changed the page, or 0 if it never changed.
+    digest: Checksum of the page, or null if not yet computed.
     dirty: Whether it has changed since the last snapshot.
 
     >>> written = await room.write(4096, b"on the second page")
@@ -618,7 +622,7 @@ class PageState(Struct, frozen=True):
 
 @operation("GET", f"{SPACE}/pages", Role.READ, list[PageState], reach="named")
 class GetPages(SpaceQuestion, kw_only=True):
-    """Lists the pages that hold something, with version and checksum.
+    """Lists the pages that contain data, with their versions and checksums.
 
     from: Number of the first page.
     """
@@ -631,15 +635,15 @@ class WalRecord(Struct, frozen=True):
     """One before-image or one rollback of the undo log.
 
     kind: What happened: bytes were written, the size changed, or the space was rolled back.
-    before: The bytes that were there before; base64 in JSON.
-    size_before: Length of the space's content before it.
-    before_crc: Checksum of the bytes before.
-    after_crc: Checksum of the bytes after.
+    before: The overwritten bytes; base64 in JSON.
+    size_before: Size of the space before the change.
+    before_crc: Checksum of the old bytes.
+    after_crc: Checksum of the new bytes.
     at: When it happened (RFC 3339).
-    snapshot: Id of the snapshot that a rollback restored, null if a version was named.
-    by: Name of the token that it was made with, null if there was none or it is not known any more.
-    program: Name of the program that made it, null if it is not known any more.
-    address: Address of that program, null if it is not known any more.
+    snapshot: ID of the snapshot that a rollback restored, or null if the target was a version.
+    by: Name of the token used; null if there was none or it is no longer known.
+    program: Name of the program that made the change, or null if no longer known.
+    address: Address of that program, or null if no longer known.
 
     >>> first, second = await room.write(0, b"one"), await room.write(0, b"two")
     >>> [(record.log_seq, record.offset, record.before) async for record in room.wal()]
@@ -670,7 +674,7 @@ class WalRecord(Struct, frozen=True):
 
 @operation("GET", f"{SPACE}/wal", Role.READ, list[WalRecord], "gone", reach="named")
 class GetWal(SpaceQuestion, kw_only=True):
-    """Lists the undo log of a space, oldest first, at most 8 MiB in one answer.
+    """Lists a space's undo log, oldest first, up to 8 MiB per response.
 
     from_seq: Begin with the record that has this `log_seq`.
     """
@@ -680,17 +684,17 @@ class GetWal(SpaceQuestion, kw_only=True):
 
 
 class Version(Struct, frozen=True):
-    """A change that the undo log or the archive has: a transaction or a rollback.
+    """A transaction or rollback recorded in the undo log or the archive.
 
-    kind: What made the version.
+    kind: Kind of change that created the version.
     tx_id: Name of the transaction, null for a rollback.
     bytes: Number of bytes that were written.
     at: When it happened (RFC 3339).
-    to_lvc: Version whose content a rollback brought back, else null.
-    snapshot: Id of the snapshot that a rollback restored, else null.
-    by: Name of the token that it was made with, null if there was none or it is not known any more.
-    program: Name of the program that made it, null if it is not known any more.
-    address: Address of that program, null if it is not known any more.
+    to_lvc: For a rollback, the restored version; otherwise null.
+    snapshot: For a rollback to a snapshot, the snapshot's ID; otherwise null.
+    by: Name of the token used; null if there was none or it is no longer known.
+    program: Name of the program that made the change, or null if no longer known.
+    address: Address of that program, or null if no longer known.
     """
 
     lvc: int
@@ -709,10 +713,10 @@ class Version(Struct, frozen=True):
 
 @operation("GET", f"{SPACE}/versions", Role.READ, list[Version], reach="named")
 class ListVersions(SpaceQuestion, kw_only=True):
-    """Lists the versions that the undo log and the archive have, newest first, without their bytes.
+    """Lists the versions in the undo log and the archive, newest first, without their content.
 
     before: Return only versions below this one.
-    step: Return only every nth version, for an overview of a long time.
+    step: Return only every Nth version, for an overview of a long period.
     """
 
     limit: Limit = 100
@@ -721,9 +725,10 @@ class ListVersions(SpaceQuestion, kw_only=True):
 
 
 class Turn(Struct, frozen=True):
-    """Whether the caller has the write lease of a space, and the space's present version.
+    """Whether the caller holds a space's write lease, and the space's current version.
 
-    taken: The caller has the lease, until the space gets a new version or the caller is silent for most of a second.
+    taken: Whether the caller holds the lease. It ends when the space changes, or after just under a second without
+        renewal.
     """
 
     taken: bool
@@ -739,8 +744,8 @@ class TakeTurn(Request, kw_only=True):
 
     holder: Name of the caller. Use a new random one for each transaction.
     state: `writing` renews the lease; send it several times a second. `ended` releases the lease, or leaves the queue.
-    wait_s: Seconds after which the answer comes at the latest; if it comes earlier without the lease, ask again.
-    waited_s: Seconds since the holder first asked, from which a new leader restores its place in the queue.
+    wait_s: Maximum wait in seconds. If the response arrives earlier without the lease, retry.
+    waited_s: Seconds since the holder's first request. A new leader uses this to restore the queue order.
     """
 
     space: SpaceName

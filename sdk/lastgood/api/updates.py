@@ -33,13 +33,12 @@ LostS = Annotated[float, Meta(ge=0.5, le=3_600)]  # with less, a busy machine wo
 
 
 class UpdateHolder(Struct, frozen=True, forbid_unknown_fields=True):
-    """The process that keeps an update open. If it is silent for `lost_s`, the update is aborted.
+    """The process that keeps an update open. The update is aborted after `lost_s` without a heartbeat.
 
-    It shows that it is alive by `POST …/hold`, or by keeping a stream open that it began with the header
-    `Lastgood-Holder: <id>`.
+    The process sends heartbeats with `POST …/hold`, or keeps a stream open with the header `Lastgood-Holder: <id>`.
 
     id: Name of the process. Use a new random one at each start.
-    lost_s: Seconds of silence after which the update is rolled back.
+    lost_s: Seconds without a heartbeat after which the update is rolled back.
     """
 
     id: Holder
@@ -47,10 +46,10 @@ class UpdateHolder(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class UpdatePart(Struct, frozen=True):
-    """One space of an update: the snapshot that was taken of it, and how it rolled back if it did.
+    """One space of an update, with its snapshot and the result of any rollback.
 
-    snapshot: Id of the snapshot that was taken before the update.
-    rollback: How the space rolled back, null if it did not.
+    snapshot: ID of the snapshot that was taken before the update.
+    rollback: Result of the rollback, or null if the space was not rolled back.
 
     >>> update = await store.updates.open([room.name], label="v2", deadline_s=60)
     >>> update.spaces[0].space == room.name
@@ -74,18 +73,18 @@ class Update(Struct, frozen=True):
     deadline: When the cluster rolls it back unless it is confirmed (RFC 3339).
     spaces: What happened to each of its spaces.
     space: Name of its only space, null when there are several.
-    snapshot: Id of the snapshot before the update; null when there are several spaces.
-    rollback: How its only space rolled back, null if it did not or there are several.
+    snapshot: ID of the snapshot before the update; null when there are several spaces.
+    rollback: Result of the rollback; null if there was none or the update covers several spaces.
     ended: When it was confirmed or rolled back (RFC 3339), null while it is open.
-    keys: Keys that begin with this roll back with the spaces; null if none do.
-    prefix: All spaces whose names begin with this belong to it. Absent where they were named.
+    keys: Prefix of the keys that are rolled back with the spaces, or null.
+    prefix: Name prefix of the spaces covered. Absent if the spaces were listed by name.
     count: Number of its spaces, if there are more than 1,024. Then `spaces` is empty.
-    touched: How many of its spaces have been changed since it was opened. Absent where they were named.
-    made: How many spaces below `prefix` were made since. Unless it is confirmed, they are deleted at its end.
-    epoch: Epoch that its spaces have since they rolled back, where `spaces` is empty.
-    reason: Why it was rolled back. While it is open, `waits for a decision` after an extension by the longest deadline.
-    writers: For an aborted update, the connected clients that have written to its spaces lately. Absent if there are
-        none.
+    touched: Number of spaces changed since the update was opened. Absent if the spaces were listed by name.
+    made: Number of spaces created under `prefix` since the update was opened. They are deleted if it is rolled back.
+    epoch: Epoch of the spaces after the rollback, if `spaces` is empty.
+    reason: Reason for the rollback. An open update that was extended by the maximum deadline reports `waits for a
+        decision`.
+    writers: For an aborted update, the connected clients that recently wrote to its spaces. Absent if there are none.
 
     >>> update = await store.updates.open([room.name], label="v2", deadline_s=60)
     >>> update.state, (await store.updates.confirm(update)).state
@@ -133,7 +132,7 @@ class OpenUpdates(Accountable, kw_only=True):
     """Opens one update of several spaces, which are all confirmed or all rolled back.
 
     label: Name of the update and of the snapshots that are taken first.
-    keys: Roll back the keys that begin with this, too. Then it may begin without spaces.
+    keys: Also roll back keys with this prefix. If set, the update may start without any spaces.
     """
 
     spaces: Annotated[list[SpaceName], Meta(min_length=1, max_length=1_024)] | None = None
@@ -148,7 +147,7 @@ class OpenUpdates(Accountable, kw_only=True):
 class ListUpdates(Question, kw_only=True):
     """Lists the updates, newest first.
 
-    state: Only those that are open.
+    state: Return only open updates.
     """
 
     limit: Limit = 100
@@ -172,9 +171,9 @@ class GetUpdate(Question, kw_only=True):
 
 @operation("GET", "/v1/updates/{id}/spaces", Role.READ, list[UpdatePart], "not_found", reach="update")
 class ListUpdateSpaces(Question, kw_only=True):
-    """Lists the spaces of an update that have a snapshot from before it; of many, those that were changed.
+    """Lists an update's spaces that have a pre-update snapshot. For a large update, these are the changed spaces.
 
-    from: Place of the first one.
+    from: Offset of the first result.
     """
 
     id: Positive
@@ -193,12 +192,12 @@ class GetSpaceUpdate(GetUpdate, kw_only=True):
     "POST", "/v1/updates/{id}/extend", Role.WRITE, Update, "not_found", "conflict", "update_in_progress", reach="update"
 )
 class ExtendUpdate(Accountable, kw_only=True):
-    """Adds spaces to an open update, and moves its deadline.
+    """Adds spaces to an open update and extends its deadline.
 
     spaces: Spaces to add. Those that the update covers already are skipped.
-    deadline_s: Seconds from now until the cluster takes the update back; the deadline never moves earlier.
-    prefix: Instead of `spaces`: add `percent` of all spaces whose names begin with this, always with new epochs.
-    percent: The share. A larger share includes all spaces of a smaller one.
+    deadline_s: Seconds from now until the cluster rolls the update back. The deadline is never shortened.
+    prefix: Instead of `spaces`, add `percent` of the spaces with this prefix. They always get new epochs.
+    percent: Percentage of spaces to add. A higher percentage includes all spaces of a lower one.
     fence: Give these spaces new epochs, so that writes with the old ones are refused.
     steps: Changes of keys, applied atomically with the extension.
     """
@@ -215,14 +214,14 @@ class ExtendUpdate(Accountable, kw_only=True):
 
 @operation("POST", "/v1/updates/{id}/confirm", Role.WRITE, Update, "not_found", "conflict", reach="update")
 class ConfirmUpdate(Accountable, kw_only=True):
-    """Confirms an update in all of its spaces; a second time does no harm."""
+    """Confirms an update for all of its spaces. The operation is idempotent."""
 
     id: Positive
 
 
 @operation("POST", f"{SPACE}/updates/{{id}}/confirm", Role.WRITE, Update, "conflict", reach="update")
 class ConfirmSpaceUpdate(ConfirmUpdate, kw_only=True):
-    """Confirms an update, named by one of its spaces; a second time does no harm."""
+    """Confirms an update identified by one of its spaces. The operation is idempotent."""
 
     space: SpaceName
     epoch: Natural | None = None
@@ -230,21 +229,21 @@ class ConfirmSpaceUpdate(ConfirmUpdate, kw_only=True):
 
 @operation("POST", "/v1/updates/{id}/hold", Role.WRITE, Update, "not_found", "conflict", "no_leader", reach="update")
 class HoldUpdate(Request, kw_only=True):
-    """Reports that the holder of an open update is alive; call it more often than every `lost_s`."""
+    """Sends a heartbeat for the holder of an open update. Call it at intervals shorter than `lost_s`."""
 
     id: Positive
 
 
 @operation("POST", f"{SPACE}/updates/{{id}}/hold", Role.WRITE, Update, "conflict", "no_leader", reach="update")
 class HoldSpaceUpdate(HoldUpdate, kw_only=True):
-    """Reports that the holder of an open update is alive; the update is named by one of its spaces."""
+    """Sends a heartbeat for the holder of an open update identified by one of its spaces."""
 
     space: SpaceName
 
 
 @operation("POST", "/v1/updates/{id}/abort", Role.WRITE, Update, "not_found", "conflict", reach="update")
 class AbortUpdate(Accountable, kw_only=True):
-    """Rolls all spaces of an update back to where they were before it."""
+    """Aborts an update and rolls back all of its spaces."""
 
     id: Positive
     reason: Reason | None = None
@@ -252,7 +251,7 @@ class AbortUpdate(Accountable, kw_only=True):
 
 @operation("POST", f"{SPACE}/updates/{{id}}/abort", Role.WRITE, Update, "conflict", reach="update")
 class AbortSpaceUpdate(AbortUpdate, kw_only=True):
-    """Rolls an update back, named by one of its spaces."""
+    """Aborts and rolls back an update identified by one of its spaces."""
 
     space: SpaceName
     epoch: Natural | None = None

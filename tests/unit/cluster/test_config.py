@@ -44,7 +44,7 @@ def test_round_trip(tmp_path: Path) -> None:
         ({"election_ms_max": 400}, "election_ms_m"),
         ({"batch_bytes_max": 1 << 21}, "batch_bytes_max"),
         ({"log_level": "loud"}, "log_level"),
-        ({"tls_cert": "/c", "tls_ca": "/a"}, "belong together, only tls_cert and tls_ca"),
+        ({"tls_cert": "/c", "tls_ca": "/a"}, "must be set together, got only tls_cert and tls_ca"),
         ({"http_listen": "0.0.0.0:1", "tls_cert": "/c", "tls_key": "/k", "tls_ca": "/a"}, "http_listen.*token_file"),
         ({"raft_listen": "10.0.0.1:1", "token_file": "/t"}, "raft_listen.*tls_cert"),
         ({"bulk_listen": "[::]:1", "token_file": "/t"}, "bulk_listen.*lastgood certs"),
@@ -196,7 +196,7 @@ def test_paths_count_from_their_file(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert (config.data, config.token_file) == (str(tmp_path / "home/lg"), str(tmp_path / "tokens"))
     assert load_config(str(file), {"LASTGOOD_DATA": "~/other"}).data == str(tmp_path / "home/other")
     file.write_text('id = "n1"\ndata = "~nobody-of-that-name/lg"\n')
-    with pytest.raises(ConfigError, match="data: '~nobody-of-that-name/lg' names no place"):
+    with pytest.raises(ConfigError, match="data: cannot resolve '~nobody-of-that-name/lg'"):
         load_config(str(file), {})
 
 
