@@ -53,9 +53,9 @@ QUICK = {
     "passed-by": "6 many",
     "late-write": ("4", "5 snapshots", "6"),
     "table-lost": "2 equal roots",
-    "done-forgotten": "13 all or none",
-    "no-vote": "13 all or none",
-    "untold": ("13 all or none", "14 order"),
+    "done-forgotten": "11 all or none",
+    "no-vote": "11 all or none",
+    "untold": ("11 all or none", "12 order"),
 }
 HISTORIES = {
     "stands-by-name": "1 one cluster",

@@ -3,8 +3,8 @@
 Clients are processes that run the SDK's own code (`lastgood.fleet`); only its connections are simulated. They take
 snapshots, roll back and open updates over both clusters, and die or stand still at any request. Invariants:
 
-13. When no task is left, all clusters carried a step out once, or none did.
-14. A step decided under the fleet's lock is finished before the next step changes anything.
+11. When no task is left, all clusters carried a step out once, or none did.
+12. A step decided under the fleet's lock is finished before the next step changes anything.
 """
 
 from __future__ import annotations
@@ -183,11 +183,11 @@ class FleetRun:
         self.done[letter][name] += 1
         self.trace(f"cluster {letter} does {name}")
         if name not in self.decided:
-            self.bad("14 order", f"cluster {letter} does {name}, which was not decided under the lock")
+            self.bad("12 order", f"cluster {letter} does {name}, which was not decided under the lock")
             return
         order = list(self.decided)
         if late := [later for later in order[order.index(name) + 1 :] if self.done[letter][later]]:
-            self.bad("14 order", f"cluster {letter} does {name} after {late}")
+            self.bad("12 order", f"cluster {letter} does {name} after {late}")
 
     @property
     def steps_done(self) -> int:
@@ -198,14 +198,14 @@ class FleetRun:
         for name in self.decided:
             times = {letter: done[name] for letter, done in self.done.items()}
             if not name.startswith("update") and set(times.values()) not in ({0}, {1}):
-                self.bad("13 all or none", f"{name} was done so often: {times}")
+                self.bad("11 all or none", f"{name} was done so often: {times}")
         ends: dict[str, dict[str, str]] = {}
         for letter, checker in self.checkers.items():
             for update in checker.truth.updates.known.values():
                 ends.setdefault(update.label, {})[letter] = update.state
         for label, states in ends.items():
             if len({state == "confirmed" for state in states.values()}) > 1:
-                self.bad("13 all or none", f"update {label} ended so: {states}")
+                self.bad("11 all or none", f"update {label} ended so: {states}")
 
     # ---------------------------------------------------------------- clients
 
@@ -254,7 +254,7 @@ class FleetRun:
             with suppress(lastgood.Conflict):
                 ended = await ask(requests.AbortUpdate(id=update.id))
             if ended is None and (await ask(requests.GetUpdate(id=update.id))).state == "confirmed":
-                self.bad("13 all or none", f"{label} can't go back: others have confirmed it")
+                self.bad("11 all or none", f"{label} can't go back: others have confirmed it")
 
     async def prepare(self, client: SimClient) -> None:
         for place in range(SPACES):
