@@ -1,4 +1,10 @@
-"""Parts of a node besides its storage: consensus, transfer, service, API."""
+"""Turns the state machine in `node` into a networked, replicated server.
+
+`NodeRuntime` (runtime.py) builds a node from its `NodeConfig` and connects storage, consensus, snapshot transfers, the
+service and the API. One event loop owns the state machine, and blocking work runs in threads or child processes. Disks,
+clocks, threads and sockets come from `System`, which lets the simulation run the same code. A change is acknowledged
+only after it is durable on a quorum.
+"""
 
 import os
 from pathlib import Path

@@ -1,1 +1,7 @@
-"""HTTP, WebSocket, events and the OpenAPI document, made from the contract in `lastgood.api`."""
+"""The client-facing protocols: HTTP, the WebSocket stream, server-sent events and Consul's KV API.
+
+`Api` handles HTTP requests and `StreamSession` handles one WebSocket. Both authorize a request through `Access` and
+validate it before passing it to the service. Routes, validation and the OpenAPI document are derived from the
+declarations in `lastgood.api`, so an operation has the same rules on both transports. `ConnectionServer` limits the
+number of connections and how long a client may stall one.
+"""

@@ -1,6 +1,7 @@
-"""Consensus: PySyncObj made safe (docs/raft.md). The inner parts do no I/O; the outer ones run on one asyncio loop.
+"""Raft consensus, built on a hardened PySyncObj (see docs/raft.md).
 
-Read `seams` first: the inputs and outputs of the core. Without I/O: `core` decides elections, replication, reads,
-installs and membership, with `engine` (PySyncObj under names of its own, loaded by `guard`) and `journal_adapter`. With
-I/O: `replica`, `network` and `frames`, and `identity` of a data folder.
+`ConsensusCore` decides elections, replication, linearizable reads and membership changes without doing any I/O; start
+with its interfaces in seams.py. `Engine` is the only wrapper of PySyncObj's private state, and `Progress` tracks each
+follower. `Replica` runs the core on the event loop with the journal and `RaftNetwork`. A vote or an acknowledgement is
+sent only after it is durable, and committed entries are applied once, in log order.
 """

@@ -1,2 +1,6 @@
-"""Executes the operations of the API on a node. All of it runs on the loop thread; a refused request raises
-ProblemError."""
+"""Executes API operations, independently of the transport on which they arrived.
+
+`NodeService.dispatch` passes a request to one of the `Handlers` or forwards it to the leader, and replies exactly once.
+A handler refuses a request by raising `ProblemError`. Handlers run on the event loop and never access the registry:
+they query `StateMachine`, and change replicated state only by proposing log operations.
+"""

@@ -1,1 +1,7 @@
-"""A node's data folder: its lock, its disk space, its checkpoints and its archive."""
+"""Manages the data directory of a running node.
+
+`NodeStorage` holds the journal, the page heaps, the undo log and the checkpoint. `CheckpointKeeper` schedules
+checkpoints, `Archivist` maintains the archive, and `DiskWatch` reacts to a full disk. `DataLock` ensures that only one
+process uses the directory. A damaged state can be replaced from a peer (`LostState`), but the journal cannot, because
+it holds the votes and acknowledgements that the node has given.
+"""

@@ -126,7 +126,7 @@ class Checkpointer:
         """Begins a checkpoint of the present state. Returns False if one is running or nothing was applied since the
         last.
 
-        Must not be called in the middle of a Job. Ends with a call of `on_durable`, or raises `failures` by one.
+        Must not be called during a SlicedEntry. Ends with a call of `on_durable`, or raises `failures` by one.
         """
         index = self.machine.applied_index
         base = self.storage.base
@@ -222,7 +222,7 @@ class Checkpointer:
         self._on_durable(run.base, (self._monotonic_ms() - run.started_ms) / 1000)
 
     def thin_undo(self) -> None:
-        """Copies records out of thin undo segments between checkpoints. Must not be called in the middle of a Job."""
+        """Copies records out of thin undo segments between checkpoints. Must not be called during a SlicedEntry."""
         self._compactor.compact_if_large(self.machine.registry.book)
 
     def drop_undo(self) -> None:

@@ -1,1 +1,8 @@
-"""Changes on the leader, from a request to an entry of the log, and what the leader knows of writers outside it."""
+"""The write path on the leader, from a request to a Raft log entry.
+
+`Writes` turns a request into an operation, `Batcher` groups concurrent operations, and `WritePipeline` proposes each
+batch as one entry. `Staging` sends a large transaction in parts, which one final entry makes visible. `Gate` keeps a
+new leader from planning on outdated state. Success is reported only after the entry is committed and applied.
+`WriteLeases` and `Holders` are kept outside the log, so only the conditions that apply checks decide whether a write is
+valid.
+"""
