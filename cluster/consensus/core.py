@@ -13,7 +13,7 @@ from typing import Any, Final
 from lastgood_server.cluster.consensus.applying import ApplyQueue
 from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.elections import PreVote
-from lastgood_server.cluster.consensus.engine import LEADER, Engine, Overrides, Progress
+from lastgood_server.cluster.consensus.engine import Engine, Overrides, Progress, RaftRole
 from lastgood_server.cluster.consensus.install import Installer
 from lastgood_server.cluster.consensus.journal_adapter import SNAPSHOT, JournalAdapter
 from lastgood_server.cluster.consensus.log_matching import Contradicted, Deliver, decide
@@ -129,7 +129,7 @@ class ConsensusCore(CoreState):
 
     # ---------------------------------------------------------------- state
     @property
-    def role(self) -> str:
+    def role(self) -> RaftRole:
         return self.engine.role
 
     @property
@@ -233,7 +233,7 @@ class ConsensusCore(CoreState):
         if self.engine.votes_alone:  # no other node will acknowledge anything
             self.engine.advance_commit()
         for peer in self.peers.values():
-            if peer.out:
+            if peer.outbox:
                 self.wire.flush(peer)
         self.flow.on_durable()
         self.prevote.on_durable()
@@ -506,9 +506,9 @@ class ConsensusCore(CoreState):
             and self.engine.is_leader
             and any(
                 peer.cid is not None
-                and 0 < peer.commit_sent < commit
+                and 0 < peer.sent_commit_index < commit
                 and not peer.inflight
-                and now >= peer.room_at
+                and now >= peer.retry_append_at
                 # A follower that needs a snapshot gets no appends: it would never learn of the commit, and all others
                 # would be told again at every tick.
                 and not self.installer.is_needed_by(peer)
@@ -526,9 +526,9 @@ class ConsensusCore(CoreState):
             role, leader, term = self._seen
             self._standing = engine.standing
             seen = self._seen = (engine.role, engine.leader, engine.term)
-            if role == LEADER and (seen[0] != LEADER or term != seen[2]):
+            if role == RaftRole.LEADER and (seen[0] != RaftRole.LEADER or term != seen[2]):
                 self.proposals.on_role_lost()
-            if (role, leader) != seen[:2] or role == LEADER:
+            if (role, leader) != seen[:2] or role == RaftRole.LEADER:
                 self.reads.fail()
             if self.on_role_change is not None:
                 self.on_role_change()

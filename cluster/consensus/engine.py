@@ -13,6 +13,7 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import Callable
+from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
 from pysyncobj.config import SyncObjConf
@@ -28,10 +29,17 @@ from lastgood_server.wal.checks import FailStop
 # ------------------------------------------------------------------
 # The engine.
 
-FOLLOWER: Final = "follower"
-CANDIDATE: Final = "candidate"
-LEADER: Final = "leader"
-_ROLES: Final = (FOLLOWER, CANDIDATE, LEADER)
+
+class RaftRole(StrEnum):
+    """The role of a node in the current term. The values appear in the API, in logs and in metrics."""
+
+    FOLLOWER = "follower"
+    CANDIDATE = "candidate"
+    LEADER = "leader"
+
+
+_ROLES: Final = (RaftRole.FOLLOWER, RaftRole.CANDIDATE, RaftRole.LEADER)  # indexed by PySyncObj's state number
+LONG_AGO: Final = -1e9  # the monotonic time of an event that has not happened yet
 NEVER: Final = 1 << 60
 
 
@@ -125,17 +133,17 @@ class Engine:
         return raw._SyncObj__raftState, raw._SyncObj__raftLeader, raw._SyncObj__raftCurrentTerm
 
     @property
-    def role(self) -> str:
+    def role(self) -> RaftRole:
         return _ROLES[self.raw._SyncObj__raftState]
 
     @property
     def is_leader(self) -> bool:
-        return bool(self.raw._SyncObj__raftState == 2)
+        return _ROLES[self.raw._SyncObj__raftState] is RaftRole.LEADER
 
     @property
     def votes_alone(self) -> bool:
         """True if this node leads and is a majority by itself."""
-        return bool(self.raw._SyncObj__raftState == 2 and not self.raw._SyncObj__otherNodes)
+        return self.is_leader and not self.raw._SyncObj__otherNodes
 
     @property
     def term(self) -> int:
@@ -203,7 +211,11 @@ class Engine:
         """Restarts the election timer if `node` is the leader that this node follows, and returns True. Returns False
         if it is not, or if it has asked this node to take over."""
         raw = self.raw
-        if raw._SyncObj__raftState != 0 or raw._SyncObj__raftLeader is not node or raw._SyncObj__transferInProgress:
+        if (
+            self.role is not RaftRole.FOLLOWER
+            or raw._SyncObj__raftLeader is not node
+            or raw._SyncObj__transferInProgress
+        ):
             return False
         raw._SyncObj__raftElectionDeadline = now + raw._SyncObj__generateRaftTimeout()
         return True
@@ -261,7 +273,7 @@ class Engine:
 
     def answered_at(self, node: PeerNode) -> float:
         """Time of a follower's last answer in this term. Leader only."""
-        return float(self.raw._SyncObj__lastResponseTime.get(node, -1e9))
+        return float(self.raw._SyncObj__lastResponseTime.get(node, LONG_AGO))
 
     def set_members(self, voters: dict[PeerNode, str], learners: dict[PeerNode, str]) -> None:
         """Sets the other members, each with the incarnation of its data folder. Progress of a follower is forgotten if
@@ -340,10 +352,10 @@ def _engine_class(module: Any, io: CoreIO, journal: JournalAdapter, overrides: O
 
 
 # ------------------------------------------------------------------
-# Leader's view of another member: its connection, messages that wait for this node's disk, and messages on their way.
+# Leader's view of another member: its connection, messages that wait for this node's disk, and messages in flight.
 
-ROOM_RETRY_S: Final = 0.05
-ROOM_RETRY_MAX_S: Final = 1.0
+DISK_FULL_RETRY_S: Final = 0.05
+DISK_FULL_RETRY_MAX_S: Final = 1.0
 
 
 class PeerNode(Node, int):  # type: ignore[misc]  # the library has no types
@@ -363,111 +375,129 @@ class PeerNode(Node, int):  # type: ignore[misc]  # the library has no types
 
 
 class Progress:
-    """State of one member and its present connection (`cid`, None without one). Sizes in bytes of commands."""
+    """The connection to another member and, on the leader, the state of log replication to that member.
+
+    Raft's nextIndex and matchIndex are `Engine.next_index` and `Engine.match_index`. This class adds pipelining and
+    flow control. The leader first *probes* with one AppendEntries request at a time until it finds where the logs
+    match. It then *replicates*: it sends requests without waiting for responses until the window is full.
+
+    Each request has a sequence number (`seq`), which its response repeats. Sizes count the bytes of commands, and
+    fields ending in `_at` are monotonic times in seconds.
+
+    Invariants:
+    - Sequence numbers increase within a connection, and responses arrive in the same order. A response therefore
+      settles all earlier requests too.
+    - `last_acked_seq` and `stale_reject_seq` never exceed `last_sent_seq`.
+    - `inflight` is ordered by sequence number, and `inflight_bytes` is the sum of its sizes.
+    - The fields that `reset` sets are valid for one connection and one term.
+    - A message leaves `outbox` in order, and only after the journal record that it depends on is durable. It is never
+      sent on a later connection.
+    """
 
     __slots__ = (
-        "ahead_ms",
-        "asked_install_at",
         "cid",
-        "commit_sent",
+        "clock_ahead_ms",
         "disk_full_refusals",
-        "echo",
-        "floor",
-        "greeted",
         "heartbeat_at",
-        "hi",
+        "hello_received",
         "id",
         "incarnation",
         "inflight",
         "inflight_bytes",
+        "last_acked_seq",
+        "last_sent_index",
+        "last_sent_seq",
         "news",
         "node",
-        "out",
+        "outbox",
         "ping_at",
         "probing",
         "progress_at",
-        "room_at",
-        "seq",
-        "told",
+        "reported_members",
+        "retry_append_at",
+        "sent_commit_index",
+        "snapshot_offered_at",
+        "stale_reject_seq",
     )
 
     def __init__(self, peer_id: str) -> None:
         self.id = peer_id
         self.node = PeerNode(peer_id)
-        self.cid: int | None = None
-        self.incarnation: str | None = None
-        self.told: Configuration | None = None  # members in its configuration when it connected
-        self.greeted = False  # its hello came after it was last added as a member (Membership._await_hello)
-        self.out: deque[tuple[int, Message]] = deque()  # (lsn that must be durable first, message)
-        self.restart_progress()
-        self.seq = 0
+        self.cid: int | None = None  # id of the current connection, or None while disconnected
+        self.incarnation: str | None = None  # identifies the member's data directory
+        self.reported_members: Configuration | None = None  # the configuration in its hello message
+        self.hello_received = False  # since it was last added as a member (see Membership._await_hello)
+        self.outbox: deque[tuple[int, Message]] = deque()  # (journal LSN that must be durable first, message)
+        self.last_sent_seq = 0
+        self.reset()
 
-    def connected(self, cid: int, incarnation: str | None, told: Configuration | None) -> None:
-        self.cid, self.incarnation, self.told, self.greeted = cid, incarnation, told, True
-        self.out.clear()
-        self.seq = 0
-        self.restart_progress()
+    def connected(self, cid: int, incarnation: str | None, reported_members: Configuration | None) -> None:
+        self.cid, self.incarnation, self.reported_members = cid, incarnation, reported_members
+        self.hello_received = True
+        self.outbox.clear()
+        self.last_sent_seq = 0
+        self.reset()
 
     def disconnected(self) -> None:
         self.cid = None
-        self.out.clear()
+        self.outbox.clear()
 
-    def restart_progress(self) -> None:
-        """Forgets messages on their way, for a new connection or a new term."""
-        self.floor = 0  # rejections of messages up to this sequence number are outdated
-        self.hi: int | None = None  # highest entry sent on this connection in this term
-        self.echo = 0  # highest sequence number answered
-        self.inflight: deque[tuple[int, int]] = deque()  # (seq, bytes) of appends without an answer
+    def reset(self) -> None:
+        """Resets the replication state for a new connection or a new term."""
+        self.stale_reject_seq = 0  # rejections up to this number predate the current probe and must not move nextIndex
+        self.last_sent_index: int | None = None  # highest log index sent since probing last began
+        self.last_acked_seq = 0
+        self.inflight: deque[tuple[int, int]] = deque()  # (seq, bytes) of each append that awaits a response
         self.inflight_bytes = 0
-        self.progress_at = -1e9  # when an answer last came, or a message was sent with none before it on the way
-        self.probing = True  # it is not known where the logs meet: one append at a time
-        self.commit_sent = 0
-        self.heartbeat_at = -1e9
-        self.asked_install_at = -1e9
-        self.ping_at = -1e9
-        self.news: News | None = None  # its latest report about itself
-        self.ahead_ms = 0  # its clock minus this node's
-        self.disk_full_refusals = 0  # appends in a row that it refused for lack of disk space
-        self.room_at = -1e9  # earliest time for the next append
+        self.progress_at = LONG_AGO  # the last response, or the last append sent while no bytes were in flight
+        self.probing = True
+        self.sent_commit_index = 0  # leaderCommit of the last append
+        self.heartbeat_at = LONG_AGO
+        self.snapshot_offered_at = LONG_AGO
+        self.ping_at = LONG_AGO
+        self.news: News | None = None  # the member's latest status report
+        self.clock_ahead_ms = 0  # the member's wall clock minus this node's
+        self.disk_full_refusals = 0  # consecutive appends that it refused for lack of disk space
+        self.retry_append_at = LONG_AGO  # end of the backoff after such a refusal
 
     def next_seq(self) -> int:
-        self.seq += 1
-        return self.seq
+        self.last_sent_seq += 1
+        return self.last_sent_seq
 
-    def on_its_way(self, size: int, last: int | None, commit: int, now: float) -> int:
-        """Records an append with `size` bytes of commands and `last` as its last entry. Returns its sequence number."""
+    def record_append(self, size_bytes: int, last_index: int | None, commit_index: int, now: float) -> int:
+        """Records an append as in flight and returns its sequence number. An empty append has no `last_index`."""
         if not self.inflight_bytes:
             self.progress_at = now
-        self.seq += 1
-        self.inflight.append((self.seq, size))
-        self.inflight_bytes += size
-        if last is not None:
-            self.hi = last
-        self.commit_sent = commit
-        return self.seq
+        self.last_sent_seq += 1
+        self.inflight.append((self.last_sent_seq, size_bytes))
+        self.inflight_bytes += size_bytes
+        if last_index is not None:
+            self.last_sent_index = last_index
+        self.sent_commit_index = commit_index
+        return self.last_sent_seq
 
-    def answered(self, seq: int, now: float) -> int:
-        """Records the answer to `seq`, which covers all earlier messages too: a connection keeps their order. Returns
-        their size."""
+    def record_response(self, seq: int, now: float) -> int:
+        """Removes all appends up to `seq` from the window and returns their total size."""
         self.progress_at = now
-        self.echo = max(self.echo, seq)
+        self.last_acked_seq = max(self.last_acked_seq, seq)
         before = self.inflight_bytes
         while self.inflight and self.inflight[0][0] <= seq:
             self.inflight_bytes -= self.inflight.popleft()[1]
         return before - self.inflight_bytes
 
-    def has_no_room(self, now: float) -> None:
-        """Records that the follower is alive, but refused all entries for lack of disk space. Retries back off."""
+    def record_disk_full(self, now: float) -> None:
+        """Backs off exponentially after the follower has refused entries for lack of disk space."""
         self.disk_full_refusals = min(self.disk_full_refusals + 1, 16)
-        self.room_at = now + min(ROOM_RETRY_MAX_S, ROOM_RETRY_S * 2.0**self.disk_full_refusals)
+        self.retry_append_at = now + min(DISK_FULL_RETRY_MAX_S, DISK_FULL_RETRY_S * 2.0**self.disk_full_refusals)
 
-    def step_back(self) -> None:
-        """Starts over after a rejection that counts: forgets messages on their way, and sends a single probe next."""
-        self.floor = self.seq
-        self.hi = None
+    def become_probe(self) -> None:
+        """Returns to probing after a log mismatch. The appends still in flight will be rejected too."""
+        self.stale_reject_seq = self.last_sent_seq
+        self.last_sent_index = None
         self.inflight.clear()
         self.inflight_bytes = 0
         self.probing = True
 
     def is_full(self, window_bytes: int) -> bool:
+        """True if the next append must wait for a response."""
         return self.inflight_bytes >= window_bytes or (self.probing and bool(self.inflight))

@@ -98,13 +98,13 @@ class Installer:
         """Offers this node's checkpoint to a follower. Repeated about once per heartbeat until the follower has it."""
         core = self._core
         now = core.io.now()
-        if now - peer.asked_install_at < core.settings.heartbeat_s:
+        if now - peer.snapshot_offered_at < core.settings.heartbeat_s:
             return core.flow.heartbeat(peer)
         base = core.machine.checkpoint_base()
         if base is None or base.index < core.journal.first_index:
             raise FailStop("the journal was cut before the checkpoint was durable", first=core.journal.first_index)
-        peer.asked_install_at = now
-        peer.hi = base.index
+        peer.snapshot_offered_at = now
+        peer.last_sent_index = base.index
         message: Message = {"type": "install", "term": core.engine.term, "seq": peer.next_seq()}
         message["first"] = core.journal.first_index
         message["terms"] = core.journal.log.terms.newest(TERMS_KEPT)

@@ -128,7 +128,7 @@ class Changes:
         peer = core.peers.get(learner.id)
         if peer is None or peer.cid is None or peer.incarnation is None:
             return
-        if not learner.incarnation and not peer.greeted:
+        if not learner.incarnation and not peer.hello_received:
             core.io.hang_up(peer.id, peer.cid, "it joins anew")
         elif not learner.incarnation and _founded_another(peer, found):
             core.io.hang_up(
@@ -238,7 +238,7 @@ def _founded_another(peer: Progress, found: Configuration) -> bool:
 
     Its log would begin like this cluster's, with other commands at the same indexes and terms.
     """
-    told = peer.told
+    told = peer.reported_members
     own = told.find(peer.id) if told is not None else None
     if told is None or own is None or own.incarnation != peer.incarnation:
         return False

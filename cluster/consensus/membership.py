@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from lastgood_server.cluster.consensus.core_state import CoreState
-from lastgood_server.cluster.consensus.engine import FOLLOWER, Progress
+from lastgood_server.cluster.consensus.engine import Progress, RaftRole
 from lastgood_server.cluster.consensus.proposals import Proposals
 from lastgood_server.node.log.commands import (
     CONFIGURE_HEAD,
@@ -119,7 +119,7 @@ class Membership:
             return True
         known = [configuration for _, configuration in self._row]
         oldest = known[0].number if known else -1
-        known += [told for told in (self.heard, peer.told) if told is not None and told.number > oldest]
+        known += [told for told in (self.heard, peer.reported_members) if told is not None and told.number > oldest]
         if any(configuration.records(peer.id, peer.incarnation) for configuration in known):
             return True
         return self.founds and peer.id in self._core.settings.peers
@@ -239,7 +239,7 @@ class Membership:
         joining = None if found is None else found.joining
         awaited = None if joining is None or joining.incarnation else (joining.id, self.configured_at)
         if awaited is not None and awaited != self._awaited:
-            self._core.peer(awaited[0]).greeted = False
+            self._core.peer(awaited[0]).hello_received = False
         self._awaited = awaited
 
     def _tell(self) -> None:
@@ -310,7 +310,7 @@ class Membership:
         """Steps down if this node must not lead. It may lead already: if all founders have lost their disks, they can
         have elected it before a later member was heard."""
         self._look()
-        if not self.may_lead and self._core.engine.role != FOLLOWER:
+        if not self.may_lead and self._core.engine.role != RaftRole.FOLLOWER:
             self._core.engine.step_down()
 
     def on_leader(self) -> None:

@@ -160,7 +160,7 @@ class ReadIndex:
             if peer.cid != cid:
                 return
             # The index stays right if this node was deposed while it applied a long entry, but it may send no append.
-            if index is not None and peer.commit_sent < index and core.engine.is_leader:
+            if index is not None and peer.sent_commit_index < index and core.engine.is_leader:
                 self._flow.send_now()
             core.put(peer, {"type": "read_answer", "id": question, "index": index})
 

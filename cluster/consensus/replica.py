@@ -15,7 +15,7 @@ from time import perf_counter
 from typing import Any, Final, Protocol
 
 from lastgood_server.cluster.consensus.core import EVERYDAY, ConsensusCore
-from lastgood_server.cluster.consensus.engine import FOLLOWER
+from lastgood_server.cluster.consensus.engine import RaftRole
 from lastgood_server.cluster.consensus.frames import HALT_RELEASE, NOTES, NOTES_LEVEL
 from lastgood_server.cluster.consensus.guard import check_installed
 from lastgood_server.cluster.consensus.network import Address, RaftNetwork, addresses_of
@@ -247,15 +247,15 @@ class Replica:
 
         `to`: the member that should lead. `answered` False: waits only until proposals are committed, because this node
         can't apply them now. Their clients hear that the outcome is unknown; the next leader knows it."""
-        if self.role != "leader" or self.core.membership.is_majority(()):
-            return self.role != "leader"
+        if self.role != RaftRole.LEADER or self.core.membership.is_majority(()):
+            return self.role != RaftRole.LEADER
         self._moves += 1
         try:
             deadline = self.now() + timeout_s
             asked_at = -1e9
             # A leader stays in office while a sync takes up to `fallback_s`, and a second may wait behind it.
             synced_by = self.now() + 2 * self.config.fallback_s
-            while self.role == "leader" and self.now() < deadline and not self._dead:
+            while self.role == RaftRole.LEADER and self.now() < deadline and not self._dead:
                 if self.core.journal.durable_index < self.last_index and self.now() < synced_by:
                     deadline = self.now() + timeout_s
                 waiting = len(self.core.proposals) if answered else self.core.proposals.undecided
@@ -265,7 +265,7 @@ class Replica:
                 await asyncio.sleep(0.005)
         finally:
             self._moves -= 1
-        return self.role != "leader"
+        return self.role != RaftRole.LEADER
 
     @property
     def port(self) -> int:
@@ -274,7 +274,7 @@ class Replica:
 
     # ---------------------------------------------------------------- state
     @property
-    def role(self) -> str:
+    def role(self) -> RaftRole:
         """leader, follower or candidate."""
         return self.core.role
 
@@ -290,7 +290,7 @@ class Replica:
     @property
     def leader_silent_s(self) -> float | None:
         """Seconds since the leader was last heard; 0 if this node leads, None if no leader is known."""
-        return 0.0 if self.role == "leader" else self._network.silent_s(self.leader)
+        return 0.0 if self.role == RaftRole.LEADER else self._network.silent_s(self.leader)
 
     @property
     def commit_index(self) -> int:
@@ -406,7 +406,7 @@ class Replica:
 
     def peers(self) -> list[PeerStatus]:
         """The other members, by id."""
-        core, leads = self.core, self.role == "leader"
+        core, leads = self.core, self.role == RaftRole.LEADER
         contacts, followers = self.contacts(), set(core.membership.followers)
         return [
             PeerStatus(
@@ -422,7 +422,7 @@ class Replica:
                 voter=peer.id in core.membership.voters,
                 news=peer.news if leads and peer.cid is not None else None,
                 disk_full_refusals=peer.disk_full_refusals,
-                ahead_ms=peer.ahead_ms,
+                ahead_ms=peer.clock_ahead_ms,
             )
             for peer in sorted((core.peer(name) for name in contacts), key=lambda peer: peer.id)
         ]
@@ -458,7 +458,7 @@ class Replica:
         self.core.proposals.check(command)
         if self._dead or self._stopped:
             done(NotSubmitted("this node stops"))
-        elif self.accepting_writes or self.role != "leader":
+        elif self.accepting_writes or self.role != RaftRole.LEADER:
             self._guard(self.core.propose, command, done)
             self._sync()
         else:
@@ -615,7 +615,9 @@ class Replica:
         nothing waits for the follower's apply.
         """
         self._sync()
-        if self._ticks is not None and (self._syncer is None or self._syncer.idle or self.core.engine.role != FOLLOWER):
+        if self._ticks is not None and (
+            self._syncer is None or self._syncer.idle or self.core.engine.role != RaftRole.FOLLOWER
+        ):
             self._ticks.soon(timers=timers)
 
     def _tick(self, timers: bool) -> bool:
@@ -914,7 +916,7 @@ class Levels:
             self._seen = applied
             log.info("cluster.level", feature_level=applied.level, release=applied.release)
         level = self.needed.level
-        if self.own.level <= level or replica.role != "leader" or not replica.accepting_writes:
+        if self.own.level <= level or replica.role != RaftRole.LEADER or not replica.accepting_writes:
             return
         peers = replica.peers()
         lowest = self.common(peers)

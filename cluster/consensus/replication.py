@@ -62,7 +62,7 @@ class ReplicationFlow:
                 self._ping(peer)
             if self.installer.is_needed_by(peer):
                 self.installer.offer(peer)
-            elif peer.is_full(core.settings.window_bytes) or core.io.now() < peer.room_at:
+            elif peer.is_full(core.settings.window_bytes) or core.io.now() < peer.retry_append_at:
                 self.heartbeat(peer)
             else:
                 continue
@@ -100,7 +100,7 @@ class ReplicationFlow:
             if peer.cid is None:
                 continue
             following = engine.next_index[peer.node]
-            if peer.out or peer.is_full(window) or now < peer.room_at or first not in (0, following):
+            if peer.outbox or peer.is_full(window) or now < peer.retry_append_at or first not in (0, following):
                 return None
             first = following
             peers.append(peer)
@@ -116,7 +116,9 @@ class ReplicationFlow:
         for peer in peers:
             if peer.inflight_bytes:
                 self._ping(peer)
-            to.append((peer.id, peer.cid or 0, peer.on_its_way(size, following - 1 if entries else None, commit, now)))
+            to.append(
+                (peer.id, peer.cid or 0, peer.record_append(size, following - 1 if entries else None, commit, now))
+            )
             engine.next_index[peer.node] = following
         message = {
             "type": "append_entries",
@@ -151,7 +153,7 @@ class ReplicationFlow:
             return self.heartbeat(peer)
         entries = message["entries"]
         size, last = sum(len(entry[0]) for entry in entries), entries[-1][1] if entries else None
-        seq = peer.on_its_way(size, last, message["commit_index"], core.io.now())
+        seq = peer.record_append(size, last, message["commit_index"], core.io.now())
         self._wire.queue(peer, message | {"seq": seq})
         if peer.is_full(core.settings.window_bytes):
             self._set_aside(peer)
@@ -188,10 +190,10 @@ class ReplicationFlow:
         if message["term"] != journal.term:
             return
         now = core.io.now()
-        answered_bytes = peer.answered(message["echo"], now)
+        answered_bytes = peer.record_response(message["echo"], now)
         if "news" in message:
             peer.news = message["news"]
-            peer.ahead_ms = message["news"].wall_ms - core.wall_ms()
+            peer.clock_ahead_ms = message["news"].wall_ms - core.wall_ms()
         if message["success"]:
             peer.disk_full_refusals = 0
             self._on_success(peer, cid, message)
@@ -201,7 +203,7 @@ class ReplicationFlow:
         else:
             self.left = True
             if answered_bytes:
-                peer.has_no_room(now)
+                peer.record_disk_full(now)
             core.engine.receive(peer.node, message)
 
     def _on_success(self, peer: Progress, cid: int, message: Message) -> None:
@@ -223,15 +225,16 @@ class ReplicationFlow:
         core.engine.acknowledged(peer.node, index, core.io.now())
         if index > core.engine.commit:
             core.engine.advance_commit()
-        if peer.hi is not None and peer.hi > index:  # entries on their way are not sent again: S2c
-            core.engine.next_index[peer.node] = peer.hi + 1
+        # Entries in flight are not sent again (S2c).
+        if peer.last_sent_index is not None and peer.last_sent_index > index:
+            core.engine.next_index[peer.node] = peer.last_sent_index + 1
 
     def _on_reject(self, peer: Progress, message: Message) -> None:
         core = self._core
-        if message["echo"] <= peer.floor:
-            message = message | {"reset": False}  # answers a message sent before the last step back
+        if message["echo"] <= peer.stale_reject_seq:
+            message = message | {"reset": False}  # the request was sent before the current probe
         else:
-            peer.step_back()
+            peer.become_probe()
             message = message | {"next_node_idx": min(message["next_node_idx"], core.journal.last_index + 1)}
         core.engine.receive(peer.node, message)
 
@@ -256,7 +259,7 @@ class ReplicationFlow:
     def _on_new_term(self) -> None:
         self._term, self.left = self._core.journal.term, True
         for peer in self._membership.followers:
-            peer.restart_progress()
+            peer.reset()
         self._deferred = {}
 
     @property
@@ -273,7 +276,7 @@ class ReplicationFlow:
                 peer.cid is not None
                 and core.engine.next_index[peer.node] <= last
                 and not peer.is_full(core.settings.window_bytes)
-                and core.io.now() >= peer.room_at
+                and core.io.now() >= peer.retry_append_at
                 and not self.installer.is_needed_by(peer)
             ):
                 return True

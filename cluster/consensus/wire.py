@@ -98,9 +98,9 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         promised = promise_of(message)
         if promised is not None:
             self._rewind_detector.promises(message["term"], promised)
-        peer.out.append((needs_lsn, message))
+        peer.outbox.append((needs_lsn, message))
         self.flush(peer)
-        if len(peer.out) > WAITING_MAX and peer.cid is not None:
+        if len(peer.outbox) > WAITING_MAX and peer.cid is not None:
             core.io.hang_up(peer.id, peer.cid, "our disk has been at work for too long")
 
     def queue(self, peer: Progress, message: Message) -> None:
@@ -128,6 +128,6 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
 
     def flush(self, peer: Progress) -> None:
         """Sends the messages whose entries are durable. Called when a message was queued or more became durable."""
-        durable, out, io = self._core.journal.log.durable_lsn, peer.out, self._core.io
+        durable, out, io = self._core.journal.log.durable_lsn, peer.outbox, self._core.io
         while out and out[0][0] <= durable and peer.cid is not None:
             io.send(peer.id, peer.cid, out.popleft()[1])

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from lastgood_server.cluster.consensus import engine, guard
+
 FOLDER = Path(__file__).resolve().parents[2] / "cluster" / "consensus"
 PARTS = {  # attribute of the core -> its file
     "applier": "applying",
@@ -32,3 +34,8 @@ def test_only_the_installer_gets_the_whole_core():
 @pytest.mark.parametrize("file", PARTS.values())
 def test_a_part_touches_nothing_private_of_another(file):
     assert re.findall(rf"(?:core|{'|'.join(PARTS)})\._\w+", source(file)) == []
+
+
+def test_the_guard_checks_every_private_name_that_the_engine_uses() -> None:
+    used = set(re.findall(r"_SyncObj(__\w+)", Path(engine.__file__).read_text(encoding="utf-8")))
+    assert used and used <= {*guard.PRIVATE_METHODS, *guard.PRIVATE_ATTRIBUTES}

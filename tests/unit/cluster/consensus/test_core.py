@@ -585,14 +585,14 @@ def test_a_follower_counts_once_it_has_acknowledged_on_its_connection() -> None:
     solo.sync()
     core, follower = solo.core, solo.core.peers["b"]
     assert core.does_not_acknowledge(follower)
-    solo.acknowledge("b", solo.log.last_index, echo=follower.seq)
+    solo.acknowledge("b", solo.log.last_index, echo=follower.last_sent_seq)
     assert not core.does_not_acknowledge(follower) and core.does_not_acknowledge(core.peers["c"])
     core.propose(b"waits for its disk", lambda _: None)
     solo.time += core.settings.fallback_s + 0.1
     core.read_index(lambda _: None)
     solo.receive("b", **solo.take("ping", "b")[-1] | {"type": "pong"})
     assert core.does_not_acknowledge(follower), "it answers pings, and stores nothing"
-    solo.acknowledge("b", solo.log.last_index, echo=follower.seq)
+    solo.acknowledge("b", solo.log.last_index, echo=follower.last_sent_seq)
     assert not core.does_not_acknowledge(follower)
     core.on_connect("b", 77, "b-1", None)
     assert core.does_not_acknowledge(follower), "it may have come back with an older disk"

@@ -135,7 +135,7 @@ def test_what_waits_for_a_hung_disk_is_bounded(monkeypatch: pytest.MonkeyPatch) 
     for _ in range(100):
         cluster.propose(command(), leader)
         cluster.run(0.05)
-        most = max(most, len(follower.core.peers[leader.id].out))
+        most = max(most, len(follower.core.peers[leader.id].outbox))
     assert 10 < most <= 25
 
 

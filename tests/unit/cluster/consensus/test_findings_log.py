@@ -71,7 +71,7 @@ def test_s13_an_acknowledgement_of_an_older_term_does_not_count(without: Removal
 def test_s14_a_hint_beyond_the_log_is_clamped() -> None:
     solo = Solo()
     solo.lead("b")
-    solo.reject("b", 500, echo=solo.core.peers["b"].seq)
+    solo.reject("b", 500, echo=solo.core.peers["b"].last_sent_seq)
     solo.take("append_entries")
     solo.tick(after=0.06)
     assert solo.take("append_entries", "b")[-1]["prevLogIdx"] == solo.log.last_index

@@ -79,7 +79,7 @@ def compacted_leader() -> Solo:
 
 def test_s12_a_member_that_needs_a_snapshot_is_offered_it_at_the_pace_of_heartbeats() -> None:
     solo = compacted_leader()
-    solo.reject("c", 2, echo=solo.core.peers["c"].seq)
+    solo.reject("c", 2, echo=solo.core.peers["c"].last_sent_seq)
     solo.sent.clear()
     for _ in range(50):
         solo.tick(after=0.002)
@@ -103,13 +103,13 @@ def test_s15_s17_an_older_snapshot_changes_nothing() -> None:
 
 def test_more_a_reconnect_gets_the_whole_offer_again() -> None:
     solo = compacted_leader()
-    solo.reject("c", 2, echo=solo.core.peers["c"].seq)
+    solo.reject("c", 2, echo=solo.core.peers["c"].last_sent_seq)
     solo.tick(after=0.06)
     assert solo.take("install", "c")
     solo.core.on_disconnect("c", solo.cids["c"])
     solo.cids["c"] = 99
     solo.core.on_connect("c", 99, "c-1", None)
     solo.tick(after=0.06)
-    solo.reject("c", 2, echo=solo.core.peers["c"].seq)
+    solo.reject("c", 2, echo=solo.core.peers["c"].last_sent_seq)
     solo.tick(after=0.06)
     assert solo.take("install", "c")[0]["base"] == list(astuple(solo.machine.base))

@@ -131,7 +131,7 @@ def test_a_deposed_leader_answers_an_old_read_without_an_append():
     cluster.run(0.1)
     reader.core.read_index(lambda index: None)
     cluster.run(0.02)
-    old.core.peers[reader.id].commit_sent = 0  # as after a new connection
+    old.core.peers[reader.id].sent_commit_index = 0  # as after a new connection
     old.core.engine.learn_term(old.core.term + 1)
     old.core.settle()
     cluster.sent.clear()
