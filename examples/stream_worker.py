@@ -13,24 +13,24 @@ import lastgood
 
 async def count(store: lastgood.Store, log: Path) -> None:
     space = await store.space(f"words-{log.stem}", create=True)
-    await space.take_over()  # whoever counted here before, and may still run, can't save any more
+    await space.take_over()  # fences off the previous worker, which may still be running
     while True:
         try:
             if (await space.info()).owner != space.owner:
                 print(f"{log.stem}: another worker goes on", flush=True)
                 return
-            await go_on(space, await space.load(default={"offset": 0, "words": {}}), log)
-        except lastgood.LastgoodError as error:  # a rollback, another worker, no answer: the space knows what counts
+            await count_from_offset(space, await space.load(default={"offset": 0, "words": {}}), log)
+        except lastgood.LastgoodError as error:  # after a rollback, takeover or timeout, reload the saved state
             print(f"{log.stem}: {error}", flush=True)
             await asyncio.sleep(0.1)
 
 
-async def go_on(space: lastgood.Space, state: dict[str, Any], log: Path) -> None:
+async def count_from_offset(space: lastgood.Space, state: dict[str, Any], log: Path) -> None:
     with log.open("rb") as lines:
         lines.seek(state["offset"])
         while True:
             batch = lines.readlines(1_000)
-            if batch and not batch[-1].endswith(b"\n"):  # it is still being written
+            if batch and not batch[-1].endswith(b"\n"):  # the last line is still being written
                 lines.seek(-len(batch.pop()), 1)
             if not batch:
                 await asyncio.sleep(0.1)
@@ -38,7 +38,7 @@ async def go_on(space: lastgood.Space, state: dict[str, Any], log: Path) -> None
             for word in b"".join(batch).decode().split():
                 state["words"][word] = state["words"].get(word, 0) + 1
             state["offset"] = lines.tell()
-            await space.save(state)  # both or neither
+            await space.save(state)  # saves the counts and the offset atomically
 
 
 async def main(endpoints: str, *logs: str) -> None:

@@ -30,7 +30,7 @@ async def wanted(store: lastgood.Store, twin: str) -> object:
 
 async def main(endpoints: str, folder: str) -> None:
     async with lastgood.connect(endpoints) as store:
-        async for twin in store.watch("twin-"):  # all that there are, then each that changes, also by a rollback
+        async for twin in store.watch("twin-"):  # yields every existing space, then each change or rollback
             await configure(Path(folder, twin.name.removeprefix("twin-")), await wanted(store, twin.name))
 
 

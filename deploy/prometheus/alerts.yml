@@ -121,7 +121,7 @@ groups:
           summary: "{{ $labels.job }} refused {{ $value | humanize }} unauthorized requests in five minutes"
           description: >-
             The request.refused events in the node logs identify the token, program and address. See
-            docs/monitoring.md#who-did-it
+            docs/monitoring.md#auditing
 
       # ---------------------------------------------------------------- disks and writes
       # A sync normally takes milliseconds. Every write waits for one, and at 0.1 s heartbeats (50 ms) are delayed too.
