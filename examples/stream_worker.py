@@ -17,7 +17,7 @@ async def count(store: lastgood.Store, log: Path) -> None:
     while True:
         try:
             if (await space.info()).owner != space.owner:
-                print(f"{log.stem}: another worker goes on", flush=True)
+                print(f"{log.stem}: another worker has taken over", flush=True)
                 return
             await count_from_offset(space, await space.load(default={"offset": 0, "words": {}}), log)
         except lastgood.LastgoodError as error:  # after a rollback, takeover or timeout, reload the saved state

@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import codeop
 import inspect
 import io
+import json
 import os
 import re
 import shlex
@@ -61,13 +63,46 @@ def having(language: str) -> list[Any]:
 
 
 # ------------------------------------------------------------ Python
+def pasted_statements(source: str) -> Iterator[str]:
+    """Splits an example into statements as `python -m asyncio` does before Python 3.13, or raises SyntaxError.
+
+    At that prompt, an empty line ends a compound statement, and is required before the next statement.
+    """
+    compile_input = codeop.CommandCompiler()
+    compile_input.compiler.flags |= ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
+    pending_lines: list[str] = []
+    for line in [*source.splitlines(), ""]:
+        pending_lines.append(line)
+        statement = "\n".join(pending_lines)
+        if compile_input(statement, "<prompt>", "single") is not None:
+            yield statement
+            pending_lines.clear()
+    if pending_lines:
+        raise SyntaxError(f"incomplete statement: {pending_lines[0]}")
+
+
+@pytest.mark.parametrize("page", having("python"))
+def test_python_examples_can_be_pasted(page: Path) -> None:
+    for block in blocks(page, "python"):
+        if not FILE.match(block) and not QUOTED.match(block):
+            assert list(pasted_statements(block))
+
+
+@pytest.mark.parametrize("source", ["if True:\n    a = 1\n\n    b = 2\n", "if True:\n    a = 1\nb = 2\n", "a = (\n"])
+def test_examples_that_fail_at_the_prompt_are_detected(source: str) -> None:
+    with pytest.raises(SyntaxError):
+        list(pasted_statements(source))
+
+
 async def run(source: str, names: dict[str, Any]) -> str:
-    """What it prints. `await` is allowed everywhere, as in `python -m asyncio`."""
+    """Runs an example as if it were pasted into the prompt, and returns its output without echoed values."""
     shown = io.StringIO()
     with redirect_stdout(shown):
-        made = eval(compile(source, "<block>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True), names)
-        if inspect.iscoroutine(made):
-            await made
+        for statement in pasted_statements(source):
+            code = compile(statement, "<prompt>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+            result = eval(code, names)
+            if inspect.iscoroutine(result):
+                await asyncio.create_task(result)  # the prompt runs each statement in a separate task
     return shown.getvalue()
 
 
@@ -192,6 +227,13 @@ async def test_examples_run_in_reading_order(
                 continue
             with pytest.MonkeyPatch.context() as monkeypatch:
                 await run_python(current, lastgood_cluster, lastgood_space, directory, monkeypatch)
+
+
+def test_repair_script_handles_a_room_created_during_the_incident() -> None:
+    (script,) = blocks(ROOT / "docs/bad-deploy.md", "python")
+    record = {"space": "room-18", "before": None, "after": {"gold": 100, "quests": 1}, "now": {"gold": 95, "quests": 1}}
+    output = subprocess.check_output([sys.executable, "-c", script], input=json.dumps(record), text=True)
+    assert json.loads(output)["now"] == {"gold": 5, "quests": 1}
 
 
 @pytest.mark.parametrize("kind", [lastgood.Store, lastgood.Space])
