@@ -64,7 +64,7 @@ export function GoBack({ info, moment, onClose, onDone }) {
       ${moment.at && html`<p><b>${info.name}</b> becomes what it was at <${Moment} at=${moment.at} />.</p>`}
       <${Trouble} problem=${dry.problem} />
       ${!dry.stale
-        ? html`<${Changes} dry=${dry.value} info=${begun} moment=${moment} />`
+        ? html`<${Changes} dry=${dry.value} info=${begun} />`
         : !dry.problem && html`<p class="dim">Looking at what would change …</p>`}
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.open}
         placeholder="for the log and your colleagues" /></label>
@@ -89,9 +89,9 @@ function Counted({ fields, rows, pages_changed: pages }, info) {
   return html`${more && "At least "}<b>${many(all, what)}</b> would change${first && `${fields ? ":" : " in"} ${first}`}.`;
 }
 
-const Changes = ({ dry, info, moment }) => html`<ul class="facts" id="dry-run">
+const Changes = ({ dry, info }) => html`<ul class="facts" id="dry-run">
   <li>${Counted(dry, info)}</li>
-  ${info.lvc > moment.lvc && html`
-    <li>${many(info.lvc - moment.lvc, "later change")} would be undone, up to version ${info.lvc}.</li>`}
+  ${dry.undone > 0 && html`<li>${many(dry.undone, "later change")} would be undone.</li>`}
+  ${dry.authors?.slice(0, NAMED).map((author) => html`<li>${many(author.count, "change")} by ${author.program ?? "others"}</li>`)}
   <li>What is there now stays as a snapshot, so that you can undo the rollback.</li>
 </ul>`;

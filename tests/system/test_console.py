@@ -87,10 +87,13 @@ async def sign_in(page, endpoint, role, at=""):
 
 async def test_a_rollback_by_clicks_where_all_that_users_wrote_stays_text(page, endpoint):
     good, bad = {MARKUP: f"good {MARKUP}"}, {MARKUP: "bad <script>hurt = 1</script>"}
-    with lastgood.sync.connect(endpoint, token=TOKENS["write"]) as store:
+    with lastgood.sync.connect(endpoint, token=TOKENS["write"], program="game 1.1") as store:
         room = store.space("room-17", create=True)
         room.save(good)
         kept = room.snapshot(MARKUP)
+        room.save({"discarded": 1})
+        room.rollback(kept)  # the preview must count neither of these two versions
+        room.load()
         room.save(bad)
         await sign_in(page, endpoint, "write", "/#/spaces")
         await page.click("a[href='#/spaces/room-17']")
@@ -100,6 +103,7 @@ async def test_a_rollback_by_clicks_where_all_that_users_wrote_stays_text(page, 
         await page.until(shown("bad <script>hurt = 1</script>"))  # now, in the difference
         await page.click("#go-back")
         await page.until("document.querySelector('#dry-run')?.innerText.includes('1 later change')")
+        assert await page.value(shown("1 change by game 1.1"))
         assert room.load() == bad  # a dry run
         await page.type("input[name=reason]", f"because {MARKUP}")
         room.save({"later": 1})  # which the dialog did not tell of
