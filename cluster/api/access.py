@@ -19,7 +19,7 @@ from aiohttp import web
 from lastgood.api.operation import Author, Operation, Role, Seated, Signed
 from lastgood.files.hidden_spaces import PREFIX
 from lastgood.names import in_ascii
-from lastgood.requests import Request
+from lastgood.requests import PostJointTx, PostStates, Request
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, problem
 from lastgood_server.cluster.api.consul import token_of
 from lastgood_server.cluster.security.rights import why_closed, why_refused
@@ -176,7 +176,11 @@ class Access:
 
     def refuse_names(self, caller: Caller, prefixes: Prefixes, asked: Request) -> Answer | None:
         """Returns the refusal of a request that reaches beyond the caller's prefixes, and counts it."""
-        return self._forbid(caller, asked.operation, why_refused(prefixes, asked))
+        refusal = self._forbid(caller, asked.operation, why_refused(prefixes, asked))
+        if refusal is not None and isinstance(asked, PostStates | PostJointTx) and isinstance(refusal.body, dict):
+            for foreign in [name for name in asked.spaces if not name.startswith(prefixes.spaces)][:1]:
+                refusal.body["space"] = foreign
+        return refusal
 
     def _forbid(self, caller: Caller, operation: Operation, why: str | None) -> Answer | None:
         if why is None:

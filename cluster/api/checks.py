@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final, get_args
 
@@ -13,8 +14,16 @@ from lastgood.api import OPERATIONS
 from lastgood.api.keys import FLAGS_MAX
 from lastgood.api.operation import DATA_BYTES_MAX, TX_BYTES_MAX, TX_RANGES_MAX
 from lastgood.names import is_label
-from lastgood_server.cluster.answer import OWN_EVENT_TYPES, Answer, parse_wait_ms, problem
-from lastgood_server.cluster.service.reading.ranges import BadRange, is_tag_list, parse_page_ranges, parse_range
+from lastgood_server.cluster.answer import OWN_EVENT_TYPES, Answer, is_problem, parse_wait_ms, problem
+from lastgood_server.cluster.service.conditions import part_request
+from lastgood_server.cluster.service.reading.ranges import (
+    BadRange,
+    is_tag_list,
+    parse_live,
+    parse_page_ranges,
+    parse_range,
+)
+from lastgood_server.node.log.commands import is_unique_id
 from lastgood_server.node.log.results import EventType
 
 Check = Callable[[Any], Answer | None]
@@ -93,6 +102,50 @@ def check_post_tx(asked: requests.PostTx) -> Answer | None:
             if _PAGE.fullmatch(page) is None:
                 return _bad(f"if.pages names {page[:40]!r}, expected a page number")
     return _check_match(asked.if_match) or check_identity(asked)
+
+
+def check_post_states(asked: requests.PostStates) -> Answer | None:
+    if asked.is_batch:
+        if (count := len(asked.saves)) > requests.BATCH_SAVES_MAX:
+            return problem("too_large", f"the batch has {count} saves (the limit is {requests.BATCH_SAVES_MAX})")
+        if asked.tx_id:
+            return _bad("a batch has no tx_id of its own: give each save a tx_id instead")
+        return _check_distinct(asked.spaces)
+    if (refusal := _check_atomic(asked)) is not None:
+        return refusal
+    for position, save in enumerate(asked.saves):
+        etag = save.if_match or ""
+        if not is_tag_list(etag) or etag.count('"') != 2 or not parse_live(etag):
+            detail = (
+                f"saves[{position}].if_match is {etag[:80]!r}, but an atomic save needs the exact ETag of each state"
+            )
+            return problem("bad_request", f"{detail}, including its double quotes", space=save.space)
+        if save.tx_id:
+            detail = f"saves[{position}].tx_id is not allowed: an atomic save has one tx_id for all spaces"
+            return problem("bad_request", detail, space=save.space)
+    return None
+
+
+def check_joint_tx(asked: requests.PostJointTx) -> Answer | None:
+    for part in asked.parts:
+        if (refusal := check_post_tx(part_request(part))) is not None and is_problem(refusal.body):
+            return problem(refusal.body["code"], refusal.body["detail"], space=part.space)
+    return _check_atomic(asked) or check_identity(asked)
+
+
+def _check_atomic(asked: requests.PostStates | requests.PostJointTx) -> Answer | None:
+    if not 2 <= (count := len(asked.spaces)) <= requests.ATOMIC_SPACES_MAX:
+        return _bad(f"an atomic save needs 2 to {requests.ATOMIC_SPACES_MAX} spaces, but the request has {count}")
+    if not is_unique_id(tx_id := asked.tx_id or ""):
+        return _bad(f"invalid tx_id {tx_id!r}: an atomic save needs a random UUID or 32 random hex digits")
+    return _check_distinct(asked.spaces)
+
+
+def _check_distinct(spaces: list[str]) -> Answer | None:
+    for name, count in Counter(spaces).most_common(1):
+        if count > 1:
+            return problem("bad_request", f"space {name!r} appears more than once in the request", space=name)
+    return None
 
 
 def check_read(asked: requests.GetData | requests.GetSnapshotData) -> Answer | None:
@@ -225,6 +278,8 @@ CHECKS: Final[dict[str, Check]] = {
     "putData": check_put_data,
     "putState": check_put_state,
     "postTx": check_post_tx,
+    "postStates": check_post_states,
+    "postJointTx": check_joint_tx,
     "getData": check_read,
     "getSnapshotData": check_read,
     "readPages": check_read_pages,

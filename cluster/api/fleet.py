@@ -26,6 +26,7 @@ from lastgood.api.fleet import MISSING
 from lastgood.api.operation import CLUSTER, Question
 from lastgood.api.spaces import Fork
 from lastgood.connection.endpoints import may_get_token
+from lastgood.errors import BadRequest
 from lastgood.fleet.ids import UNDO, UPDATE_MOMENT, own_label, place_of, undo_in, update_in, with_update
 from lastgood.fleet.map import Map
 from lastgood.fleet.steps import OF_AN_UPDATE, OF_FIRST, overlap
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 
 _LISTS: Final = (
     requests.ListSpaces,
+    requests.ListStates,
     requests.BrowseSpaces,
     requests.ListDeletedSpaces,
     requests.WatchSpaces,
@@ -51,6 +53,7 @@ _LISTS: Final = (
     requests.GetEvents,
 )
 _OVER_MANY: Final = (requests.CreateSnapshots, requests.OpenUpdates, requests.PostRollbacks, requests.GetChanges)
+_SAVES: Final = (requests.PostStates, requests.PostJointTx)
 _ENDING: Final = (requests.ConfirmUpdate, requests.AbortUpdate, requests.ExtendUpdate)
 # Members that may hold a moment or a snapshot.
 _MOMENTS: Final = ("at", "to", "from_", "since", "until", "snapshot", "a", "b")
@@ -87,7 +90,7 @@ class FleetDoor:
         """
         view, named = self._service.fleet, request.headers.get(CLUSTER, "")
         space = getattr(asked, "space", None)
-        concerns = space is not None or isinstance(asked, (*_LISTS, *_OVER_MANY, *OF_FIRST, *OF_AN_UPDATE))
+        concerns = space is not None or isinstance(asked, (*_LISTS, *_SAVES, *_OVER_MANY, *OF_FIRST, *OF_AN_UPDATE))
         if not concerns and not view.has_cluster(named):
             return None
         if agent_of(request).startswith("lastgood (") or (space or "").startswith("."):
@@ -192,6 +195,13 @@ def _cluster_of(here: Here, asked: Any) -> str:
         return found.first
     if isinstance(asked, _LISTS):
         return here.name
+    if isinstance(asked, requests.PostStates) and asked.is_batch:  # spaces of other clusters fail individually
+        return here.name
+    if isinstance(asked, _SAVES):
+        try:
+            return found.common_home(asked.spaces)
+        except BadRequest as error:
+            raise ProblemError("bad_request", error.detail, **error.extra) from None
     # None stands for all clusters.
     homes: set[str | None] = {found.first} if getattr(asked, "keys", None) or getattr(asked, "steps", None) else set()
     homes.update(map(found.home, getattr(asked, "spaces", None) or getattr(asked, "names", None) or ()))

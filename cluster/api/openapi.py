@@ -8,7 +8,19 @@ from typing import Any, Final
 import msgspec
 
 from lastgood.answers import Written
-from lastgood.api import OPERATIONS, cluster, consul, events, keys, routes, snapshots, spaces, states, updates
+from lastgood.api import (
+    OPERATIONS,
+    cluster,
+    consul,
+    events,
+    keys,
+    many_states,
+    routes,
+    snapshots,
+    spaces,
+    states,
+    updates,
+)
 from lastgood.api.meanings import about, meanings
 from lastgood.api.operation import (
     DATA_BYTES_MAX,
@@ -38,7 +50,7 @@ _STRUCTS: Final[dict[str, type[msgspec.Struct]]] = {
     "ProblemBody": ProblemBody,
     **{
         name: struct
-        for module in (cluster, consul, events, events, keys, states, routes, snapshots, spaces, states, updates)
+        for module in (cluster, consul, events, keys, many_states, routes, snapshots, spaces, states, updates)
         for name, struct in vars(module).items()
         if isinstance(struct, type) and issubclass(struct, msgspec.Struct)
     },

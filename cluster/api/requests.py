@@ -33,6 +33,7 @@ from lastgood.api.operation import (
 )
 from lastgood.requests import Request
 from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.sandbox.new_json import without_halves
 from lastgood_server.cluster.service.pace import ByteBudget
 from lastgood_server.cluster.threads import joined
 from lastgood_server.cluster.units import check_names
@@ -110,12 +111,29 @@ class Binder:
         try:
             if msgpack:
                 return self._decode_msgpack(body)
+            if self.operation.args is requests.PostStates:
+                return self._decode_saves(body)
             decoded = self._decode_json(body)
             _refuse_twice(body)
             return decoded
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             decode = msgspec.msgpack.decode if msgpack else msgspec.json.decode
             raise ProblemError("bad_request", f"body: {explain(error, self.body, body, decode)}") from error
+
+    def _decode_saves(self, body: bytes) -> Any:
+        """Decodes the body of `PostStates` except for the states, which are validated like those of single saves."""
+        try:
+            decoded: Any = self._decode_json(body)
+        except msgspec.DecodeError:
+            decoded = self._decode_json(without_halves(body))
+        if decoded.atomic is not False and len(body) > JSON_BYTES_MAX:
+            detail = f"the body of the atomic save has {len(body)} bytes (the limit is {JSON_BYTES_MAX})"
+            raise ProblemError("too_large", detail)
+        # Decoding drops one of two fields with the same name, and its colon with it.
+        encoded = msgspec.json.encode(decoded)
+        if len(encoded) < len(body) and encoded.count(b":") < body.count(b":"):
+            raise ProblemError("bad_request", "body: a field of the request or of one of its saves is given twice")
+        return decoded
 
     def _take_headers(self, headers: Sequence[tuple[bytes, bytes]], given: dict[str, Any]) -> None:
         for raw_name, raw_value in headers:
@@ -421,6 +439,8 @@ def is_msgpack_body(operation: Operation, request: web.BaseRequest) -> bool:
 def body_limit(operation: Operation, *, msgpack: bool) -> int:
     if operation.body == "raw":
         return DATA_BYTES_MAX
+    if operation.args is requests.PostStates:
+        return requests.BATCH_BODY_BYTES_MAX
     if operation.body == "value":
         return TX_BYTES_MAX
     return TX_BYTES_MAX + TX_ENVELOPE_BYTES if msgpack else JSON_BYTES_MAX

@@ -48,7 +48,7 @@ def checked_at_once(json: bytes) -> bytes | None:
 
 def checked(json: bytes) -> bytes:
     """Returns the text to store. Raises ValueError, which names the field."""
-    json = _without_halves(json)
+    json = without_halves(json)
     try:
         value = _decode(json)
         again = _encode(value)
@@ -65,7 +65,7 @@ def checked(json: bytes) -> bytes:
     return _compact(json)
 
 
-def _without_halves(json: bytes) -> bytes:
+def without_halves(json: bytes) -> bytes:
     """Replaces each escaped surrogate that lacks its other half. No byte changes its position."""
     if b"\\" not in json or b"\0" in json:  # the second is no JSON
         return json

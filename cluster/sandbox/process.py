@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import resource
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Coroutine
@@ -28,9 +30,16 @@ MEMORY_BYTES_MAX: Final = 2 << 30
 SECONDS_MAX: Final = 10.0  # for one task
 GC_OBJECTS: Final = 100_000  # states have no cycles, and the collector would look at them again and again
 IDLE_S: Final = 60.0  # an idle process ends after this time
+TIMER_RESOLUTION_S: Final = 0.002  # uvloop rounds timers to milliseconds
+OUT_OF_MEMORY: Final = 3  # exit status of a process that reached its memory limit
+# If a fresh process also dies of one of these signals, the task is the cause: C code ran out of memory or stack.
+FAULTS: Final = (-signal.SIGSEGV, -signal.SIGABRT, -signal.SIGBUS)
+UNAVAILABLE: Final = "installing"  # the 503 that makes clients of all releases retry on another node
 
 # `wanted`: the process needs bytes of the database. All but this and `ok` are error codes of the API.
-Outcome = Literal["ok", "bad_request", "not_found", "unsupported_media_type", "too_large", "internal", "wanted"]
+Outcome = Literal[
+    "ok", "bad_request", "not_found", "unsupported_media_type", "too_large", "internal", "installing", "wanted"
+]
 Piece = Callable[[int, int], Coroutine[Any, Any, bytes]]  # offset and length -> these bytes of a database
 
 
@@ -44,6 +53,10 @@ class StateRefusal(Exception):
 
 class TimeIsUp(StateRefusal):
     """Raised if the process was ended because a task took too long."""
+
+
+class _Crashed(StateRefusal):
+    """Raised if the process ended for a reason that is unrelated to the task."""
 
 
 class Answered(msgspec.Struct, array_like=True):
@@ -104,25 +117,39 @@ class Sandbox:
         async with self._lock:
             if self._end is not None:
                 self._end.cancel()
-            late: asyncio.TimerHandle | None = None
             try:
-                process = await self._ready()
-                late = loop.call_later(self._seconds_max, process.kill)
-                answered = await asyncio.to_thread(_ask, process, task, fetch)
-            except BaseException as error:  # also if cancelled: the answer would be taken for that of the next task
-                self.close()
-                if not isinstance(error, OSError | EOFError):
-                    raise
-                words = f"more than {self._seconds_max:g} s or {self._memory_bytes_max >> 20} MiB"
-                kind = TimeIsUp if late is not None and late.when() <= loop.time() else StateRefusal
-                if piece is not None:
-                    raise kind("too_large", f"this query takes {words}") from error
-                raise kind("unsupported_media_type", f"to read this state takes {words}") from error
-            finally:
-                if late is not None:
-                    late.cancel()
+                answered = await self._attempt(task, fetch, is_query=piece is not None, is_retry=False)
+            except _Crashed:  # tasks have no side effects, so a fresh process can run it again
+                answered = await self._attempt(task, fetch, is_query=piece is not None, is_retry=True)
             self._end = loop.call_later(IDLE_S, self.close)
         return answered.result()
+
+    async def _attempt(
+        self, task: msgspec.Struct, fetch: Callable[[bytes], bytes], *, is_query: bool, is_retry: bool
+    ) -> Answered:
+        """Runs the task once. Raises StateRefusal if the process ends without a response."""
+        loop, process, deadline = asyncio.get_running_loop(), None, None
+        try:
+            process = await self._ready()
+            deadline = loop.call_later(self._seconds_max, process.kill)
+            return await asyncio.to_thread(_ask, process, task, fetch)
+        except BaseException as error:  # even if cancelled: the next task would receive this task's response
+            self.close()
+            if not isinstance(error, OSError | EOFError):
+                raise
+            is_late = deadline is not None and deadline.when() <= loop.time() + TIMER_RESOLUTION_S
+            status = None if process is None else process.returncode
+            if not (is_late or status == OUT_OF_MEMORY or (is_retry and status in FAULTS)):
+                what = "could not be started" if process is None else f"exited unexpectedly with status {status}"
+                raise _Crashed(UNAVAILABLE, f"the node's sandbox process {what}; retry the request") from error
+            kind = TimeIsUp if is_late else StateRefusal
+            limits = f"more than {self._seconds_max:g} s or {self._memory_bytes_max >> 20} MiB"
+            if is_query:
+                raise kind("too_large", f"this query takes {limits}") from error
+            raise kind("unsupported_media_type", f"decoding this state takes {limits}") from error
+        finally:
+            if deadline is not None:
+                deadline.cancel()
 
     def start(self) -> None:
         """Starts the process ahead of its first task, unless it runs. That task reports a failure."""
@@ -233,7 +260,8 @@ def main(memory_bytes_max: int, tasks: Any, work: Callable[[Any], bytes]) -> Non
     _send(sys.stdout.buffer, b"")
     while True:
         try:
-            answered = attempt(work, _receive_struct(sys.stdin.buffer, decoder))
-        except (EOFError, MemoryError):
+            _send_struct(sys.stdout.buffer, attempt(work, _receive_struct(sys.stdin.buffer, decoder)))
+        except EOFError:
             return
-        _send_struct(sys.stdout.buffer, answered)
+        except MemoryError:
+            os._exit(OUT_OF_MEMORY)  # a normal shutdown needs memory too

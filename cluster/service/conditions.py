@@ -27,6 +27,7 @@ from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import RESTORED, UPDATE
 from lastgood_server.node.log.results import (
     LABELLED_DEFAULT,
+    JointDone,
     Refusal,
     SnapshotInfo,
     SpaceRecord,
@@ -39,6 +40,8 @@ from lastgood_server.node.reads.versions import VersionReader
 
 Made = TypeVar("Made", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
+RANGE_BYTES: Final = 16  # upper bound for what a range adds to a command besides its data
+CONDITION_BYTES: Final = 18  # the same for the expected version of a page
 _MARK: Final = b"\xc1" * 16  # in no text or number of msgpack
 # Apply sees an older state only as the hidden space that the leader wrote it to, or as a snapshot of that space.
 _OLDER_STATE: Final = re.compile(rf"\('{RESTORED}\w+', '\d+'\)|'{RESTORED}\w{{24}}'")
@@ -97,7 +100,7 @@ def _plain_values(value: Any) -> Any:
 
 
 def live_etag(
-    args: requests.PutData | requests.PostTx | requests.PutState | requests.DeleteSpace, versions: VersionReader
+    args: requests.PutData | requests.PostTx | requests.DeleteSpace, versions: VersionReader
 ) -> tuple[int, int, int] | None:
     """Returns the If-Match condition as (uid, epoch, lvc), which apply checks. Among several tags it prefers the one of
     the present state. Returns None without a condition, and for `*`, because the space must exist anyway."""
@@ -137,6 +140,22 @@ def tx_of_post(args: requests.PostTx, versions: VersionReader) -> ops.Tx:
     etag = live_etag(args, versions)
     tx = ops.Tx(args.space, writes, authored(args), epoch, condition.lvc, etag, pages, args.size, args.tx_id)
     return _owned(tx, args.owner)
+
+
+def overhead_bytes(tx: ops.Tx) -> int:
+    return RANGE_BYTES * len(tx.writes) + CONDITION_BYTES * len(tx.pages or ())
+
+
+def part_request(part: requests.TxPart) -> requests.PostTx:
+    return requests.PostTx(**msgspec.structs.asdict(part))
+
+
+def check_joint_size(parts: list[requests.TxPart]) -> int:
+    """Returns the number of bytes that the parts write. Raises ProblemError if they exceed the limit."""
+    total, limit = sum(len(write.data) for part in parts for write in part.writes), requests.ATOMIC_CHANGED_BYTES_MAX
+    if total > limit:
+        raise ProblemError("too_large", f"the atomic save changes {total} bytes (the limit is {limit})")
+    return total
 
 
 def policy_members(policy: requests.Policy) -> dict[str, float | int | None]:
@@ -286,6 +305,14 @@ def refusal(refused: Refusal) -> Answer:
     extra = refused.extra or {}
     code = "skipped" if "skipped" in extra else refused.code  # stored under a code that older releases know
     return problem(code, _OLDER_STATE.sub("an older state", refused.detail), **extra)
+
+
+def joint_answer(done: JointDone) -> Answer:
+    saved = [
+        answers.SaveResult(name, etag=ranges.live_etag(uid, epoch, lvc), lvc=lvc, epoch=epoch)
+        for name, uid, epoch, lvc in done.versions
+    ]
+    return Answer(200, answers.StatesSaved(tx_id=done.tx_id, saved=saved))
 
 
 def unwrap(found: Found | Refusal) -> Found:

@@ -22,6 +22,7 @@ from lastgood_server.node.log.commands import (
     decode_command,
     may_roll_back,
     takes_room,
+    transactions_of,
 )
 from lastgood_server.node.rollback.undo_records import slots_to_undo
 from lastgood_server.node.state.registry import Registry
@@ -63,15 +64,14 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
         if isinstance(operation, ReplaceSpacesOp | PrepareSpacesOp):
             for page_size, pages in operation.room.items():
                 needed[page_size] = needed.get(page_size, 0) + pages
-        if type(operation) is not Tx:
-            continue
-        uid = registry.spaces.uids.get(operation.space, 0)
-        page_size = registry.spaces.page_size(uid) or created.get(operation.space, PAGE_SIZE_DEFAULT)
-        slots = _slots_of(operation.writes, page_size)
-        if operation.stage_parts and operation.stage in registry.stages.stages:
-            for writes in registry.stages.stages[operation.stage].parts.values():
-                slots += _slots_of(writes, page_size)
-        needed[page_size] = needed.get(page_size, 0) + slots + (operation.size is not None)
+        for tx in transactions_of(operation):
+            uid = registry.spaces.uids.get(tx.space, 0)
+            page_size = registry.spaces.page_size(uid) or created.get(tx.space, PAGE_SIZE_DEFAULT)
+            slots = _slots_of(tx.writes, page_size)
+            if tx.stage_parts and tx.stage in registry.stages.stages:
+                for writes in registry.stages.stages[tx.stage].parts.values():
+                    slots += _slots_of(writes, page_size)
+            needed[page_size] = needed.get(page_size, 0) + slots + (tx.size is not None)
     return needed
 
 
@@ -96,9 +96,9 @@ def undo_bytes(operations: list[LogOperation]) -> int:
     committed."""
     total = 0
     for operation in operations:
-        if isinstance(operation, Tx):
-            total += UNDO_HEAD_BYTES + UNDO_RANGE_BYTES * len(operation.writes)
-            total += sum(len(block) for _, block in operation.writes)
+        for tx in transactions_of(operation):
+            total += UNDO_HEAD_BYTES + UNDO_RANGE_BYTES * len(tx.writes)
+            total += sum(len(block) for _, block in tx.writes)
     return total
 
 

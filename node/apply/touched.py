@@ -17,6 +17,7 @@ from lastgood_server.node.log.commands import (
     DeleteSnapshotOp,
     ExtendUpdateOp,
     InitCluster,
+    JointTx,
     KvOp,
     OpenDrawnSessionOp,
     OpenHeldUpdateOp,
@@ -78,6 +79,8 @@ def touched(operations: Sequence[Any], registry: Registry) -> set[str] | None:
             if named is None:
                 return None
             names.update(named)
+        elif kind is JointTx:
+            names.update(part.space for part in operation.parts)
         elif isinstance(name := getattr(operation, "space", None), str):
             names.add(name)
         else:

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 from zlib import compress, decompress
 
 import msgspec
+from blake3 import blake3
 
 from lastgood.api.operation import Author
 from lastgood.api.shares import hash_of
@@ -106,6 +107,37 @@ class OwnedTx(Tx, array_like=True, tag="to"):
     it."""
 
     owner: int = 0
+
+
+class JointTx(Struct, array_like=True, tag="tj"):
+    """Applies one transaction to each of several spaces, all or none. Requires level ATOMIC_SAVES.
+
+    The parts have no `ident`, `tx_id` or stage of their own. Their undo records get the IDs of `part_ids`.
+    """
+
+    parts: list[Tx | OwnedTx]
+    tx_id: str
+    ident: RequestId | None = None
+
+
+# The nil UUID is excluded, because it is what a client sends if it forgets to generate one.
+_UNIQUE_ID: Final = re.compile(r"(?![0-]+\Z)[0-9a-f]{8}(-?)(?:[0-9a-f]{4}\1){3}[0-9a-f]{12}", re.IGNORECASE)
+
+
+def is_unique_id(tx_id: str) -> bool:
+    """Returns whether the ID is a UUID or 32 hex digits, which no other client will choose."""
+    return _UNIQUE_ID.fullmatch(tx_id) is not None
+
+
+def part_ids(tx_id: str, uids: Sequence[int]) -> list[str]:
+    """Returns the ID of each part of a `JointTx`. It ends with the uid of the next part's space, in a ring."""
+    return [f"{tx_id}+{uid}" for uid in (*uids[1:], *uids[:1])]
+
+
+def parse_part_id(part_id: str) -> tuple[str, int] | None:
+    """Returns the transaction's ID and the uid of the next space, or None for the ID of an ordinary transaction."""
+    tx_id, _, uid = part_id.partition("+")
+    return (tx_id, int(uid)) if uid.isdecimal() and len(uid) < 19 and is_unique_id(tx_id) else None
 
 
 class TakeOverOp(Struct, array_like=True, tag="ow"):
@@ -598,6 +630,7 @@ class RefoundOp(Struct, array_like=True, tag="rf"):
 LogOperation: TypeAlias = (
     Tx
     | OwnedTx
+    | JointTx
     | TakeOverOp
     | StagePart
     | CreateSpaceOp
@@ -734,11 +767,40 @@ def named(name: str, prefix: str, low: int, high: int) -> bool:
     return shown and (high - low == EVERY or low <= hash_of(name) < high)
 
 
+def transactions_of(operation: LogOperation) -> Sequence[Tx]:
+    """Returns the single-space transactions that the operation consists of."""
+    if isinstance(operation, Tx):
+        return (operation,)
+    return operation.parts if isinstance(operation, JointTx) else ()
+
+
+def spaces_of(operation: LogOperation) -> list[str]:
+    """Returns the spaces of a `JointTx`, or the space of an operation on a single space."""
+    if isinstance(operation, JointTx):
+        return [part.space for part in operation.parts]
+    return [name] if (name := getattr(operation, "space", None)) else []
+
+
+def retry_key(operation: LogOperation) -> Key | None:
+    """Derives an idempotency key for a transaction whose retries are identified only by its `tx_id`.
+
+    The key is stored if the entry is skipped, so all releases must derive the same one. It covers the data, because
+    clients may reuse a `tx_id` for other writes. It contains a blank, which the keys of clients cannot.
+    """
+    if not isinstance(operation, Tx | JointTx) or operation.tx_id is None:
+        return None
+    parts = [(tx.space, tx.etag, tx.size, tx.writes) for tx in transactions_of(operation)]
+    digest = blake3(_encode((operation.tx_id, parts))).digest(16)
+    return Key(f"skipped {digest.hex()}", digest)
+
+
 def takes_room(operation: LogOperation) -> bool:
     """Tells whether the operation may need space of its own. All others free space, make it visible, or belong to a
     rollback."""
     if isinstance(operation, Tx) and operation.stage is not None and not operation.stage_parts:
         return False  # see `drop_stage`
+    if isinstance(operation, JointTx):
+        return True
     if isinstance(operation, KvOp | ExtendUpdateOp):
         return any(step.value for step in operation.steps)
     if isinstance(operation, StagePart):

@@ -38,6 +38,13 @@ class TxDone(Struct, tag="tx", gc=False):
     tx_id: str
 
 
+class JointDone(Struct, tag="joint"):
+    """`versions` has the name, uid, epoch and new LVC of each space of a `JointTx`."""
+
+    tx_id: str
+    versions: list[tuple[str, int, int, int]]
+
+
 class BasicPolicy(Struct, frozen=True):
     """Policy of a space: when snapshots are due and how long things are kept. Bounds: `node.snapshots.policy`.
 
@@ -297,6 +304,7 @@ class NoResult(Struct, tag="done"):
 Result: TypeAlias = (
     Refusal
     | TxDone
+    | JointDone
     | SpaceDone
     | SnapshotInfo
     | SnapshotsDone

@@ -152,6 +152,10 @@ class SmallSpace(Struct, gc=False):
     epoch: int
     lvc: int
 
+    @property
+    def size(self) -> int:
+        return len(self.content)
+
 
 class AtIndex(NamedTuple):
     """`pinned`: None if the state is no longer kept. `epoch`: of the space now, None if that is deleted. `holders`: of

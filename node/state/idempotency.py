@@ -8,7 +8,15 @@ from itertools import islice, takewhile
 
 from lastgood_server.node.log.commands import Ident, Key, Seat
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.log.results import Refusal, Replayed, Result, SnapshotInfo, SnapshotsDone, UpdateInfo
+from lastgood_server.node.log.results import (
+    JointDone,
+    Refusal,
+    Replayed,
+    Result,
+    SnapshotInfo,
+    SnapshotsDone,
+    UpdateInfo,
+)
 from lastgood_server.node.state.image import KeyImage, SessionImage
 from lastgood_server.node.tables.rows import Rows
 
@@ -27,6 +35,8 @@ def rows_of(result: Result) -> int:
         return max(1, len(result.snapshots))  # type: ignore[union-attr]
     if issubclass(kind, UpdateInfo):
         return max(1, len(result.parts))  # type: ignore[union-attr]
+    if kind is JointDone:
+        return max(1, len(result.versions))  # type: ignore[union-attr]
     if kind is SnapshotInfo:
         return 1 + len(result.pins) // PINS_A_ROW  # type: ignore[union-attr]
     return 1

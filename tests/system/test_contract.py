@@ -28,6 +28,7 @@ NOT_REACHABLE = {
 # ---------------------------------------------------------------- rows
 
 TX = {"writes": [{"offset": 1, "data": b64(b"ab")}, {"offset": 2, "data": b64(b"c")}], "if": {"lvc": 4}}
+JOINT_TX = {"tx_id": "7" * 32, "parts": [{"space": "{room}", **TX}, {"space": "{room}-a", "size": 1}]}
 NINTH = {"id": "n9", "raft": "127.0.0.1:1", "bulk": "127.0.0.1:2", "http": "http://127.0.0.1:3"}
 LONG_S = 3_600  # updates that expire during a later test would push its events out of the 64 that are kept
 HOLDER = {"id": "h1", "lost_s": LONG_S}
@@ -72,6 +73,9 @@ ROWS = [
     ("getWal", "GET", "/v1/spaces/{room}/wal", None, 200),
     ("listVersions", "GET", "/v1/spaces/{room}/versions?limit=2&step=2", None, 200),
     ("putState", "PUT", "/v1/spaces/{room}/state", {"gold": 17}, 200),
+    ("postStates", "POST", "/v1/states", {"atomic": False, "saves": [{"space": "{room}", "state": 17}]}, 200),
+    ("postJointTx", "POST", "/v1/tx", JOINT_TX, 200),
+    ("listStates", "GET", "/v1/states?prefix={state}&where=gold%3E1&path=/gold&limit=5", None, 200),
     ("getState", "GET", "/v1/spaces/{state}/state?path=/gold", None, 200),
     ("diffState", "GET", "/v1/spaces/{state}/state/diff?from=lvc:1", None, 200),
     ("logState", "GET", "/v1/spaces/{state}/state/log?path=/gold&from=live&limit=3", None, 200),
@@ -170,7 +174,7 @@ def prepared(api, room, row):
     if row[0] == "restoreSpace":
         api.good("PUT", f"/v1/spaces/{room}-gone")
         api.good("DELETE", f"/v1/spaces/{room}-gone")
-    if row[0] == "postAdopt":
+    if row[0] in ("postAdopt", "postJointTx"):
         api.good("PUT", f"/v1/spaces/{room}-a")
     if row[0] in ("listUpdates", "listSpaceUpdates") or "{update}" in target:
         asked = {"label": "v3", "deadline_s": LONG_S, "holder": HOLDER}

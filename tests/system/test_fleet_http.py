@@ -109,6 +109,7 @@ OF_HOME = {
     "patchSpace": {"policy": {"labelled": 9}},
     "putData": ("offset=0", b"x"),
     "postTx": {"size": 1},
+    "postJointTx": {"tx_id": "7" * 32, "parts": [{"space": "{space}", "size": 1}, {"space": "{other}", "size": 1}]},
     "takeTurn": {"holder": "h", "wait_s": 0},
     "getMoment": "at=lvc:1",
     "putState": {"gold": 18},
@@ -140,6 +141,7 @@ OF_FIRST = {
 PARTIAL = {
     **dict.fromkeys(("listSpaces", "browseSpaces", "listDeletedSpaces", "listUpdates", "listHistory", "getEvents")),
     "watchSpaces": "prefix=room-",
+    "listStates": "prefix=room-",
 }
 # Refused by each cluster, with this command.
 REFUSED = {
@@ -161,6 +163,7 @@ OF_ITSELF = {
     "moveLeader": ({"id": "none"}, 404),
     "skipEntry": ({"entry": 2}, 409),
     "readContents": ("uids=1&index=1&at_ms=1", 200),
+    "postStates": ({"atomic": False, "saves": [{"space": "{space}", "state": 1}]}, 200),
     "postSession": (None, 201),
     "postVerify": (None, 202),
     "tellTransfer": (TOLD, 200),
@@ -189,7 +192,7 @@ def test_every_operation_is_decided():
 @pytest.mark.parametrize("op", OF_HOME)
 def test_a_request_for_a_space_is_redirected_to_its_cluster(fleet, op):
     values = {"space": (space := fleet.room("b"))}
-    if op == "postAdopt":
+    if op in ("postAdopt", "postJointTx"):
         values["other"] = fleet.room("b")
     elif op == "postSql":
         fleet.good("b", "POST", f"/v1/spaces/{space}/tx", {"size": 0})
@@ -237,6 +240,26 @@ def test_a_request_about_the_cluster_stays_there(fleet, op):
         method, target, body = request_of(op, given, space="room-none")
         reply = fleet.ask(at, method, target, body)
         assert reply.status == status and MISSING not in reply.headers, reply
+
+
+def test_atomic_save_is_redirected_only_if_one_cluster_has_all_spaces(fleet):
+    def trade(*names):
+        etags = {name: fleet.ask(HOME(name), "GET", f"/v1/spaces/{name}/state").headers["etag"] for name in names}
+        return {"tx_id": "7" * 32, "saves": [{"space": name, "if_match": etags[name], "state": 1} for name in names]}
+
+    in_a, in_b, also_in_b = map(fleet.room, "abb")
+    for at in "ab":
+        rejected = fleet.ask(at, "POST", "/v1/states", trade(in_a, in_b))
+        assert (rejected.code, rejected.body["space"]) == ("bad_request", in_b)
+    assert fleet.ask("a", "POST", "/v1/states", trade(in_b, also_in_b)).status == 307
+    assert [row["lvc"] for row in fleet.good("a", "POST", "/v1/states", trade(in_b, also_in_b))["saved"]] == [2, 2]
+
+
+def test_batch_reports_spaces_of_other_clusters_in_their_rows(fleet):
+    saves = [{"space": fleet.room(home), "state": 1} for home in "ab"]
+    foreign, local = fleet.ask("b", "POST", "/v1/states", {"atomic": False, "saves": saves}).body["saved"]
+    assert (foreign["code"], foreign["cluster"], foreign["nodes"]) == ("wrong_cluster", "a", fleet.urls["a"])
+    assert local["status"] == 200
 
 
 def test_a_request_may_mean_one_cluster(fleet):

@@ -30,11 +30,15 @@ from tests.waiting import PATIENT, eventually, until
 pytestmark = pytest.mark.cluster
 TOKEN, LIMITS = "the-token-of-the-game", ["spaces=room-,repair.game-", "keys=game/,route/game/"]
 SECRET = "shop-secret"  # in all names of the shop
+ONE = msgspec.Raw(b"1")
 # For each member that names data: a value of the game's, and foreign ones.
 NAMES = {
     "space": ("room-1", SECRET, "shop-none", "room"),
     "spaces": (["room-1"], ["room-1", SECRET]),
     "names": (["room-1"], ["room-1", SECRET]),
+    # The error repeats a name that the client sent in these two, so it is not one of the shop's.
+    "saves": tuple([{"space": name, "state": ONE} for name in ("room-none", last)] for last in ("room-no", "room")),
+    "parts": tuple([{"space": name, "size": 1} for name in ("room-none", last)] for last in ("room-no", "room")),
     "prefix": ("room-", "shop-", "room", "", ".receive-", "game/"),
     "fence": ("room-", "shop-", ""),
     "from": tuple({"space": space, "snapshot": "@good"} for space in ("room-1", SECRET)),
@@ -53,9 +57,10 @@ NAMES = {
 KEY_PREFIX = {"prefix": ("game/", "shop", "game", "", "room-")}
 NEEDED = {"a": "@good", "b": "live", "at": "@good", "snapshot": "@good", "label": "v2", "holder": "me", "id": 1}
 NEEDED |= {"data": b"1", "offset": 0, "query": "select 1", "ranges": "0", "deadline_s": 0.01, "policy": {}}
-NEEDED |= {"since": "1s ago", "from": "@good"}
+NEEDED |= {"since": "1s ago", "from": "@good", "tx_id": "7" * 32}
 ALSO = {"postTx": {"size": 1}, "postRollback": {"to": "@good"}, "postKeysRollback": {"index": 1}}
 ALSO |= {"postRollbacks": {"prefix": "room-", "to": "@good"}, "takeOver": {"leave": True}}
+ALSO |= {"postStates": {"atomic": False}}
 
 
 @pytest.fixture(scope="module")

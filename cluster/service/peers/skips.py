@@ -24,7 +24,15 @@ from lastgood_server.cluster.storage.lost_state import DIVERGED
 from lastgood_server.cluster.storage.skips import Halt, forget_halt, read_halt, read_skips, write_skip
 from lastgood_server.cluster.telemetry.logs import get_log, plain
 from lastgood_server.cluster.threads import called_back
-from lastgood_server.node.log.commands import Configure, InitCluster, LogOperation, RefoundOp, Skip, decode_command
+from lastgood_server.node.log.commands import (
+    Configure,
+    InitCluster,
+    LogOperation,
+    RefoundOp,
+    Skip,
+    decode_command,
+    spaces_of,
+)
 from lastgood_server.wal.disk import Disk
 
 if TYPE_CHECKING:
@@ -275,7 +283,7 @@ class Skips:
     def _outcome(self, skip: Skip, action: str, halted: list[str] | None = None) -> answers.SkippedEntry:
         operations = self._operations(skip.entry) if action != "none" else []
         named = [
-            f"{type(one).__name__.removesuffix('Op')} {getattr(one, 'space', None) or ''}".strip()
+            f"{type(one).__name__.removesuffix('Op')} {', '.join(spaces_of(one))}".strip()
             for one in operations[:NAMED_MAX]
         ]
         find = self._machine.of_updates.find

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from typing import Final, Protocol, TypeVar
 
 from lastgood_server.cluster.answer import ProblemError
-from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal, TimeIsUp
+from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Sandbox, StateRefusal, TimeIsUp
 from lastgood_server.cluster.sandbox.tasks import Task
 from lastgood_server.cluster.service.pace import Places
 from lastgood_server.cluster.service.saved.decoding import SEARCH_SHARE_BYTES, Share
@@ -51,7 +51,7 @@ class Process:
         except TimeIsUp as refusal:
             raise ProblemError("too_large", f"the search was given up: {refusal}") from None
         except StateRefusal as refusal:
-            kind = ProblemError if refusal.code in ("bad_request", "internal") else Unreadable
+            kind = ProblemError if refusal.code in ("bad_request", "internal", UNAVAILABLE) else Unreadable
             raise kind(refusal.code, str(refusal)) from None
 
 

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from lastgood_server.cluster.answer import ProblemError
-from lastgood_server.cluster.sandbox.process import Answered, Sandbox, StateRefusal
+from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Answered, Sandbox, StateRefusal
 from lastgood_server.cluster.sandbox.states import Many, Task
 
 SHORT_BYTES_MAX: Final = 256 << 10  # of the states of one short task
@@ -38,32 +38,32 @@ class Share:
     async def hold(self, nbytes: int) -> AsyncIterator[None]:
         """Waits until states of `nbytes` may be loaded, and keeps the room during the block. Blocks must not be nested.
         Raises ProblemError rate_limited if too many requests wait, or for too long."""
-        await self._take(nbytes)
+        await self.take(nbytes)
         try:
             yield
         finally:
-            self._give_back(nbytes)
+            self.give_back(nbytes)
 
-    async def _take(self, nbytes: int) -> None:
+    async def take(self, nbytes: int) -> None:
         if not self._waiting and self._fits(nbytes):
             self.held += nbytes
             return
         if len(self._waiting) >= WAITING_MAX:
-            raise ProblemError("rate_limited", f"{WAITING_MAX} requests wait to decode a state, that is the limit")
+            raise ProblemError("rate_limited", f"too many requests are waiting for memory (the limit is {WAITING_MAX})")
         admitted = asyncio.get_running_loop().create_future()
         self._waiting.append((nbytes, admitted))
         try:
             await asyncio.wait([admitted], timeout=self._wait_s_max)
             if not admitted.done():
-                detail = f"other states were being decoded for {self._wait_s_max:g} s, the longest wait"
+                detail = f"the node was busy decoding other states for {self._wait_s_max:g} s; retry later"
                 raise ProblemError("rate_limited", detail)
         except BaseException:
             if not admitted.done():
                 self._waiting.remove((nbytes, admitted))
-            self._give_back(nbytes if admitted.done() else 0)
+            self.give_back(nbytes if admitted.done() else 0)
             raise
 
-    def _give_back(self, nbytes: int) -> None:
+    def give_back(self, nbytes: int) -> None:
         self.held -= nbytes
         while self._waiting and self._fits(self._waiting[0][0]):
             nbytes, admitted = self._waiting.popleft()
@@ -133,7 +133,7 @@ async def _send(process: Sandbox, tasks: list[Task]) -> list[Answered]:
     try:
         return _answers(await process.do(Many(tasks)))
     except StateRefusal as refusal:
-        if len(tasks) == 1:
-            return [Answered(refusal.code, str(refusal).encode())]
+        if len(tasks) == 1 or refusal.code == UNAVAILABLE:
+            return [Answered(refusal.code, str(refusal).encode())] * len(tasks)
     # One task has ended the process, and the others must not be refused with it.
     return [(await _send(process, [task]))[0] for task in tasks]

@@ -1,34 +1,38 @@
-"""Recognizes a save of a state that has happened already, because a client or a proxy has sent it twice.
+"""Recognizes a save that has already been committed, because a client or a proxy sent it twice.
 
-A save becomes a transaction, whose writes depend on the state that it meets. So the second one differs from the first,
-or is refused, and apply alone can't tell that both are the same request.
+The writes of a save depend on the state that it finds. The transaction of a retry therefore differs from the original
+or is rejected, and apply alone cannot tell that both belong to the same request.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from msgspec import UNSET, UnsetType
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from lastgood.answers import Written
-from lastgood.requests import PutState
-from lastgood_server.cluster.answer import About, Answer, ProblemError, Reply
-from lastgood_server.cluster.service.conditions import fingerprint, refusal
+from lastgood.requests import PostStates, PutState
+from lastgood_server.cluster.answer import About, Answer, ProblemError, is_problem, problem
+from lastgood_server.cluster.sandbox.states import Holds
+from lastgood_server.cluster.service.conditions import fingerprint, joint_answer, refusal
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.ranges import parse_live
 from lastgood_server.cluster.service.reading.reads import Reads, result_of
+from lastgood_server.cluster.service.saved.contents import Contents
+from lastgood_server.node.log.commands import is_unique_id, part_ids
 from lastgood_server.node.log.levels import SAVE_DIGESTS
-from lastgood_server.node.log.results import Refusal, TxDone
+from lastgood_server.node.log.results import JointDone, Refusal, TxDone
 from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.reads.pinned import PinnedVersion
+from lastgood_server.node.reads.versions import Version
 
-# A UUID or 32 hex digits, which no other client chooses too. Not the nil UUID: that is one that was never drawn.
-_UNIQUE: Final = re.compile(r"(?![0-]+\Z)[0-9a-f]{8}(-?)(?:[0-9a-f]{4}\1){3}[0-9a-f]{12}", re.IGNORECASE)
 HASHED_BYTES_MAX: Final = 1 << 20  # on the event loop
+LOOKUPS_MAX: Final = 32  # concurrent history lookups; a retried batch would otherwise exceed the limit on long reads
+# A retry can fail with these statuses even though the original save succeeded.
+SINGLE_RETRY_STATUSES: Final = (400, 412, 415, 507)
+ATOMIC_RETRY_STATUSES: Final = (409, 412, 507)
 
 
 class _Digested(PutState, kw_only=True):
@@ -36,86 +40,115 @@ class _Digested(PutState, kw_only=True):
 
 
 async def with_digest(args: PutState) -> PutState:
-    """Lets a thread compute the digest of a long save that has a key."""
+    """Computes the digest of a large save with an idempotency key in a thread."""
     if args.idempotency_key is None or len(args.data) <= HASHED_BYTES_MAX:
         return args
     return _Digested(**asdict(args), digest=await asyncio.to_thread(fingerprint, args))
 
 
-def _digest(args: PutState) -> bytes:
+def _digest(args: PutState | PostStates) -> bytes:
     return args.digest if isinstance(args, _Digested) else fingerprint(args)
 
 
+def may_be_retry(request: PutState | PostStates, error: Answer) -> bool:
+    """Returns whether the history has to be searched for an earlier attempt of a rejected request."""
+    if not is_problem(error.body) or not is_unique_id(request.tx_id or ""):
+        return False
+    if isinstance(request, PostStates):
+        return error.status in ATOMIC_RETRY_STATUSES and error.body["code"] != "idempotency_conflict"
+    has_one_etag = len(set(parse_live(request.if_match or ""))) == 1
+    return has_one_etag and error.status in SINGLE_RETRY_STATUSES and "epoch" not in error.body
+
+
 class Repeats:
-    """Finds the first answer to a save. `holds(version, json)`: whether a save of that JSON made that content."""
+    """Finds the original response to a save."""
 
-    def __init__(
-        self,
-        barrier: Barrier,
-        reads: Reads,
-        holds: Callable[[PinnedVersion, bytes], Awaitable[bool]],
-        *,
-        machine: StateMachine,
-    ) -> None:
-        self._machine = machine
-        self._barrier, self._reads, self._holds = barrier, reads, holds
+    def __init__(self, barrier: Barrier, reads: Reads, contents: Contents, *, machine: StateMachine) -> None:
+        self._barrier, self._reads, self._contents, self._machine = barrier, reads, contents, machine
+        self._lookups = asyncio.Semaphore(LOOKUPS_MAX)
 
-    # ------------------------------------------------------------ by an idempotency key
+    # ------------------------------------------------------------ by idempotency key
 
-    def replay(self, args: PutState, reply: Reply) -> bool:
-        """Replies with the answer that is stored for this key and request, and returns whether there is one. The space
-        may be gone by now, or hold a state that refuses this JSON."""
-        row = None if args.idempotency_key is None else self._machine.of_cluster.kept_under(args.idempotency_key)
-        if row is None or row.fingerprint != _digest(args):
-            return False
-        if isinstance(done := row.result, TxDone):
+    def by_key(self, request: PutState | PostStates, error: Answer) -> Answer | None:
+        """Returns the stored response if this attempt failed before apply could replay it, for example because the
+        space has been deleted since."""
+        key = request.idempotency_key
+        row = None if key is None else self._machine.of_cluster.kept_under(key)
+        if row is None or row.fingerprint != _digest(request):
+            return None
+        if isinstance(done := row.result, TxDone) and isinstance(request, PutState):
             written = Written(done.lvc, done.epoch, done.log_seq, done.tx_id)
-            reply(self._again(written, self._machine.of_versions.uid_of(args.space) or 0))
-        elif isinstance(done, Refusal):
-            refused = refusal(done)
-            refused.replayed = True
-            reply(refused)
-        return isinstance(done, TxDone | Refusal)
+            return self._replayed(written, self._machine.of_versions.uid_of(request.space) or 0)
+        if isinstance(done, JointDone):
+            return replace(joint_answer(done), replayed=True)
+        if isinstance(done, Refusal) and (stored := refusal(done)).body != error.body:
+            return replace(stored, replayed=True)
+        return None
 
-    def digest_of(self, args: PutState) -> bytes | UnsetType:
-        """Returns the digest by which apply is to compare the key of this save. UNSET: by the transaction's own, which
-        is the one that a key from before level SAVE_DIGESTS has."""
-        if args.idempotency_key is None or self._machine.of_cluster.level < SAVE_DIGESTS:
+    def digest_of(self, request: PutState | PostStates) -> bytes | UnsetType:
+        """Returns the digest that apply compares under the idempotency key. UNSET selects the digest of the
+        transaction itself, which is what keys stored before level SAVE_DIGESTS have."""
+        if request.idempotency_key is None or self._machine.of_cluster.level < SAVE_DIGESTS:
             return UNSET
-        digest, row = _digest(args), self._machine.of_cluster.kept_under(args.idempotency_key)
+        digest, row = _digest(request), self._machine.of_cluster.kept_under(request.idempotency_key)
         return digest if row is None or row.fingerprint == digest else UNSET
 
     # ------------------------------------------------------------ by If-Match and tx_id (RFC 9110, 13.1.1)
 
-    async def reconsider(self, args: PutState, refused: Answer, reply: Reply) -> None:
-        """Replies with the success of an earlier attempt, or else with the refusal of this one. Raises ProblemError if
-        that can't be found out now, because the refusal would say that the save has not happened."""
-        tags = set(parse_live(args.if_match or "")) if _UNIQUE.fullmatch(args.tx_id or "") else set()
-        try:
-            earlier = await self._earlier(args, tags.pop()) if len(tags) == 1 else None
-        except ProblemError as unknown:
-            if unknown.answer.status >= 429:
-                raise
-            earlier = None  # there is no such version, it is not kept, or it is no state
-        reply(earlier or refused)
-
-    async def _earlier(self, args: PutState, tag: tuple[int, int, int]) -> Answer | None:
-        """Returns the answer for the version after `tag`, if this save has made it. Raises ProblemError."""
-        made: Written = await result_of(
-            lambda end: self._barrier.run("linearizable", lambda: end(self._version_after(args, tag)), end)
+    async def by_tx_id(self, request: PutState | PostStates, saves: list[PutState], error: Answer) -> Answer:
+        """Returns the original response if this request created the versions that follow its ETags, and `error`
+        otherwise. Raises ProblemError if that cannot be determined now, because `error` implies "not saved"."""
+        tx_id, etags = request.tx_id or "", [parse_live(save.if_match or "")[0] for save in saves]
+        original: list[Answer | None] = await result_of(
+            lambda end: self._barrier.run("linearizable", lambda: end([self._response_if_saved(request, etags)]), end)
         )
-        if (await self._reads.origin(args.space, made.lvc))[1] != args.tx_id:
-            return None
-        version = await self._reads.pin(args.space, f"lvc:{made.lvc}", "linearizable")
-        return self._again(made, tag[0]) if version.uid == tag[0] and await self._holds(version, args.data) else None
+        if original[0] is None:
+            return error
+        is_atomic, is_certain = isinstance(request, PostStates), True
+        recorded_ids = part_ids(tx_id, [uid for uid, _, _ in etags]) if is_atomic else [tx_id]
+        async with self._lookups:
+            for save, etag, recorded_id in zip(saves, etags, recorded_ids, strict=True):
+                if (created := await self._created_next_version(save, etag, recorded_id)) is False:
+                    return error
+                is_certain = is_certain and created is not None
+        if is_certain:
+            return original[0]
+        if not is_atomic or (is_problem(error.body) and "epoch" in error.body):
+            return error
+        detail = f"cannot determine whether atomic save {tx_id} was committed earlier"
+        return problem("gone", f"{detail}: the versions after its ETags are no longer retained; load the states again")
 
-    def _version_after(self, args: PutState, tag: tuple[int, int, int]) -> Written:
-        """Returns what the save was answered if it made that version. Raises ProblemError if the epoch has none."""
-        now, lvc = self._machine.of_versions.present(args.space), tag[2] + 1
-        if now is None or now[:2] != tag[:2] or now[2] < lvc:
-            raise ProblemError("not_found", f"this epoch has no version {lvc}")
-        return Written(lvc, tag[1], self._machine.of_versions.log_seq_after(args.space, lvc), args.tx_id)
+    def _response_if_saved(self, request: PutState | PostStates, etags: list[Version]) -> Answer | None:
+        """Builds the response that a successful attempt got. Returns None if no such attempt can be in effect."""
+        names, versions = request.spaces if isinstance(request, PostStates) else [request.space], []
+        for name, (uid, epoch, lvc) in zip(names, etags, strict=True):
+            current = self._machine.of_versions.present(name)
+            if current is None or current[0] != uid or current[1] < epoch or current[2] <= lvc:
+                return None
+            # A release step or a new owner also changes the epoch, but leaves the save in effect.
+            if current[1] != epoch and self._machine.of_versions.is_rolled_back_since(name, lvc):
+                return None
+            versions.append((name, uid, epoch, lvc + 1))
+        if isinstance(request, PostStates):
+            return replace(joint_answer(JointDone(request.tx_id or "", versions)), replayed=True)
+        name, uid, epoch, lvc = versions[0]
+        log_seq = self._machine.of_versions.log_seq_after(name, lvc)
+        return self._replayed(Written(lvc, epoch, log_seq, request.tx_id), uid)
 
-    def _again(self, written: Written, uid: int) -> Answer:
+    async def _created_next_version(self, save: PutState, etag: Version, tx_id: str) -> bool | None:
+        """Returns whether the version after `etag` has this ID and state, or None if it is no longer retained."""
+        uid, _, lvc = etag
+        try:
+            if (recorded_id := (await self._reads.origin(save.space, lvc + 1))[1]) != tx_id:
+                return None if recorded_id is None else False
+            version = await self._reads.pin(save.space, f"lvc:{lvc + 1}", "linearizable")
+            holds = partial(Holds, json=save.data)
+            return version.uid == uid and await self._contents.decode([version], holds, len(save.data)) == b"true"
+        except ProblemError as error:
+            if error.answer.status >= 429:
+                raise
+            return None if error.answer.status == 410 else False
+
+    def _replayed(self, written: Written, uid: int) -> Answer:
         about = About(written.lvc, written.epoch, self._machine.applied_index, uid)
         return Answer(200, written, None, about, replayed=True)

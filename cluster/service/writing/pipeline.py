@@ -28,6 +28,7 @@ from lastgood_server.node.log.commands import (
     takes_room,
 )
 from lastgood_server.node.log.results import (
+    JointDone,
     KvDone,
     KvRolledBack,
     NoResult,
@@ -72,6 +73,7 @@ TRANSACTIONS: Final = frozenset({ops.Tx})
 RESULTS: Final[dict[type, type]] = {
     ops.Tx: TxDone,
     ops.OwnedTx: TxDone,
+    ops.JointTx: JointDone,
     ops.TakeOverOp: TxDone,
     ops.CreateSpaceOp: SpaceDone,
     ops.SetPolicyOp: SpaceDone,
@@ -148,7 +150,7 @@ class WritePipeline:
     def submit(self, operation: LogOperation, data_bytes: int, reply: Reply) -> None:
         """Queues one operation. All that arrive in the same tick of the loop share a batch; if they come one by one,
         none waits for the end of the tick."""
-        if self._deferred_spaces and getattr(operation, "space", None) in self._deferred_spaces:
+        if self._deferred_spaces and any(name in self._deferred_spaces for name in ops.spaces_of(operation)):
             self._deferred.append((operation, data_bytes, reply))
             return
         if type(operation) is not ops.Tx:

@@ -25,6 +25,7 @@ from lastgood_server.cluster.service.reading.keys import (
     check_no_release_below,
     check_route_has_rules,
 )
+from lastgood_server.cluster.service.writing.batcher import OPERATION_BYTES
 from lastgood_server.cluster.service.writing.levels import LevelCheck
 from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.cluster.service.writing.recent_writers import Writers
@@ -33,6 +34,7 @@ from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log import results
 from lastgood_server.node.log.commands import DRAWN_SESSIONS
 from lastgood_server.node.log.levels import (
+    ATOMIC_SAVES,
     BULK_OPERATIONS,
     CONDITIONAL_DELETE,
     CONDITIONAL_POLICY,
@@ -75,8 +77,26 @@ class Writes:
         """Submits a transaction that fits into one command, or whose parts are already staged."""
         if type(tx) is ops.OwnedTx:
             self._levels.need(SPACE_OWNERS, "an owner")
+        if self._machine.skips and (skipped := self._machine.skipped_before(tx)) is not None:
+            reply(conditions.refusal(skipped))
+        else:
+            self._pipeline.submit(tx, data_bytes, partial(self._tx_decided, tx.space, reply))
 
-        self._pipeline.submit(tx, data_bytes, partial(self._tx_decided, tx.space, reply))
+    def post_joint_tx(self, args: requests.PostJointTx, reply: Reply) -> None:
+        self._levels.need(ATOMIC_SAVES, "an atomic save")
+        data_bytes = conditions.check_joint_size(args.parts)
+        parts = [conditions.tx_of_post(conditions.part_request(part), self._machine.of_versions) for part in args.parts]
+        joint = ops.JointTx(parts, args.tx_id, conditions.authored(args))
+        if self._machine.skips:
+            conditions.unwrap(self._machine.skipped_before(joint))
+
+        def decided(response: Answer) -> None:
+            for space in filter(self._write_leases.wanted, args.spaces):
+                self._write_leases.changed(space, self._replica.now())
+            reply(response)
+
+        overhead_bytes = sum(OPERATION_BYTES + conditions.overhead_bytes(part) for part in parts)
+        self._submit(joint, conditions.joint_answer, decided, data_bytes + overhead_bytes)
 
     def _tx_decided(self, space: str, reply: Reply, outcome: Outcome) -> None:
         if self._write_leases.wanted(space):

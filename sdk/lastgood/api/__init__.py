@@ -4,7 +4,7 @@ There is one module for each subject. Programs import the common names from `las
 `lastgood.answers` and `lastgood.requests`.
 """
 
-from lastgood.api import cluster, consul, events, keys, routes, snapshots, spaces, states, updates
+from lastgood.api import cluster, consul, events, keys, many_states, routes, snapshots, spaces, states, updates
 from lastgood.api.operation import OPERATIONS
 
 __all__ = [
@@ -13,6 +13,7 @@ __all__ = [
     "consul",
     "events",
     "keys",
+    "many_states",
     "routes",
     "snapshots",
     "spaces",

@@ -34,6 +34,15 @@ class Map(Struct, frozen=True, forbid_unknown_fields=True):
         """The cluster that stores all keys: the programs' keys, and the keys that coordinate the fleet."""
         return min(self.clusters)
 
+    def common_home(self, spaces: list[str]) -> str:
+        """Returns the cluster that stores all spaces of an atomic save. Raises BadRequest if there is none."""
+        home = self.home(spaces[0])
+        for space in spaces:
+            if self.home(space) != home:
+                places = f"{spaces[0]!r} is in cluster {home} and {space!r} is in cluster {self.home(space)}"
+                raise BadRequest(f"an atomic save cannot span clusters of a fleet: {places}", extra={"space": space})
+        return home
+
     def home(self, space: str) -> str:
         return self.shares[hash_of(space) >> _SHIFT]
 

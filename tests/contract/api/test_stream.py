@@ -382,6 +382,8 @@ def test_operations_of_the_stream_are_those_of_the_table():
         "getToken",
         "getState",
         "putState",
+        "postStates",
+        "listStates",
         "diffState",
         "logState",
         "postSql",

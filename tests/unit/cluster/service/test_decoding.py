@@ -58,7 +58,7 @@ async def test_too_many_or_too_long_is_refused_and_takes_nothing():
     await readers.leave()
     readers = Readers(MemoryBudget(wait_s_max=0))
     await readers.come(first=LONG_SHARE_BYTES, late=LONG_SHARE_BYTES)
-    with pytest.raises(ProblemError, match=r"rate_limited.*the longest wait"):
+    with pytest.raises(ProblemError, match=r"rate_limited.*busy decoding"):
         await readers.tasks["late"]
     await readers.leave()
     await readers.come(next=LONG_SHARE_BYTES)

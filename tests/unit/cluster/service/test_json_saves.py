@@ -11,7 +11,7 @@ from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.service.saved.decoding import Decoders
-from lastgood_server.cluster.service.saved.states import States
+from lastgood_server.cluster.service.saved.saving import Saves
 
 pytestmark = pytest.mark.promise(of="retries")
 
@@ -49,12 +49,12 @@ def load(world):
     return json.loads(response.body)
 
 
-@pytest.mark.parametrize("path", ["fast", "general"])
+@pytest.mark.parametrize("path", ["event loop", "sandbox"])
 @pytest.mark.parametrize("epoch", [None, 1])
 def test_concurrent_saves_are_not_mixed(world, monkeypatch, path, epoch):
     """A save writes only the bytes that differ, so it must start again if another save changes its base."""
-    if path == "general":
-        monkeypatch.setattr(States, "_put_usual", lambda *_: False)
+    if path == "sandbox":
+        monkeypatch.setattr(Saves, "_on_loop", lambda *_: None)
     base = {"gold": 1, "map": "x" * 600, "wood": 1}
     save(world, base)
     first_state, second_state, responses = base | {"wood": 2}, base | {"gold": 2}, []

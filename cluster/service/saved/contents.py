@@ -1,0 +1,71 @@
+"""Reads the content of a space for decoding, either on the event loop or in a sandboxed process."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeAlias
+
+from lastgood.memento import small
+from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.sandbox.process import StateRefusal
+from lastgood_server.cluster.sandbox.states import Task
+from lastgood_server.cluster.service.reading.ranges import live_etag
+from lastgood_server.cluster.service.reading.reads import Reads
+from lastgood_server.cluster.service.saved.decoding import Decoders
+from lastgood_server.node.reads.pinned import PinnedVersion, SmallSpace
+
+JSON_HEADERS: Final = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
+CONTENT_BYTES_MAX: Final = 256 << 20  # enough for a state of 64 MiB whose pages are half empty
+AT_ONCE_BYTES_MAX: Final = 1 << 20  # the largest JSON content that is read on the event loop
+CUT_BYTES_MAX: Final = 160 << 10  # the same, if a field has to be extracted from it
+
+StoredState: TypeAlias = SmallSpace | PinnedVersion
+
+
+class Contents:
+    """Passes stored states to the sandboxed processes, within the node's memory budget."""
+
+    def __init__(self, reads: Reads) -> None:
+        self._reads = reads
+        self.decoders = Decoders()
+
+    async def read(self, version: StoredState) -> bytes:
+        return version.content if isinstance(version, SmallSpace) else await self._reads.content(version)
+
+    async def decode(self, versions: Sequence[StoredState], task: Callable[..., Task], more_bytes: int = 0) -> bytes:
+        """Loads the versions as soon as there is memory for them, and runs the task on their contents. `more_bytes` is
+        the size of the task's other input. Raises ProblemError."""
+        for version in versions:
+            check_size(version)
+        nbytes = sum(version.size for version in versions) + more_bytes
+        async with self._reads.memory.hold(nbytes):
+            contents = [await self.read(version) for version in versions]
+            return await sandbox_result(self.decoders.do(task(*contents), nbytes))
+
+
+async def sandbox_result(task: Awaitable[bytes]) -> bytes:
+    """Waits for a sandboxed process, and raises its refusal as a ProblemError."""
+    try:
+        return await task
+    except StateRefusal as refusal:
+        raise ProblemError(refusal.code, str(refusal)) from None
+
+
+def check_size(version: StoredState) -> None:
+    if version.size > CONTENT_BYTES_MAX:
+        detail = f"the space is too large to read as a state: {version.size} bytes (the limit is {CONTENT_BYTES_MAX})"
+        raise ProblemError("unsupported_media_type", detail)
+
+
+def content_at_once(version: StoredState, text_bytes_max: int) -> bytes | list[memoryview] | None:
+    """Reads a content that the node may be able to handle without a sandbox: a small one as bytes, others as pages."""
+    if isinstance(version, SmallSpace):
+        return version.content
+    if version.size <= small.BYTES_MAX:
+        return version.read(0, version.size)
+    # If the state's own checksum is wrong, it is read again for the sandbox, which triggers the repair.
+    return version.sealed_pages() if version.size <= text_bytes_max else None
+
+
+def etag_of(version: StoredState) -> str:
+    return live_etag(version.uid, version.epoch, version.lvc)

@@ -1,0 +1,162 @@
+"""Lists the current states of many spaces, page by page. There is no index: it scans the spaces in chunks."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+import msgspec
+from msgspec import UNSET
+
+from lastgood.answers import ListedState, StatePage
+from lastgood.memento.frame import HEAD_BYTES, looks_like_memento
+from lastgood.memento.placing import looks_placed
+from lastgood.requests import STATE_PAGE_BYTES_MAX, ListStates
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply, rfc3339
+from lastgood_server.cluster.sandbox import tasks, where
+from lastgood_server.cluster.sandbox.states import Show, show_at_once
+from lastgood_server.cluster.service.conditions import unwrap
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.reads import result_of
+from lastgood_server.cluster.service.rollback.searches import Searches, Unreadable, each
+from lastgood_server.cluster.service.saved.contents import (
+    AT_ONCE_BYTES_MAX,
+    CONTENT_BYTES_MAX,
+    CUT_BYTES_MAX,
+    JSON_HEADERS,
+    Contents,
+    StoredState,
+    content_at_once,
+    etag_of,
+)
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.pinned import SmallSpace
+
+PAGE_S: Final = 1.0
+# One chunk is read without yielding to the event loop.
+CHUNK_SPACES_MAX: Final = 128
+CHUNK_BYTES_MAX: Final = 512 << 10
+ROW_BYTES: Final = 320  # upper bound for a row without its state
+
+
+class _Candidate(msgspec.Struct):
+    """A scanned space. `matches` is None if it has no readable state or the condition does not apply to it. `json` is
+    None until the state has been rendered, and empty if the state lacks the path."""
+
+    name: str
+    version: StoredState
+    changed_ms: int | None
+    matches: bool | None = True
+    json: bytes | None = None
+
+
+class Listings:
+    """`searches` must not be shared with rollbacks, whose dry runs can occupy a process for minutes."""
+
+    def __init__(self, barrier: Barrier, contents: Contents, searches: Searches, *, machine: StateMachine) -> None:
+        self._barrier, self._contents, self._searches = barrier, contents, searches
+        self._versions = machine.of_versions
+        # Listings wait here rather than fail at the limit on open searches, because each needs only milliseconds.
+        self._filtering = asyncio.Semaphore(2)
+
+    def close(self) -> None:
+        self._searches.close()
+
+    async def list_states(self, args: ListStates, reply: Reply) -> None:
+        _check(args)
+        reply(Answer(200, msgspec.json.encode(await self._page(args)), JSON_HEADERS))
+
+    async def _page(self, args: ListStates) -> StatePage:
+        now = asyncio.get_running_loop().time
+        page, page_bytes, deadline_s = StatePage([], args.after, 0, 0), ROW_BYTES, now() + PAGE_S
+        while True:
+            chunk, is_last = await self._next_chunk(args, page)
+            for candidate in chunk:
+                if candidate.matches:
+                    json = candidate.json if candidate.json and len(candidate.json) <= STATE_PAGE_BYTES_MAX else b""
+                    page_bytes += ROW_BYTES + len(json)
+                    if len(page.states) == args.limit or (page.states and page_bytes > STATE_PAGE_BYTES_MAX):
+                        return page
+                    etag, changed = etag_of(candidate.version), rfc3339(candidate.changed_ms)
+                    page.states.append(ListedState(candidate.name, etag, changed, msgspec.Raw(json) if json else UNSET))
+                page.next = candidate.name
+                page.seen += 1
+                page.unknown += candidate.matches is None
+            if is_last:
+                page.next = None
+            if is_last or len(page.states) == args.limit or now() >= deadline_s:
+                return page
+
+    async def _next_chunk(self, args: ListStates, page: StatePage) -> tuple[list[_Candidate], bool]:
+        """Scans, filters and renders the spaces that follow the page. Also returns whether they are the last ones."""
+        consistency = "stale" if page.seen else args.consistency  # one ReadIndex round is enough for the page
+        chunk, is_last = await result_of(
+            lambda end: self._barrier.run(consistency, lambda: end(self._scan(args, page)), end)
+        )
+        if args.where is not None and (readable := [candidate for candidate in chunk if candidate.matches]):
+            await self._filter(readable, args.where)
+        if unrendered := [candidate for candidate in chunk if candidate.matches and candidate.json is None]:
+            await each(unrendered, partial(self._render_in_sandbox, args.path))
+        return chunk, is_last
+
+    def _scan(self, args: ListStates, page: StatePage) -> tuple[list[_Candidate], bool]:
+        count = CHUNK_SPACES_MAX if args.where else min(CHUNK_SPACES_MAX, args.limit - len(page.states))
+        names = self._versions.names_after(page.next or "", args.prefix, count + 1)
+        chunk, chunk_bytes = list[_Candidate](), 0
+        for name in names[:count]:
+            version: StoredState = self._versions.read_small(name) or unwrap(self._versions.glance(name))
+            candidate = _Candidate(name, version, self._versions.changed_ms(version.uid))
+            chunk.append(candidate)
+            if content := content_at_once(version, CUT_BYTES_MAX if args.path else AT_ONCE_BYTES_MAX):
+                candidate.json = show_at_once(content, args.path)
+            if candidate.json is None and not _looks_like_state(version):
+                candidate.matches = None
+            elif (candidate.json is None or args.where) and not isinstance(version, SmallSpace):
+                candidate.version = unwrap(self._versions.pin_live(name, for_long=True))  # the sandbox reads it later
+            if (chunk_bytes := chunk_bytes + version.size) >= CHUNK_BYTES_MAX:
+                break
+        return chunk, len(chunk) == len(names)
+
+    async def _filter(self, candidates: list[_Candidate], condition: str) -> None:
+        try:
+            async with self._filtering, self._searches.process(is_read=True) as process:
+                contents = [await self._contents.read(candidate.version) for candidate in candidates]
+                judged = msgspec.msgpack.decode(await process.do(tasks.Judge(contents, condition)), type=tasks.Judged)
+        except Unreadable:  # one state exceeded the sandbox's limits, which must not hide the others
+            for candidate in candidates:
+                candidate.matches = None
+                if len(candidates) > 1:
+                    await self._filter([candidate], condition)
+            return
+        for candidate, verdict in zip(candidates, judged.verdicts, strict=True):
+            # The verdicts are named for rollbacks, whose condition describes the bad states.
+            candidate.matches = None if verdict == tasks.UNKNOWN else verdict == tasks.BAD
+
+    async def _render_in_sandbox(self, path: str, candidate: _Candidate) -> None:
+        try:
+            candidate.json = await self._contents.decode([candidate.version], partial(Show, path=path))
+        except ProblemError as error:
+            if error.answer.status >= 429:
+                raise
+            candidate.json, candidate.matches = b"", True if error.answer.status == 404 else None
+
+
+def _check(args: ListStates) -> None:
+    """Rejects invalid parameters even if there is nothing to list."""
+    if args.path[:1] not in "/":
+        raise ProblemError("bad_request", f"invalid path {args.path[:80]!r}: a JSON pointer must begin with /")
+    if args.where is None:
+        return
+    if where.is_query(args.where):
+        raise ProblemError("bad_request", 'where: listings do not support SQL; use a condition such as status = "open"')
+    try:
+        where.parse(args.where)
+    except where.ConditionError as error:
+        raise ProblemError("bad_request", str(error)) from None
+
+
+def _looks_like_state(version: StoredState) -> bool:
+    """Checks only the header, so that databases and other large contents are skipped without being loaded."""
+    head = version.content if isinstance(version, SmallSpace) else version.read(0, min(version.size, HEAD_BYTES))
+    return version.size <= CONTENT_BYTES_MAX and (looks_placed(head) or looks_like_memento(head))

@@ -1,0 +1,44 @@
+"""Runs read-only SQL queries on the SQLite database in a space."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from lastgood import requests
+from lastgood.memento.offenders import shown as abridged
+from lastgood_server.cluster.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.sandbox import sql
+from lastgood_server.cluster.sandbox.process import Sandbox
+from lastgood_server.cluster.service.pace import Places
+from lastgood_server.cluster.service.reading.reads import Reads
+from lastgood_server.cluster.service.saved.contents import JSON_HEADERS, sandbox_result
+
+MEMORY_BYTES_MAX: Final = 512 << 20  # for each process
+PROCESSES: Final = 2  # so that a slow query does not block all others
+OPEN_MAX: Final = 16  # running and waiting queries; each pins a version of its space
+
+
+class Queries:
+    """Each query runs in a sandboxed process, which requests the pages of one version from this node."""
+
+    def __init__(self, reads: Reads) -> None:
+        self._reads = reads
+        self._sandboxes = [Sandbox(memory_bytes_max=MEMORY_BYTES_MAX, module=sql.__name__) for _ in range(PROCESSES)]
+        self._open = Places(OPEN_MAX, "queries are open on this node, which is the limit; retry later")
+
+    def close(self) -> None:
+        for sandbox in self._sandboxes:
+            sandbox.close()
+
+    async def post_sql(self, args: requests.PostSql, reply: Reply) -> None:
+        params = args.params.items() if isinstance(args.params, dict) else enumerate(args.params, 1)
+        for name, value in params:
+            if isinstance(value, int) and not -(2**63) <= value < 2**63:
+                detail = f"parameter {name} is {abridged(value)}: SQLite integers are limited to 64 bits"
+                raise ProblemError("bad_request", detail)
+        with self._open:
+            pinned = await self._reads.pin(args.space, args.at, args.consistency)
+            task = sql.Query(pinned.size, pinned.lvc, args.query, args.params, args.limit)
+            sandbox = min(self._sandboxes, key=lambda sandbox: sandbox.waiting)
+            rows = await sandbox_result(sandbox.do(task, lambda at, length: self._reads.piece(pinned, at, at + length)))
+            reply(Answer(200, rows, JSON_HEADERS, self._reads.about(pinned)))

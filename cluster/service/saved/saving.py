@@ -1,0 +1,279 @@
+"""Saves JSON states. Single, atomic and batch saves all take the same four steps:
+
+1. Validate the JSON.
+2. Compute the byte ranges that differ from the stored state.
+3. Submit them as a transaction, on the condition that the stored state has not changed in the meantime.
+4. If the save is rejected, check whether it is a retry of one that succeeded (repeats.py).
+
+Steps 1 and 2 run on the event loop if their cost is bounded, and in a sandboxed process otherwise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec import UnsetType
+from msgspec.structs import replace
+
+from lastgood.requests import If, PostJointTx, PostStates, PostTx, PutState, StateSave, TxPart, Write
+from lastgood_server.cluster.answer import Answer, Dispatch, ProblemError, Reply, is_problem
+from lastgood_server.cluster.consensus.replica import Replica
+from lastgood_server.cluster.sandbox import states as sandbox
+from lastgood_server.cluster.sandbox.new_json import checked_at_once
+from lastgood_server.cluster.service.conditions import check_joint_size, unwrap
+from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.reading.ranges import ANY, parse_live
+from lastgood_server.cluster.service.saved.contents import AT_ONCE_BYTES_MAX, Contents, StoredState, content_at_once
+from lastgood_server.cluster.service.saved.repeats import Repeats, may_be_retry, with_digest
+from lastgood_server.cluster.service.saved.steps import Runner, Start, Steps, Wait
+from lastgood_server.cluster.service.writing.gate import Gate
+from lastgood_server.cluster.service.writing.levels import LevelCheck
+from lastgood_server.node.log.levels import ATOMIC_SAVES
+from lastgood_server.node.log.results import Refusal
+from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.reads.pinned import PinnedVersion
+
+PLACED_BYTES_MAX: Final = 512 << 10  # the largest JSON state whose ranges are computed on the event loop
+RANGE_BYTES: Final = 128 << 10  # nodes write a range, and undo it, without yielding
+FREE_S: Final = 0.02  # interval between freeing the large buffers of a save
+ATTEMPTS_MAX: Final = 5
+
+T = TypeVar("T")
+
+# Decodes to views instead of bytes, because there may be tens of megabytes.
+_decode_change: Final[Callable[[bytes], Any]] = msgspec.msgpack.Decoder(tuple[int, list[tuple[int, memoryview]]]).decode
+
+
+class Ranges(msgspec.Struct, gc=False):
+    """The result of step 2. `base` is the version that the writes modify, or None if they replace everything."""
+
+    writes: list[Write]
+    size: int
+    base: If | None
+
+
+class Saves:
+    """Runs on any node: `dispatch` forwards the resulting transaction to the leader."""
+
+    def __init__(
+        self,
+        barrier: Barrier,
+        gate: Gate,
+        contents: Contents,
+        repeats: Repeats,
+        dispatch: Dispatch,
+        start: Start,
+        error_response: Callable[[str, BaseException], Answer],
+        *,
+        levels: LevelCheck,
+        machine: StateMachine,
+        replica: Replica,
+    ) -> None:
+        self._barrier, self._gate, self._contents, self._repeats = barrier, gate, contents, repeats
+        self._dispatch, self._start, self._error_response = dispatch, start, partial(error_response, "putState")
+        self._levels, self._versions, self._replica = levels, machine.of_versions, replica
+
+    def put_state(self, save: PutState, reply: Reply) -> None:
+        Runner(self._save_one(save), reply, self._error_response).resume(None)
+
+    def save_atomically(self, request: PostStates, reply: Reply) -> None:
+        Runner(self._save_all(request), reply, self._error_response).resume(None)
+
+    def _save_one(self, save: PutState) -> Steps[Answer]:
+        save = yield from self._validate(save)
+        try:
+            for attempt in range(1, ATTEMPTS_MAX + 1):
+                (ranges,) = yield from self._changed_ranges([save], attempt)
+                response: Answer = yield self._submit(self._transaction(save, ranges))
+                if ranges.size > AT_ONCE_BYTES_MAX:
+                    _free_gradually([save.data, ranges])
+                if response.status != 409 or ranges.base is None or not _is_overtaken(save, response):
+                    break
+        except ProblemError as error:
+            response = error.answer
+        return response if response.status == 200 else (yield from self._recognize_retry(save, [save], response))
+
+    def _save_all(self, request: PostStates) -> Steps[Answer]:
+        """Needs only one attempt: every save has an exact ETag, so a concurrent write is the client's conflict."""
+        saves: list[PutState] = []
+        for save in request.saves:
+            saves += [(yield from self._validate(single_save(request, save)))]
+        try:
+            all_ranges = yield from self._changed_ranges(saves, 1)
+            response: Answer = yield self._submit(self._joint_transaction(request, saves, all_ranges))
+        except ProblemError as error:
+            response = error.answer
+        return response if response.status == 200 else (yield from self._recognize_retry(request, saves, response))
+
+    # ------------------------------------------------------------ 1. validate
+
+    def _validate(self, save: PutState) -> Steps[PutState]:
+        """Returns the save with the text that will be stored."""
+        if (text := checked_at_once(save.data)) is None:
+            return (yield from self._in_task(self._validate_in_sandbox(save)))
+        return save if text is save.data else replace(save, data=text)
+
+    async def _validate_in_sandbox(self, save: PutState) -> PutState:
+        text = await self._in_sandbox(save, [], partial(sandbox.CheckJson, save.data))
+        return await with_digest(replace(save, data=text or save.data))
+
+    # ------------------------------------------------------------ 2. compute the changed ranges
+
+    def _changed_ranges(self, saves: Sequence[PutState], attempt: int) -> Steps[list[Ranges]]:
+        while self._gate.holds("putState", saves[0]):
+            yield lambda resume, fail: self._gate.wait(partial(resume, None), fail)
+        if attempt == 1 and self._replica.accepting_writes:
+            # The leader needs no ReadIndex round, because the commit proves that it still was the leader. Anything
+            # that can fail before the commit has to be based on a linearizable read.
+            planned: list[Any] = yield self._read("stale", lambda: [self._on_loop(save, attempt) for save in saves])
+            if all(planned):
+                return planned
+        planned = yield self._read(
+            "linearizable", lambda: [self._on_loop(save, attempt) or self._pin(save, attempt) for save in saves]
+        )
+        for position, save in enumerate(saves):
+            if not isinstance(planned[position], Ranges):
+                planned[position] = yield from self._in_task(self._ranges_in_sandbox(save, *planned[position]))
+        return planned
+
+    def _on_loop(self, save: PutState, attempt: int) -> Ranges | None:
+        """Returns None if the sandbox is needed or the space does not exist."""
+        base = self._versions.read_small(save.space) or self._versions.pin_live(save.space, for_long=False)
+        if isinstance(base, Refusal):
+            return None
+        if type(save) is _AtomicPart and parse_live(save.if_match or "") != [(base.uid, base.epoch, base.lvc)]:
+            # Apply will report the conflict. Ranges from the wrong base could hide it by exceeding the size limit.
+            return _ranges(save, base, base.size, [])
+        if len(save.data) > PLACED_BYTES_MAX or (content := content_at_once(base, PLACED_BYTES_MAX)) is None:
+            return None
+        content = content if isinstance(content, bytes) else b"".join(content)
+        whole = self._writes_whole(save, attempt, base.uid)
+        change = sandbox.replace_at_once(content, save.data, self._versions.page_size(base.uid), whole=whole)
+        return None if change is None else _ranges(save, None if whole else base, *change)
+
+    def _pin(self, save: PutState, attempt: int) -> tuple[PinnedVersion, bool]:
+        try:
+            base = unwrap(self._versions.pin_live(save.space, for_long=True))
+        except ProblemError as error:
+            raise _with_space(save, error) from None
+        return base, self._writes_whole(save, attempt, base.uid)
+
+    async def _ranges_in_sandbox(self, save: PutState, base: PinnedVersion, whole: bool) -> Ranges:
+        task = partial(sandbox.Replace, json=save.data, page_size=base.heap.page_size, whole=whole)
+        return _ranges(save, None if whole else base, *_decode_change(await self._in_sandbox(save, [base], task)))
+
+    def _writes_whole(self, save: PutState, attempt: int, uid: int) -> bool:
+        """Returns whether the save writes its entire state, and therefore needs only the client's conditions."""
+        # With an idempotency key, apply would store the refusal of an attempt that another write overtook.
+        if save.idempotency_key is not None or attempt == ATTEMPTS_MAX:
+            return True
+        if save.epoch is not None or save.if_match not in (None, ANY):
+            return False
+        return self._versions.is_conditional(uid)  # apply must see that the client sent no condition
+
+    # ------------------------------------------------------------ 3. submit
+
+    def _transaction(self, save: PutState, ranges: Ranges) -> PostTx:
+        return PostTx(
+            space=save.space, writes=ranges.writes, size=ranges.size, if_=ranges.base, if_match=save.if_match,
+            epoch=save.epoch, owner=save.owner, tx_id=save.tx_id, idempotency_key=save.idempotency_key,
+            author=save.author, made_from=self._repeats.digest_of(save),
+        )  # fmt: skip
+
+    def _joint_transaction(self, request: PostStates, saves: list[PutState], all_ranges: list[Ranges]) -> PostJointTx:
+        self._levels.need(ATOMIC_SAVES, "an atomic save")  # a leader of an older release would respond with 404
+        parts = [
+            TxPart(
+                space=save.space, writes=ranges.writes, size=ranges.size, if_=ranges.base, if_match=save.if_match,
+                owner=save.owner,
+            )
+            for save, ranges in zip(saves, all_ranges, strict=True)
+        ]  # fmt: skip
+        check_joint_size(parts)
+        return PostJointTx(
+            tx_id=request.tx_id or "", parts=parts, idempotency_key=request.idempotency_key, author=request.author,
+            made_from=self._repeats.digest_of(request),
+        )  # fmt: skip
+
+    def _submit(self, tx: PostTx | PostJointTx) -> Wait:
+        return lambda resume, fail: self._dispatch(tx.operation.id, tx, resume)
+
+    # ------------------------------------------------------------ 4. recognize a retry
+
+    def _recognize_retry(self, request: PutState | PostStates, saves: list[PutState], error: Answer) -> Steps[Answer]:
+        if (stored := self._repeats.by_key(request, error)) is not None:
+            return stored
+        if not may_be_retry(request, error):
+            return error
+        return (yield from self._in_task(self._repeats.by_tx_id(request, saves, error)))
+
+    # ------------------------------------------------------------ waiting
+
+    def _read(self, consistency: str, read: Callable[[], object]) -> Wait:
+        return lambda resume, fail: self._barrier.run(consistency, lambda: resume(read()), fail)
+
+    def _in_task(self, work: Coroutine[Any, Any, T]) -> Steps[T]:
+        async def run(resume: Callable[[T], None]) -> None:
+            resume(await work)
+
+        try:
+            result: T = yield lambda resume, fail: self._start("putState", run(resume), fail)
+        finally:
+            work.close()  # a stopping node may cancel the task before it starts
+        return result
+
+    async def _in_sandbox(self, save: PutState, bases: list[PinnedVersion], task: Callable[..., sandbox.Task]) -> bytes:
+        try:
+            return await self._contents.decode(bases, task, len(save.data))
+        except ProblemError as error:
+            raise _with_space(save, error) from None
+
+
+class _AtomicPart(PutState, kw_only=True):
+    """One of the saves of an atomic request."""
+
+
+def single_save(request: PostStates, save: StateSave) -> PutState:
+    """Converts one element of an atomic save or a batch to the input of the steps."""
+    return (PutState if request.is_batch else _AtomicPart)(
+        space=save.space,
+        data=bytes(save.state),
+        if_match=None if isinstance(save.if_match, UnsetType) else save.if_match,
+        owner=save.owner,
+        tx_id=save.tx_id or None,
+        author=request.author,
+    )
+
+
+def _ranges(save: PutState, base: StoredState | None, size: int, writes: list[tuple[int, bytes]]) -> Ranges:
+    pieces = [
+        Write(offset + start, data[start : start + RANGE_BYTES])
+        for offset, data in writes
+        for start in range(0, len(data), RANGE_BYTES)
+    ]
+    # The condition includes the epoch, because a later space with the same name can reach the same LVC.
+    condition = None if base is None else If(lvc=base.lvc, epoch=base.epoch if save.epoch is None else None)
+    return Ranges(pieces, size, condition)
+
+
+def _is_overtaken(save: PutState, response: Answer) -> bool:
+    """Returns whether the space changed after step 2. In the next attempt, the client's own conditions decide."""
+    code = response.body["code"] if is_problem(response.body) else None
+    return code == "conflict" or (code == "stale_epoch" and save.epoch is None)
+
+
+def _with_space(save: PutState, error: ProblemError) -> ProblemError:
+    """Names the space that caused the error of an atomic save."""
+    if type(save) is _AtomicPart and is_problem(body := error.answer.body):
+        error.answer.body = {**body, "space": save.space}
+    return error
+
+
+def _free_gradually(buffers: list[object]) -> None:
+    """Releases one buffer at a time, because freeing 30 MB blocks the event loop for milliseconds."""
+    for number in range(1, len(buffers) + 1):
+        asyncio.get_running_loop().call_later(number * FREE_S, buffers.pop)
