@@ -7,6 +7,7 @@ import asyncio
 import json
 import os
 import platform
+import re
 import statistics
 import sys
 import tempfile
@@ -21,6 +22,7 @@ from typing import Any
 import lastgood
 from lastgood.files import in_parallel
 from lastgood_server.chaos.network.proxied import Fabric
+from lastgood_server.node.log.levels import RELEASE
 from lastgood_server.tools.cli.bench import quantile as quantile
 from lastgood_server.tools.cli.bench import timed as timed
 from lastgood_server.tools.local import LocalCluster, LocalNode, NotReady
@@ -82,6 +84,8 @@ class Report:
         path.parent.mkdir(parents=True, exist_ok=True)
         here = {
             "at": time.strftime("%F %T"),
+            "release": RELEASE,
+            "cpu": _cpu_model(),
             "cores": os.cpu_count(),
             "kernel": platform.release().split("-")[0],
             "python": platform.python_version(),
@@ -89,6 +93,18 @@ class Report:
         counts = {"runs": self.runs, "seconds": self.seconds}
         document = {"format": 1, **here, **counts, **about, "values": self.values, "notes": self.notes}
         path.write_text(json.dumps(document, indent=1) + "\n", encoding="utf-8")
+
+
+def _cpu_model() -> str:
+    model = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(encoding="utf-8"), re.M)
+    return model[1] if model else platform.machine()  # ARM kernels report no model name.
+
+
+def provenance(document: dict[str, Any]) -> str:
+    """Describes when and on what a results file was measured. Older files lack the release and the CPU."""
+    release, cpu = document.get("release", "unrecorded release"), document.get("cpu", "unrecorded CPU")
+    software = f"kernel {document['kernel']}, Python {document['python']}"
+    return f"Measured {document['at']} ({release}, {cpu}), {software}; medians of {document['runs']} runs"
 
 
 def made_folder(text: str) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks import arena, rollback
-from benchmarks.harness import Report, machine, options, replace_table
+from benchmarks.harness import Report, machine, options, provenance, replace_table
 from examples.arena_server import __main__ as demo
 from lastgood.arena import Settings
 from lastgood_server.tools.local import LocalCluster
@@ -25,13 +25,13 @@ BEGIN: Final = "<!-- hot updates: made by `make bench-hotupdate` -->"
 END: Final = "<!-- end of hot updates -->"
 PARTS: Final = ("arena", "rollback", "room")
 ROWS: Final = (  # title, name of the figure, unit
-    ("rollback of 1 GiB, 15 % changed, p99", "rollback_1024MiB_15pct_changed_p99", "ms"),
-    ("rollback over 10,000 writes", "rollback_to_lvc_10000_back", "ms"),
-    ("bad update of a game room: longest gap that players saw, p99", "room_gap_p99", "ms"),
-    ("… connections lost", "room_connections_lost", ""),
-    ("arena of 64 MiB: snapshots after 1 page changed", "arena_snapshots_of_1_page_in_memory_per_s", "/s"),
-    ("… after 15 % changed", "arena_snapshots_of_15pct_in_memory_per_s", "/s"),
-    ("… page reads by 16 threads of another process", "arena_page_reads_16_threads_per_s", "/s"),
+    ("Rollback of 1 GiB with 15% changed, p99 latency", "rollback_1024MiB_15pct_changed_p99", "ms"),
+    ("Rollback of 10,000 writes", "rollback_to_lvc_10000_back", "ms"),
+    ("Tick gap during a faulty hot update, p99", "room_gap_p99", "ms"),
+    ("Connections lost during hot updates", "room_connections_lost", ""),
+    ("Snapshots of a 64 MiB arena with 1 dirty page", "arena_snapshots_of_1_page_in_memory_per_s", "/s"),
+    ("Snapshots of a 64 MiB arena with 15% dirty pages", "arena_snapshots_of_15pct_in_memory_per_s", "/s"),
+    ("Arena page reads by 16 threads of another process", "arena_page_reads_16_threads_per_s", "/s"),
 )
 
 
@@ -96,12 +96,11 @@ def room(report: Report, folder: str | None, players: int) -> None:
 
 def table(document: dict[str, Any]) -> Iterator[str]:
     """Markdown: a row for each figure, and what it was measured on."""
-    yield "| | |\n| --- | ---: |"
+    yield "| Measurement | Result |\n| --- | ---: |"
     for told, figure, unit in ROWS:
         found = document["values"].get(figure)
         yield f"| {told} | {'not measured' if found is None else _number(found['median'], unit)} |"
-    about = f"kernel {document['kernel']}, Python {document['python']}; medians of {document['runs']}"
-    yield f"\nMeasured {document['at']}, {about}, {document['players']} players."
+    yield f"\n{provenance(document)}, {document['players']} players."
 
 
 def _number(value: float, unit: str) -> str:

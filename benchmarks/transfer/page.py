@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from benchmarks.harness import provenance
+
 BEGIN: Final = "<!-- transfer: made by `make bench-transfer` -->"
 END: Final = "<!-- end of transfer -->"
 STORES: Final = ("lastgood", "etcd", "Redis", "rsync")
 # Title, and the figure of each store; None if that store has none..
 ROWS: Final[tuple[tuple[str, tuple[str | None, ...]], ...]] = (
     (
-        "an empty node copies {size} MiB, MB/s",
+        "Throughput of {size} MiB to an empty node (MB/s)",
         (
             "rejoin_lastgood_{size}MiB_rate_with_process_start",
             "rejoin_etcd_{size}MiB_rate",
@@ -20,15 +22,15 @@ ROWS: Final[tuple[tuple[str, tuple[str | None, ...]], ...]] = (
         ),
     ),
     (
-        "p99 of writes before it, ms",
+        "p99 write latency before the transfer (ms)",
         ("rejoin_lastgood_{size}MiB_write_p99_without", "rejoin_etcd_{size}MiB_write_p99_without", None, None),
     ),
     (
-        "p99 of writes meanwhile, ms",
+        "p99 write latency during the transfer (ms)",
         ("rejoin_lastgood_{size}MiB_write_p99_during", "rejoin_etcd_{size}MiB_write_p99_during", None, None),
     ),
     (
-        "interrupted half way through {cut} MiB: MB sent twice",
+        "Data resent after a cut halfway through {cut} MiB (MB)",
         (
             "cut_lastgood_cut_both_50_sent_twice",
             "cut_etcd_{cut}MiB_sent_twice",
@@ -37,11 +39,11 @@ ROWS: Final[tuple[tuple[str, tuple[str | None, ...]], ...]] = (
         ),
     ),
     (
-        "15 % of {size} MiB changed: seconds until a node has it",
+        "Time to catch up after 15% of {size} MiB changed (s)",
         ("delta_lastgood_{size}MiB_seconds_with_process_start", None, None, "delta_rsync_{size}MiB_seconds"),
     ),
     (
-        "… bytes sent for each byte changed",
+        "Bytes sent per changed byte while catching up",
         ("delta_lastgood_{size}MiB_sent_over_changed", None, None, "delta_rsync_{size}MiB_sent_over_changed"),
     ),
 )
@@ -50,13 +52,12 @@ ROWS: Final[tuple[tuple[str, tuple[str | None, ...]], ...]] = (
 def table(document: dict[str, Any]) -> Iterator[str]:
     """Markdown: a row for what users ask, a column for each store, and what it was measured on."""
     values, sizes = document["values"], {"size": document["size_mib"], "cut": document["cut_mib"]}
-    yield f"| | {' | '.join(STORES)} |\n| --- | ---: | ---: | ---: | ---: |"
+    yield f"| Measurement | {' | '.join(STORES)} |\n| --- | ---: | ---: | ---: | ---: |"
     for told, names in ROWS:
         found = [values.get(name.format(**sizes)) if name else None for name in names]
         if any(found):
             shown = " | ".join("–" if one is None else f"{one['median']:.3g}" for one in found)
             yield f"| {told.format(**sizes)} | {shown} |"
     yield ""
-    about = f"kernel {document['kernel']}, Python {document['python']}; medians of {document['runs']}"
-    yield f"Measured {document['at']}, {about}."
+    yield f"{provenance(document)}."
     yield from (f"- {note}" for note in document["notes"] if "failed" in note or "skipped" in note)

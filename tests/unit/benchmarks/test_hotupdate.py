@@ -12,7 +12,7 @@ DOCUMENT = {"at": "2026-01-01 10:00:00", "kernel": "6.12", "python": "3.11.7", "
 
 def test_every_figure_has_a_row_and_what_was_not_measured_says_so():
     lines = "\n".join(hotupdate.table({**DOCUMENT, "values": {"rollback_1024MiB_15pct_changed_p99": {"median": 5.25}}}))
-    assert "| rollback of 1 GiB, 15 % changed, p99 | 5.25 ms |" in lines
+    assert "| Rollback of 1 GiB with 15% changed, p99 latency | 5.25 ms |" in lines
     assert lines.count("| not measured |") == len(hotupdate.ROWS) - 1
 
 

@@ -10,6 +10,7 @@ import pytest
 from benchmarks.transfer import main, page
 from benchmarks.transfer.cutproxy import HOST, CutProxy
 from benchmarks.transfer.measures import Results
+from lastgood_server.node.log.levels import RELEASE
 
 
 def results(tmp_path, **values):
@@ -19,7 +20,7 @@ def results(tmp_path, **values):
     made.note("etcd: not on the PATH; skipped")
     path = tmp_path / "results.json"
     about = {"at": "now", "cores": 2, "kernel": "k", "python": "3", "runs": 3, "seconds": 9, "changed": 0.15}
-    made.save(path, size_mib=64, cut_mib=32, **about)
+    made.save(path, size_mib=64, cut_mib=32, cpu="Xeon", **about)
     return path
 
 
@@ -35,8 +36,9 @@ def test_the_table_has_a_column_for_each_store_and_keeps_the_text_around(tmp_pat
     assert main(["--draw-only", "--results", str(found), "--page", str(target)]) == 0
     text = target.read_text()
     assert text.startswith("before\n") and text.endswith("\nafter\n") and "old" not in text
-    assert "| an empty node copies 64 MiB, MB/s | 700 | 500 | – | – |" in text
-    assert "| interrupted half way through 32 MiB: MB sent twice | – | – | – | 17 |" in text
+    assert "| Throughput of 64 MiB to an empty node (MB/s) | 700 | 500 | – | – |" in text
+    assert "| Data resent after a cut halfway through 32 MiB (MB) | – | – | – | 17 |" in text
+    assert f"Measured now ({RELEASE}, Xeon), kernel k" in text
     assert "- etcd: not on the PATH; skipped" in text
 
 
