@@ -470,6 +470,9 @@ class NodeRuntime:
 
     def _applied_event(self, event: EventRecord) -> None:
         self.feed.signal()
+        if event.type == "snapshot.created" and self.host.phase.caught_up:
+            body = event.body
+            self.metrics.snapshot_taken(body["kind"], body["reason"], body["dirty_pages"], body["pages"])
         if event.type == "update.expired":
             self.metrics.add("updates_expired")
         # An update has an event for each of its spaces.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, zip_longest
 from pathlib import PurePosixPath
@@ -20,6 +20,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
+from lastgood.api.snapshots import REASONS
 from lastgood_server.cluster.telemetry.tracing import Tracer
 from lastgood_server.node.log.levels import RELEASE
 
@@ -32,6 +33,8 @@ FSYNC_BOUNDS_S: Final = (0.00005, 0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0
 # Only a few, because each operation has a histogram.
 REQUEST_BOUNDS_S: Final = (0.001, 0.004, 0.016, 0.064, 0.256, 1.024, 4.096, 16.384)
 BATCH_BOUNDS: Final = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096)
+DIRTY_RATIO_BOUNDS: Final = (0.001, 0.01, 0.025, 0.05, 0.1, 0.15, 0.2, 0.3, 0.5, 0.75, 1.0)
+SNAPSHOT_KINDS: Final = ("full", "incremental", "hybrid")
 WINDOW_S: Final = 300
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
@@ -252,6 +255,9 @@ class Metrics(Collector):
         self.requests: dict[tuple[str, int], int] = {}
         self.request_latency: dict[str, Histogram] = {}
         self.snapshot_latency = {"ok": Histogram(SNAPSHOT_BOUNDS_S), "error": Histogram(SNAPSHOT_BOUNDS_S)}
+        # Every series starts at 0, because rate() would miss the first snapshot of a series that appears with it.
+        self._snapshots_taken = Counter({(kind, reason): 0 for kind in SNAPSHOT_KINDS for reason in REASONS})
+        self._dirty_ratios = {kind: Histogram(DIRTY_RATIO_BOUNDS) for kind in ("incremental", "hybrid")}
         self._histograms: dict[str, tuple[str, Histogram]] = {}
         add = self._add_histogram
         self.commit_latency = add(
@@ -306,6 +312,12 @@ class Metrics(Collector):
 
     def snapshot_done(self, seconds: float, *, ok: bool) -> None:
         self.snapshot_latency["ok" if ok else "error"].observe(seconds)
+
+    def snapshot_taken(self, kind: str, reason: str, dirty_pages: int, pages: int) -> None:
+        """Counts an applied snapshot. A full snapshot has no base, and therefore no dirty-page ratio."""
+        self._snapshots_taken[kind, reason] += 1
+        if kind in self._dirty_ratios:
+            self._dirty_ratios[kind].observe(min(1.0, dirty_pages / max(pages, 1)))  # the space may have shrunk
 
     def rollback_done(self, seconds: float, *, ok: bool) -> None:
         self.rollback_latency.observe(seconds)
@@ -363,6 +375,15 @@ class Metrics(Collector):
         took = {(op,): (one.buckets(), one.total) for op, one in sorted(self.request_latency.items())}
         text = "Request latency by operation"
         yield _family(HistogramMetricFamily, "lastgood_request_duration_seconds", text, ["op"], took)
+        taken = {labels: (count,) for labels, count in self._snapshots_taken.items()}
+        text = "Snapshots taken, by `kind` and `reason`. Every node counts each one, except during replay at startup"
+        yield _family(CounterMetricFamily, "lastgood_snapshots_taken", text, ["kind", "reason"], taken)
+        ratios = {(kind,): (histogram.buckets(), histogram.total) for kind, histogram in self._dirty_ratios.items()}
+        text = (
+            "Fraction of pages that were dirty when a snapshot was taken, by `kind`: "
+            "since the previous snapshot (incremental) or the previous baseline (hybrid)"
+        )
+        yield _family(HistogramMetricFamily, "lastgood_snapshot_dirty_ratio", text, ["kind"], ratios)
         moved = {(direction,): (count,) for direction, count in self.transfer_bytes.items()}
         text = "Bytes moved by transfers"
         yield _family(CounterMetricFamily, "lastgood_transfer_bytes", text, ["direction"], moved)
