@@ -15,7 +15,9 @@ from lastgood_server.chaos.report.reading import NoRun, read_run
 from lastgood_server.chaos.run import NETWORK_NEEDS, Report, run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.chaos.signals import end_on_sigterm
+from lastgood_server.tools.cli.client import json_option
 from lastgood_server.tools.cli.output import voice
+from lastgood_server.tools.cli.partition import heal, partition
 
 CHAOS_EXAMPLE = "\b\nExample:\n  lastgood chaos run partition-leader --seconds 20 --seed 7"
 REPORT_EXAMPLE = "\b\nExample:\n  lastgood chaos run nemesis --result results/a && lastgood chaos report results/a"
@@ -25,13 +27,17 @@ HELP = {"help_option_names": ["-h", "--help"]}
 
 @click.group("chaos", epilog=CHAOS_EXAMPLE, context_settings=HELP)
 def chaos() -> None:
-    """Inject faults into a cluster and check its answers."""
+    """Inject faults into a cluster and check its responses."""
+
+
+chaos.add_command(partition)
+chaos.add_command(heal)
 
 
 @chaos.command("list", epilog="\b\nExample:\n  lastgood chaos list", context_settings=HELP)
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on stdout.")
+@json_option
 def list_scenarios(as_json: bool) -> None:
-    """List the scenarios: what each does, and what it needs."""
+    """List the scenarios and their requirements."""
     needs = {
         name: [] if one.needs is None else sorted({"namespaces", *NETWORK_NEEDS, *one.needs})
         for name, one in SCENARIOS.items()
@@ -48,7 +54,7 @@ def list_scenarios(as_json: bool) -> None:
         click.echo(f"Needs {', '.join(group) or 'nothing'}:")
         for name in (name for name in SCENARIOS if tuple(needs[name]) == group):
             click.echo(f"  {name:{width}}  {SCENARIOS[name].about}")
-    click.echo("\nMost machines give these only to root:")
+    click.echo("\nOn most machines, these capabilities require root:")
     for name, about in CAPABILITIES.items():
         click.echo(f"  {name:{width}}  {about}")
 
@@ -56,25 +62,27 @@ def list_scenarios(as_json: bool) -> None:
 @chaos.command("run", epilog=CHAOS_EXAMPLE, context_settings=HELP)
 @click.argument("scenario", metavar="SCENARIO", type=click.Choice(sorted(SCENARIOS)))
 @click.option(
-    "--seconds", type=click.FloatRange(1, 86_400), help="Duration of the faults.  [default: the scenario's, mostly 20]"
+    "--seconds", type=click.FloatRange(1, 86_400), help="Duration of the faults.  [default: 20 for most scenarios]"
 )
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Seed of the random choices.")
-@click.option("--nodes", type=click.IntRange(3, 9), default=3, show_default=True, help="How many nodes.")
+@click.option("--nodes", type=click.IntRange(3, 9), default=3, show_default=True, help="Number of nodes.")
 @click.option(
     "--result",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Keep history, timeline and logs here. Only nemesis and transfer-partition have a default.",
+    help="Directory for the history, timeline and logs.  [default: results/nemesis-SEED for nemesis, else none]",
 )
-@click.option("--plant", hidden=True, help="A bug of chaos/planted.py for the judges to find.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on stdout.")
+@click.option("--plant", hidden=True, help="Inject a bug from chaos/planted.py to test the checks.")
+@json_option
 def run(
     scenario: str, seconds: float | None, seed: int, nodes: int, result: Path | None, plant: str | None, as_json: bool
 ) -> None:
-    """Run one fault scenario on a temporary local cluster; `lastgood chaos list` shows them.
+    """Run a fault scenario on a temporary local cluster.
 
-    Those with proxies need no root; those on machines of their own (`nemesis`, power cuts, packet loss …) mostly do,
-    and say what is missing. Prints what happened and a verdict; exits 0 only when everything holds, 5 when the
-    scenario is not possible here.
+    `lastgood chaos list` shows the scenarios. Those that use proxies run without root. Those that use namespaces, such
+    as nemesis, power cuts and packet loss, usually need root and report what is missing.
+
+    Prints each fault and a verdict. Exits with 0 if all checks pass, 1 if a check fails, and 5 if this machine cannot
+    run the scenario.
     """
     chosen = SCENARIOS[scenario]
     if chosen.needs is not None and not inside():
@@ -106,13 +114,17 @@ def run(
 @chaos.command("report", epilog=REPORT_EXAMPLE, context_settings=HELP)
 @click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option(
-    "-o", "--output", type=click.Path(dir_okay=False, path_type=Path), help="Where to; FOLDER/report.html by default."
+    "-o",
+    "--output",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Output file.  [default: FOLDER/report.html]",
 )
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on stdout.")
+@json_option
 def report(folder: Path, output: Path | None, as_json: bool) -> None:
-    """Draw what a run left in FOLDER as one HTML page.
+    """Render the results of a run in FOLDER as an HTML page.
 
-    Faults, leader, lag, operations and latencies over time, the verdict, and the command that repeats the run.
+    The page shows faults, leadership, replication lag, throughput and latency over time, with the verdict and the
+    command that reproduces the run.
     """
     target = output or folder / "report.html"
     try:
@@ -133,7 +145,7 @@ def verdict_lines(report: Report) -> list[str]:
     lines += [f"      {name}: {text}" for name, text in report.notes.items()]
     verdict = "HOLDS" if report.holds else "DOES NOT HOLD"
     lines.append(f"{verdict}: {report.scenario} --seed {report.seed}, {report.seconds:.1f} s")
-    lines += [f"not done, as it is not possible here: {name}: {why}" for name, why in report.missing.items()]
+    lines += [f"skipped on this machine: {name}: {why}" for name, why in report.missing.items()]
     if report.result is not None:
         lines.append(f"history and timeline are in {report.result}")
     if report.folder is not None:

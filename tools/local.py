@@ -11,6 +11,7 @@ import fcntl
 import itertools
 import os
 import random
+import shlex
 import shutil
 import signal
 import socket
@@ -25,6 +26,7 @@ from lastgood_server.cluster.config import NodeConfig, Peer, config_to_toml, fie
 from lastgood_server.cluster.security.tokens import is_token_table
 from lastgood_server.cluster.storage.folder_lock import holder, started_with
 from lastgood_server.tools import localfiles
+from lastgood_server.tools.local_proxies import LISTENERS, LocalProxies
 from lastgood_server.tools.localfiles import (
     BadClusterFile,
     ClusterFile,
@@ -89,6 +91,7 @@ class LocalCluster:
         launch: Launch | None = None,
     ) -> None:
         self.folder = Path(folder).absolute()
+        self.proxies = LocalProxies(self.folder)
         self._env = dict(env or {})
         self._command = tuple(command)
         self._launch = launch
@@ -156,9 +159,7 @@ class LocalCluster:
             if number > NODES_MAX:
                 raise LocalClusterError(f"a local cluster has 1 to {NODES_MAX} nodes")
             scheme = self._file.nodes[0].http.partition(":")[0]
-            others = {
-                int(at.rpartition(":")[2]) for node in self._file.nodes for at in (node.http, node.raft, node.bulk)
-            }
+            others = self._node_ports()
             ports = choose_ports(1, (0, 0, 0))[0]
             while not others.isdisjoint(ports):  # nodes that don't run now keep their ports
                 ports = choose_ports(1, (0, 0, 0))[0]
@@ -179,7 +180,7 @@ class LocalCluster:
         """Removes a stopped node from the cluster's file. Its folder stays."""
         with folder_lock(self.folder):
             if self.pid_of(node_id) is not None:
-                raise LocalClusterError(f"node {node_id} runs; stop it first")
+                raise LocalClusterError(f"node {node_id} is running; stop it first")
             self._settle()
             rows = [row for row in self._file.nodes if row.id != node_id]
             self._file = ClusterFile(self._file.cluster_id, rows)
@@ -211,9 +212,9 @@ class LocalCluster:
             copied = True
         if copied:
             raise LocalClusterError(
-                f"{self.folder} is a copy of the cluster in {former}, which is still there. To go on with the copy "
+                f"{self.folder} is a copy of the cluster in {former}, which still exists. To use the copy "
                 f"instead, rename or delete {former}. To have both, start a new cluster with another --data, and fill "
-                "it by `lastgood send`"
+                "it with `lastgood send`"
             )
         for node_id in self.ids:
             path = self.folder / node_id / "node.toml"
@@ -249,7 +250,7 @@ class LocalCluster:
         for node in self._file.nodes:
             if node.id == node_id:
                 return node
-        raise LocalClusterError(f"no node {node_id!r} in {self.folder}; there are {', '.join(self.ids)}")
+        raise LocalClusterError(f"no node {node_id!r} in {self.folder}; the nodes are {', '.join(self.ids)}")
 
     def pid_of(self, node_id: str) -> int | None:
         """Returns the pid of the process that runs this node, also if it is just starting. None if there is none."""
@@ -281,20 +282,49 @@ class LocalCluster:
 
     # ------------------------------------------------------------------ starting
 
-    def start(self, node_ids: Sequence[str] | None = None) -> list[str]:
-        """Starts the nodes that are not running, and returns their ids. Does not wait until they are ready."""
+    def start(self, node_ids: Sequence[str] | None = None, *, chaos: bool = False) -> list[str]:
+        """Starts the nodes that are not running, and returns their ids. Does not wait until they are ready.
+
+        With `chaos`, the nodes reach each other through `proxies` until `stop` has stopped the last node.
+        """
         with folder_lock(self.folder):
             self._settle()
             missing = [node_id for node_id in self._asked(node_ids) if self.pid_of(node_id) is None]
             try:
+                if chaos or self.proxies.configured:
+                    self._start_proxies()
                 for node_id in missing:
                     self._children[node_id] = self._spawn(node_id)
                 self._note_pids()
             except BaseException:
                 for node_id in missing:
                     self.kill(node_id)
+                self._stop_unused_proxies()
                 raise
         return missing
+
+    def _start_proxies(self) -> None:
+        if self.proxies.pid() is not None:
+            return
+        if not self.running():
+            count = len(self.ids) * (len(self.ids) - 1) * len(LISTENERS)
+            reserved = self._node_ports()
+            ports = (port for port in free_ports(count + len(reserved), PROXY_PORTS) if port not in reserved)
+            peers = self.proxies.configure(self.nodes, ports)
+            self.rewire(lambda node_id, _nodes: peers[node_id])
+        elif not self.proxies.configured:
+            down = f"lastgood down --data {shlex.quote(str(self.folder))}"
+            raise OptionsDiffer(f"the cluster is running without --chaos; run `{down}` first")
+        self.proxies.start()
+
+    def _stop_unused_proxies(self) -> None:
+        if self.proxies.configured and not self.running():
+            self.proxies.stop()
+            self.rewire()
+            self.proxies.unconfigure()
+
+    def _node_ports(self) -> set[int]:
+        return {int(address.rpartition(":")[2]) for node in self.nodes for address in (node.http, node.raft, node.bulk)}
 
     @contextmanager
     def up(self) -> Iterator[LocalCluster]:
@@ -388,7 +418,7 @@ class LocalCluster:
     def stop(self, node_ids: Sequence[str] | None = None, *, grace_s: float = STOP_GRACE_S) -> list[str]:
         """Sends SIGTERM, and SIGKILL to nodes that still run after `grace_s`. Returns when all have ended.
 
-        Returns the ids of the killed nodes.
+        Returns the ids of the killed nodes. The proxies stop with the last node.
         """
         with folder_lock(self.folder):
             wanted = [node_id for node_id in self._asked(node_ids) if self.pid_of(node_id) is not None]
@@ -403,6 +433,7 @@ class LocalCluster:
             killed = [node_id for node_id in wanted if self.pid_of(node_id) is not None]
             for node_id in killed:
                 self.kill(node_id)
+            self._stop_unused_proxies()
         for node_id in self._asked(node_ids):
             self.reap(node_id)
         return killed
@@ -490,7 +521,7 @@ def choose_ports(nodes: int, first: tuple[int, int, int]) -> list[tuple[int, int
     free = free_ports(nodes * first.count(0))
     for start in first:
         if start and start + nodes > 65_536:
-            raise LocalClusterError(f"{nodes} ports from {start} on: the last port is 65535")
+            raise LocalClusterError(f"cannot use {nodes} ports starting at {start}: the last port is 65535")
         rows.append(list(range(start, start + nodes)) if start else [free.pop() for _ in range(nodes)])
     every = [port for row in rows for port in row]
     if len(set(every)) != len(every):
@@ -498,7 +529,7 @@ def choose_ports(nodes: int, first: tuple[int, int, int]) -> list[tuple[int, int
     for port in every:
         if not _is_free(port):
             raise LocalClusterError(
-                f"port {port} on {HOST} is in use; give others by --http-port, --raft-port, --bulk-port"
+                f"port {port} on {HOST} is in use; choose other ports with --http-port, --raft-port and --bulk-port"
             )
     return list(zip(*rows, strict=True))
 
@@ -516,7 +547,7 @@ def free_ports(count: int, among: range | None = None) -> list[int]:
     drawn = sorted(chance.sample(among, min(2_000, len(among))), key=lambda port: _given.get(port, 0))
     found = list(itertools.islice(filter(_is_free, drawn), count))
     if len(found) < count:
-        raise LocalClusterError(f"no {count} free ports between {among.start} and {among.stop}")
+        raise LocalClusterError(f"could not find {count} free ports between {among.start} and {among.stop}")
     _given.update(dict.fromkeys(found, next(_turns)))
     return found
 

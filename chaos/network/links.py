@@ -15,12 +15,11 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import IO, Any, Final, Self, cast
+from typing import IO, Any, Self, cast
 
 from lastgood_server.cluster.config import Peer
+from lastgood_server.tools.local_proxies import LISTENERS as LISTENERS
 from lastgood_server.tools.localfiles import LocalNode
-
-LISTENERS: Final = ("raft", "bulk", "http")
 
 
 class FabricError(Exception):

@@ -56,19 +56,23 @@ def _folder_option(default: str) -> Callable[[FC], FC]:
     return click.option("--data", "folder", type=kind, help=f"Directory of the cluster.  [default: {default}]")
 
 
+existing_folder_option = _folder_option("the most recently started local cluster")
+
+
 def _port_option(what: str, default: int) -> Callable[[FC], FC]:
     text = f"First {what} port.  [default: {default}]"
     return click.option(f"--{what.lower()}-port", type=click.IntRange(1, 65535), help=text)
 
 
 @click.command("up", epilog=UP_EXAMPLE)
-@click.option("--nodes", type=click.IntRange(1, 9), default=None, help=f"How many nodes.  [default: {NODES}]")
-@click.option("--clusters", type=click.IntRange(2, 9), default=None, help="Start a fleet of so many, of 1 node each.")
+@click.option("--nodes", type=click.IntRange(1, 9), default=None, help=f"Number of nodes.  [default: {NODES}]")
+@click.option("--clusters", type=click.IntRange(2, 9), default=None, help="Start a fleet of N single-node clusters.")
 @_folder_option("~/.local/state/lastgood")
 @_port_option("HTTP", HTTP_PORT)
 @_port_option("Raft", RAFT_PORT)
 @_port_option("bulk", TRANSFER_PORT)
-@click.option("--secure", is_flag=True, help="Create certificates and tokens in its directory, and use them.")
+@click.option("--secure", is_flag=True, help="Enable TLS and authentication with generated certificates and tokens.")
+@click.option("--chaos", is_flag=True, help="Connect the nodes through proxies, for `lastgood chaos partition`.")
 @click.option("--detach", is_flag=True, help="Return when the cluster is ready; the nodes keep running.")
 @json_option
 def up(
@@ -79,31 +83,41 @@ def up(
     raft_port: int | None,
     bulk_port: int | None,
     secure: bool,
+    chaos: bool,
     detach: bool,
     as_json: bool,
 ) -> None:
-    """Start a local cluster, or the nodes of it that are not running. Upgrade those of another release.
+    """Start a local cluster, or restart its stopped nodes.
 
-    Prints `ready URL,URL,URL` when the cluster accepts requests. Without --detach it runs until Ctrl-C, and then stops
-    the nodes. The nodes get all LASTGOOD_* settings; LASTGOOD_TOKEN_FILE only if it is a table of roles.
+    Prints `ready URL,URL,URL` when the cluster accepts requests. Without --detach, the command runs until you press
+    Ctrl-C and then stops the nodes. The nodes inherit all LASTGOOD_* settings, but LASTGOOD_TOKEN_FILE only if it names
+    a table of roles.
 
-    Nodes that run another release than the installed one are restarted one by one; the cluster keeps serving.
+    Nodes that run a different release than the installed one are restarted one at a time, so the cluster stays
+    available.
 
-    You may move the directory of a stopped cluster. A copy does not start while the original is there.
+    You can move the directory of a stopped cluster. A copy refuses to start while the original exists.
 
-    --secure writes tokens to DIR/token.read, DIR/token.write and DIR/token.admin, and the CA to DIR/certs/ca.pem. The
-    other commands find them there unless you give --endpoints.
+    --secure writes tokens to DIR/token.read, DIR/token.write and DIR/token.admin, and the CA certificate to
+    DIR/certs/ca.pem. Other commands use these files automatically unless you pass --endpoints.
+
+    --chaos applies to a new or stopped cluster, and stays in effect until `lastgood down`.
     """
     stop = _asked_to_stop()
     ports = http_port, raft_port, bulk_port
     made: list[LocalCluster] = []
     started: dict[LocalCluster, list[str]] = {}
     try:
-        for root, own in _places((folder or state_folder()).absolute(), clusters, nodes, ports):
+        places = list(_places((folder or state_folder()).absolute(), clusters, nodes, ports))
+        if chaos and len(places) > 1:
+            raise OptionsDiffer(f"--chaos needs a single cluster, not a fleet of {len(places)}")
+        for root, own in places:
             like = made[0].folder if made else None
             made.append(_open_or_create(root, nodes or (1 if clusters else None), own, secure=secure, like=like))
         for cluster in made:
-            started[cluster] = cluster.start()
+            started[cluster] = cluster.start(chaos=chaos)
+            if cluster.proxies.is_partitioned():  # waiting for readiness would only time out
+                raise Failure("all nodes are started, but the cluster is partitioned; run `lastgood chaos heal`")
     except OptionsDiffer as error:
         raise Failure(str(error), exit_code=USAGE) from None
     except (LocalClusterError, BadClusterFile, ConfigError, CertsError, OSError) as error:
@@ -120,7 +134,7 @@ def up(
     try:
         note_last(made[0].folder)
     except OSError as error:
-        text = f"other commands need --endpoints, and `down` needs --data: this cluster can't be noted: {plain(error)}"
+        text = f"cannot record this cluster ({plain(error)}); other commands need --endpoints, and `down` needs --data"
         click.echo(text, err=True)
     endpoints = [url for cluster in made for url in cluster.endpoints]
     rows = [node for cluster in made for node in cluster.nodes]
@@ -181,29 +195,36 @@ def _make_fleet(made: list[LocalCluster]) -> None:
 
 
 @click.command("down", epilog="\b\nExample:\n  lastgood down --data /tmp/try")
-@_folder_option("that of the local cluster started last")
+@existing_folder_option
 @json_option
 def down(folder: Path | None, as_json: bool) -> None:
-    """Stop the local cluster of a directory; returns when all its nodes are gone. Its data stays.
+    """Stop a local cluster and keep its data.
 
-    Without --data it refuses if LASTGOOD_ENDPOINTS names another cluster than the one started last.
+    Returns when all nodes, and the proxies of `lastgood up --chaos`, have exited. Without --data, the command stops the
+    most recently started cluster, and fails if LASTGOOD_ENDPOINTS points to a different one.
     """
     try:
-        root = (folder or default_folder()).absolute()
-        if folder is None and root in clusters_in(root.parent):
-            root = root.parent
-        clusters = [LocalCluster(each) for each in clusters_in(root) or [root]]
-        if folder is None:
-            _require_meant(clusters, os.environ.get("LASTGOOD_ENDPOINTS"))
+        root, clusters = find_clusters(folder)
         running = [_named(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
         where = "" if folder else f" in {root}"
         with announced(f"stopping {', '.join(running)}{where}"):
             killed = [_named(cluster, node, clusters) for cluster in clusters for node in cluster.stop()]
-    except (LocalClusterError, BadClusterFile, OSError) as error:
+    except (LocalClusterError, BadClusterFile, ConfigError, OSError) as error:
         raise Failure(plain(error)) from None
     text = f"stopped {', '.join(running)}{where}" if running else f"nothing was running{where}"
     hurt = f" (had to kill {', '.join(killed)})" if killed else ""
     Output(as_json=as_json).line({"stopped": running, "killed": killed}, text + hurt)
+
+
+def find_clusters(folder: Path | None) -> tuple[Path, list[LocalCluster]]:
+    """Returns the directory that --data selects, and the cluster or the clusters of the fleet in it."""
+    root = (folder or default_folder()).absolute()
+    if folder is None and root in clusters_in(root.parent):
+        root = root.parent
+    clusters = [LocalCluster(each) for each in clusters_in(root) or [root]]
+    if folder is None:
+        _require_meant(clusters, os.environ.get("LASTGOOD_ENDPOINTS"))
+    return root, clusters
 
 
 def _named(cluster: LocalCluster, node: str, clusters: list[LocalCluster]) -> str:
@@ -211,7 +232,7 @@ def _named(cluster: LocalCluster, node: str, clusters: list[LocalCluster]) -> st
 
 
 def _require_meant(clusters: list[LocalCluster], named: str | None) -> None:
-    """Refuses to stop the cluster started last if LASTGOOD_ENDPOINTS names another one: the user may not know of the
+    """Refuses to use the cluster started last if LASTGOOD_ENDPOINTS names another one: the user may not know of the
     former."""
     if not named:
         return
@@ -224,7 +245,7 @@ def _require_meant(clusters: list[LocalCluster], named: str | None) -> None:
         folder = clusters[0].folder if len(clusters) == 1 else clusters[0].folder.parent
         raise Failure(
             f"the local cluster started last is {','.join(endpoints)} in {folder}, but "
-            f"LASTGOOD_ENDPOINTS names {','.join(given)}; to stop the former, give --data "
+            f"LASTGOOD_ENDPOINTS names {','.join(given)}; to select the local cluster, pass --data "
             f"{shlex.quote(str(folder))}",
             exit_code=USAGE,
         )
@@ -257,7 +278,7 @@ def _open_or_create(
         )
     cluster = LocalCluster(root)
     if secure and not is_secured(root):
-        raise OptionsDiffer(f"{root} holds a cluster that was made without --secure; use another --data")
+        raise OptionsDiffer(f"{root} holds a cluster that was created without --secure; use another --data")
     first = cluster.nodes[0]
     have = {
         "--nodes": len(cluster.nodes),
@@ -291,7 +312,7 @@ def _upgrade(cluster: LocalCluster, stop: threading.Event, ours: list[str]) -> N
     try:
         require_level(Build(view["cluster_version"], releases.get(view["leader"]) or ""), THIS)
     except NewerLevel as error:
-        click.echo(f"the nodes run on as they are: {error}", err=True)
+        click.echo(f"the nodes keep running their current release: {error}", err=True)
         return
     others.sort(key=lambda node_id: node_id == view["leader"])
     for node_id in others:
@@ -337,5 +358,8 @@ def _stay(clusters: list[LocalCluster], stop: threading.Event) -> None:
         before, running = running, look()
         for node in set(before) - set(running):
             click.echo(f"node {node} has ended; `lastgood up` starts it again", err=True)
-    for cluster in clusters if running else ():
-        cluster.stop()
+    for cluster in clusters:
+        if running:
+            cluster.stop()
+        elif cluster.proxies.configured:
+            cluster.stop([])  # only the proxies: another `lastgood up` may have started nodes by now

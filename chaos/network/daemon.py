@@ -1,0 +1,52 @@
+"""Runs the proxies of `lastgood up --chaos` in the background. tools/local_proxies.py starts, controls and stops it.
+
+python -m lastgood_server.chaos.network.daemon DIR/proxies
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import uvloop
+
+from lastgood_server.chaos.network.proxy import HOST, Net
+from lastgood_server.cluster.storage.folder_lock import DataLock
+from lastgood_server.tools.local_proxies import CONTROL_SOCKET, LINKS_FILE
+
+
+def _bind(port: int) -> int:
+    with socket.socket() as listener:
+        listener.setsockopt(
+            socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
+        )  # a restart must reuse the ports of running nodes
+        listener.bind((HOST, port))
+        return listener.detach()
+
+
+async def serve(links: list[dict[str, Any]]) -> None:
+    net, one_at_a_time = Net(asyncio.get_running_loop()), asyncio.Lock()
+    await net.handle({"links": [link | {"fd": _bind(link["port"])} for link in links]})
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            request = json.loads(await reader.readline())
+            async with one_at_a_time:
+                writer.write(json.dumps(await net.handle(request)).encode() + b"\n")
+
+    # The socket's name signals readiness, so it must not appear before the socket listens.
+    server = await asyncio.start_unix_server(respond, f"{CONTROL_SOCKET}.new")
+    os.rename(f"{CONTROL_SOCKET}.new", CONTROL_SOCKET)
+    await server.serve_forever()
+
+
+if __name__ == "__main__":
+    DataLock.take(sys.argv[1])
+    os.chdir(sys.argv[1])
+    uvloop.run(serve(json.loads(Path(LINKS_FILE).read_bytes())))
