@@ -25,9 +25,9 @@ CAPABILITIES: Final = {
     "cuts": "links cut on the bridge (nftables)",
     "switch": "delay, reordering, duplication, loss and rate (TAP devices)",
     "disks": "power cuts, full, frozen and read-only disks (ext4 in files)",
-    "shim": "failing and slow syncs, wall clocks that lie (a preloaded library)",
+    "shim": "failing and slow syncs, skewed wall clocks (a preloaded library)",
     "freeze": "processes frozen by their control group",
-    "cpu": "processes with a tenth of a core",
+    "cpu": "processes limited to 10% of a CPU",
 }
 PROBE_DISK_BYTES: Final = 16 << 20
 

@@ -252,7 +252,7 @@ class ArenaDrill:
         """The follower is away while `write` replaces the log that it needs: once healed, it must install, over links
         that carry `rate` bytes per second together (0: as fast as it goes). Returns the ids of its older transfers."""
         known = {row["id"] for row in await self.transfers(victim)}
-        self.say(f"cut off the follower {victim} until the log that it needs is gone")
+        self.say(f"isolating follower {victim} until it needs a snapshot transfer")
         await self.isolate(victim)
         await write()
         others = [node_id for node_id in self.ids if node_id != victim]

@@ -9,10 +9,14 @@ import runpy
 import sys
 from typing import Any, Final
 
+from lastgood_server.chaos.drill import FILL_SPACE
 from lastgood_server.chaos.sim.cluster import plants
 from lastgood_server.chaos.sim.cluster.patches import Patches
+from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.node.log.commands import Tx, decode_command, encode_command
 from lastgood_server.node.machine import StateMachine
+from lastgood_server.node.pages.digest import page_digest
+from lastgood_server.node.pages.page_table import slot_of
 
 DIFFERS: Final = "differs-"  # transactions of such an id are those that `state-differs` writes wrongly
 
@@ -35,7 +39,25 @@ def _with_other_bytes(raw: bytes | memoryview) -> bytes | memoryview:
     return encode_command(command.operations, stamp_ms=command.stamp_ms, wall_ms=command.wall_ms)
 
 
-PLANTS: Final = {name: plant.apply for name, plant in plants.PLANTS.items()} | {"state-differs": state_differs}
+def wrong_page(patches: Patches) -> None:
+    """A snapshot transfer leaves a wrong last page in the filled space, with a matching checksum."""
+    finish = Fetcher._finish
+
+    def corrupt(self: Fetcher, run: Any) -> None:
+        finish(self, run)
+        space = self._machine.registry.by_name[FILL_SPACE]
+        heap, slot = space.table.heap, slot_of(space.table.leaves, space.pages - 1)
+        page = heap.page(slot)
+        page[-1] ^= 1
+        heap.digests[slot] = list(page_digest(page))
+
+    patches.set(Fetcher, "_finish", corrupt)
+
+
+PLANTS: Final = {name: plant.apply for name, plant in plants.PLANTS.items()} | {
+    "state-differs": state_differs,
+    "wrong-page": wrong_page,
+}
 
 
 if __name__ == "__main__":

@@ -216,7 +216,7 @@ async def _hurt_and_judge(stage: _Stage) -> None:
             await asyncio.to_thread(cluster.wait_ready, timeout_s=RECOVERY_S_MAX)
         silent = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
         report.findings.append(_come_back(silent, urls))
-        arena.say("clients stopped; judging")
+        arena.say("clients stopped; checking the history")
         await judge.cut(workload.history.ops)
         _progress(scenario, arena, report, judge)
         if scenario.gap_s_max is not None:
@@ -241,7 +241,7 @@ async def _cut(stage: _Stage, arena: ArenaDrill, judge: Judge) -> HistoryPiece:
     if silent:
         piece.broken.append(_come_back(silent, arena.ids))
     for node_id in arena.ended():
-        detail = f"{node_id} ended by itself:\n{arena.cluster.log_tail(node_id)}"
+        detail = f"{node_id} exited unexpectedly:\n{arena.cluster.log_tail(node_id)}"
         piece.broken.append(Finding("nodes stay up", False, detail))
     if not piece.broken and len(judge.pieces) % EQUAL_EVERY == 0:
         equal = await judge.equal_nodes()
@@ -253,7 +253,7 @@ async def _cut(stage: _Stage, arena: ArenaDrill, judge: Judge) -> HistoryPiece:
 
 def _come_back(silent: list[str], every: object) -> Finding:
     count = len(list(every))  # type: ignore[call-overload]
-    detail = f"no answer from {', '.join(silent)}" if silent else f"{count} of {count} answer linearizable reads"
+    detail = f"no response from {', '.join(silent)}" if silent else f"{count} of {count} serve linearizable reads"
     return Finding("every node comes back", not silent, detail)
 
 
@@ -303,8 +303,8 @@ def _record_logs(stage: _Stage) -> None:
     cluster, result = stage.cluster, stage.report.result
     for node_id in cluster.ids:
         if cluster.pid_of(node_id) is None:
-            stage.report.findings.append(Finding("nodes stay up", False, f"{node_id} ended by itself"))
-            stage.out(f"node {node_id} has ended by itself; the end of its log:\n{cluster.log_tail(node_id)}")
+            stage.report.findings.append(Finding("nodes stay up", False, f"{node_id} exited unexpectedly"))
+            stage.out(f"node {node_id} exited unexpectedly; the end of its log:\n{cluster.log_tail(node_id)}")
         if result is not None:
             with suppress(OSError):
                 shutil.copyfile(cluster.folder / node_id / "node.log", result / f"{node_id}.log")

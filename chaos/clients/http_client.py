@@ -71,6 +71,9 @@ class JudgeClient:
     async def put(self, node: str, path: str, body: Any) -> JudgeReply:
         return await self._attempt("PUT", node, path, body=body)
 
+    async def delete(self, node: str, path: str) -> JudgeReply:
+        return await self._attempt("DELETE", node, path)
+
     async def post(
         self, node: str, path: str, body: Any, *, key: str | None = None, timeout_s: float | None = None
     ) -> JudgeReply:

@@ -26,12 +26,12 @@ This takes about half a minute. A line with "ok" is a claim that has just been c
     help="Also store, damage and roll back a copy of this file.",
 )
 @click.option("--keep", is_flag=True, help="Leave the cluster running at the end.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document on stdout.")
+@click.option("--json", "as_json", is_flag=True, help="Print only JSON on stdout.")
 def demo(source: Path | None, keep: bool, as_json: bool) -> None:
     """Show what lastgood does, with a game room on three temporary nodes.
 
-    A good update, a bad one and the way back, a repair, a node that is killed, and one that loses its network. Each
-    claim is checked. Takes up to 90 seconds.
+    The demo runs a good update, a bad update with its rollback, a repair, a node crash and a network partition, and
+    checks the result of each step. It takes up to 90 seconds.
     """
     end_on_sigterm()
     say = voice(as_json=as_json)

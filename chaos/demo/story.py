@@ -59,7 +59,7 @@ def tell(original: Path | None, *, keep: bool, as_json: bool, say: Callable[[str
     try:
         holds = asyncio.run(_play(folder, fabric, cluster, original, say, played))
         if keep:
-            say("\nThe nodes start again without what cut their links.")
+            say("\nRestarting the nodes without the fault proxies.")
             fabric.close()
             _leave_running(cluster)
             kept = True
@@ -136,12 +136,12 @@ def _end(
         say(f"the nodes' logs are in {folder}")
     if kept:
         endpoints = ",".join(cluster.endpoints)
-        say(f"\nThe cluster goes on. Look at it in a browser: {cluster.endpoints[0]}/ui/#/spaces/{ROOM}")
-        say(f"Or in a shell; then stop it:\n  lastgood status --endpoints {endpoints}")
+        say(f"\nThe cluster is still running. Open it in a browser: {cluster.endpoints[0]}/ui/#/spaces/{ROOM}")
+        say(f"Or inspect it from a shell, and then stop it:\n  lastgood status --endpoints {endpoints}")
         say(f"  lastgood snapshot list {ROOM} --endpoints {endpoints}")
         say(f"  lastgood down --data {shlex.quote(str(cluster.folder))}")
     elif holds:
-        say("\nNow the same by hand, on a cluster that stays until `lastgood down`:\n")
+        say("\nTo try this yourself, start a cluster that runs until `lastgood down`:\n")
         for line in next_commands():
             say(f"  {line}")
 

@@ -90,7 +90,7 @@ async def fail_syncs(arena: ArenaDrill, victims: list[str]) -> Undo:
                 await asyncio.sleep(0.05)
             failed = page.sync_errors - before[victim]
             if goes_on(victim):
-                arena.fail(f"{victim} goes on after {failed} syncs that failed")
+                arena.fail(f"{victim} kept running after {failed} failed syncs")
             if failed > SYNCS_FAILED_MAX:
                 arena.fail(f"{victim} synced {failed} times although syncs fail")
             page.fail_syncs(0)
@@ -157,15 +157,15 @@ async def slow(arena: ArenaDrill, victims: list[str]) -> Undo:
 
 FAULTS: Final = (
     Fault("power-cut-one", "power cut of a minority", "disk", "minority", DISKS, cut_power, (0.1, 2.0)),
-    Fault("power-cut-all", "power cut of all at once", "disk", "all", DISKS, cut_power, (0.0, 0.5)),
+    Fault("power-cut-all", "power cut of all nodes", "disk", "all", DISKS, cut_power, (0.0, 0.5)),
     Fault("power-storm", "power cuts during recovery", "disk", "minority", DISKS, power_storm, (0.0, 0.5)),
     Fault("power-storm-all", "power cuts of all during recovery", "disk", "all", DISKS, power_storm, (0.0, 0.5)),
-    Fault("disk-full", "a disk without room", "disk", "minority", DISKS, fill, (3.0, 5.0)),
-    Fault("disk-full-leader", "the leader's disk has no room", "disk", "leader", DISKS, fill, (8.0, 10.0)),
-    Fault("disk-full-all", "no disk has room", "disk", "all", DISKS, fill, (3.0, 5.0)),
-    Fault("fsync-error", "every sync gives EIO", "disk", "one", SHIM, fail_syncs, (0.5, 2.0)),
-    Fault("disk-freeze", "writes and syncs wait", "disk", "minority", DISKS, freeze),
+    Fault("disk-full", "fills the disks of a minority", "disk", "minority", DISKS, fill, (3.0, 5.0)),
+    Fault("disk-full-leader", "fills the leader's disk", "disk", "leader", DISKS, fill, (8.0, 10.0)),
+    Fault("disk-full-all", "fills all disks", "disk", "all", DISKS, fill, (3.0, 5.0)),
+    Fault("fsync-error", "every sync fails with EIO", "disk", "one", SHIM, fail_syncs, (0.5, 2.0)),
+    Fault("disk-freeze", "disk writes and syncs hang", "disk", "minority", DISKS, freeze),
     Fault("disk-readonly", "a disk turns read-only", "disk", "one", DISKS, read_only),
-    Fault("rot", "bits of the heap turn while a node is down", "disk", "one", DISKS, rot, (0.0, 0.5)),
+    Fault("rot", "flips bits in the pages of a stopped node", "disk", "one", DISKS, rot, (0.0, 0.5)),
     Fault("slow-disk", "every sync takes 50 ms longer", "disk", "minority", SHIM, slow),
 )

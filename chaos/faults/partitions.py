@@ -122,14 +122,14 @@ def _shaped(**rule: float) -> Any:
 
 
 FAULTS: Final = (
-    Fault("isolate-leader", "the leader alone", "cut", "leader", CUTS, isolate),
-    Fault("isolate-minority", "a minority alone", "cut", "minority", CUTS, isolate),
-    Fault("one-way-in", "a node hears nobody", "cut", "one", CUTS, deaf),
-    Fault("one-way-out", "a node is heard by nobody", "cut", "one", CUTS, mute),
-    Fault("chain", "n1-n2-n3: neighbours only", "cut", "all", CUTS, chain),
-    Fault("ring", "everybody hears another majority", "cut", "all", CUTS, ring),
-    Fault("flap", "a node is cut off and back every 200 ms", "cut", "one", CUTS, flapping),
-    Fault("resets", "RST on connections", "cut", "all", CUTS, resets),
+    Fault("isolate-leader", "isolates the leader", "cut", "leader", CUTS, isolate),
+    Fault("isolate-minority", "isolates a minority", "cut", "minority", CUTS, isolate),
+    Fault("one-way-in", "blocks all traffic to a node", "cut", "one", CUTS, deaf),
+    Fault("one-way-out", "blocks all traffic from a node", "cut", "one", CUTS, mute),
+    Fault("chain", "connects only neighbours (n1-n2-n3)", "cut", "all", CUTS, chain),
+    Fault("ring", "each node sees a different majority", "cut", "all", CUTS, ring),
+    Fault("flap", "disconnects and reconnects a node every 200 ms", "cut", "one", CUTS, flapping),
+    Fault("resets", "resets TCP connections", "cut", "all", CUTS, resets),
     Fault("delay", "50 ± 20 ms on every link", "link", "all", SWITCH, _shaped(delay_ms=50, jitter_ms=20)),
     Fault("lossy", "10 % of all packets are lost", "link", "all", SWITCH, _shaped(loss=0.1)),
     Fault(

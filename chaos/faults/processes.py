@@ -117,11 +117,11 @@ async def skew(arena: ArenaDrill, victims: list[str]) -> Undo:
 
 FAULTS: Final = (
     Fault("kill", "SIGKILL", "process", "minority", PLAIN, kill, (0.3, 3.0)),
-    Fault("kill-storm", "SIGKILL at any moment of a start", "process", "minority", PLAIN, storm, (0.1, 1.0)),
+    Fault("kill-storm", "SIGKILL at random points in startup", "process", "minority", PLAIN, storm, (0.1, 1.0)),
     Fault("retire", "SIGTERM", "process", "minority", PLAIN, retire, (0.3, 2.0)),
-    Fault("kill-all", "SIGKILL to all at one instant", "process", "all", PLAIN, kill_paused, (0.1, 1.0)),
+    Fault("kill-all", "SIGKILL to all nodes at once", "process", "all", PLAIN, kill_paused, (0.1, 1.0)),
     Fault("stop", "SIGSTOP", "process", "minority", PLAIN, stop),
     Fault("freeze", "frozen by their control group", "process", "minority", PLAIN | {"freeze"}, freeze),
-    Fault("cpu-quota", "a tenth of a core", "process", "one", PLAIN | {"cpu"}, starve),
+    Fault("cpu-quota", "limits a node to 10% of a CPU", "process", "one", PLAIN | {"cpu"}, starve),
     Fault("clock", "wall clocks x2, x0.5, an hour off", "clock", "all", SHIM, skew),
 )

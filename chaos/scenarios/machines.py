@@ -68,7 +68,7 @@ def again_and_again(*faults: Fault) -> Callable[[ArenaDrill], Awaitable[None]]:
                         arena.fail(f"no write acknowledged in {RECOVERY_S_MAX:g} s while {leader} leads")
             await asyncio.sleep(arena.rng.uniform(*fault.hold_s))
             for node_id in arena.ended():
-                arena.fail(f"{node_id} has ended by itself:\n{arena.cluster.log_tail(node_id)}")
+                arena.fail(f"{node_id} exited unexpectedly:\n{arena.cluster.log_tail(node_id)}")
             await undo()
             ended = time.monotonic()
             wait = await arena.next_write()

@@ -89,7 +89,7 @@ async def nemesis(arena: ArenaDrill) -> None:
         if [fault.name for fault in faults] == ["disk-full-leader"] and silent_s > GAPS_S_MAX["disk-full-leader"]:
             arena.fail(f"window {number}: no write for {silent_s:.1f} s, though only the leader's disk was full")
         for node_id in arena.ended():
-            arena.fail(f"window {number} ({told}): {node_id} has ended by itself:\n{arena.cluster.log_tail(node_id)}")
+            arena.fail(f"window {number} ({told}): {node_id} exited unexpectedly:\n{arena.cluster.log_tail(node_id)}")
         arena.rng.shuffle(undo)
         for act in undo:
             await act()

@@ -51,10 +51,10 @@ SCENARIOS = (
     _scenario("partition-follower", "cuts a follower off from all others", _fault("isolate-minority", "follower")),
     _scenario("one-way", "cuts one direction only", _fault("one-way-in"), _fault("one-way-out")),
     _scenario("flapping", "cuts and heals every 200 ms; resets", _fault("flap"), _fault("resets"), gap_s_max=15.0),
-    _scenario("kill-leader", "SIGKILL to the leader, which starts again", _fault("kill", "leader", DOWN_S)),
+    _scenario("kill-leader", "kills and restarts the leader", _fault("kill", "leader", DOWN_S)),
     _scenario("pause-leader", "SIGSTOP to the leader, longer than an election", _fault("stop", "leader")),
-    _scenario("kill-storm", "SIGKILL at any moment of a start", _fault("kill-storm", None, DOWN_S), gap_s_max=None),
+    _scenario("kill-storm", "SIGKILL at random points in startup", _fault("kill-storm", None, DOWN_S), gap_s_max=None),
     _scenario("kill-all", "SIGKILL to all nodes at once", _fault("kill-all", None, DOWN_S), gap_s_max=None),
-    Scenario("calm", "no fault at all, to compare with", calm, SMALL, PADDED, gap_s_max=5.0, hurts=False),
+    Scenario("calm", "injects no faults, as a baseline", calm, SMALL, PADDED, gap_s_max=5.0, hurts=False),
     Scenario("mixed", "kills, pauses, cuts and slow links at random", mixed, SMALL, PADDED, gap_s_max=20.0),
 )

@@ -6,7 +6,6 @@ Each check gives a `Finding`, and a run holds only if all of them do. An inconcl
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -18,6 +17,7 @@ from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
 from lastgood_server.chaos.clients.workload import SpaceSeen
 from lastgood_server.chaos.verdict.history import Op
 from lastgood_server.chaos.verdict.model import PastOperations, SpaceModel, check_from, decode, length_of
+from lastgood_server.chaos.verdict.replicas import ComparisonFailed, Replicas
 
 # ------------------------------------------------------------------
 # Findings, and what the nodes show.
@@ -60,10 +60,6 @@ async def read_log(door: JudgeClient, space: str, from_seq: int) -> tuple[list[d
         # The bytes themselves are not needed, and there may be many.
         rows += [{name: value for name, value in row.items() if name != "before"} for row in reply.body]
         start = rows[-1]["log_seq"] + 1
-
-
-def _digest(raw: bytes) -> str:
-    return hashlib.sha256(raw).hexdigest()[:16]
 
 
 def tell(op: Op) -> str:
@@ -257,7 +253,7 @@ class Judge:
             or again
             or Finding("acknowledged writes are there", True, f"{self.checked} of {self.checked}"),
             broken.get("exactly once")
-            or Finding("exactly once", True, f"{self.retried} settled after more than one attempt"),
+            or Finding("exactly once", True, f"{self.retried} operations completed after a retry"),
         ]
 
     async def findings(self) -> list[Finding]:
@@ -282,33 +278,16 @@ class Judge:
     # ------------------------------------------------------------------ nodes
 
     async def equal_nodes(self) -> Finding:
-        """A fresh snapshot of each space has one root on every node, and so do the bytes, live and of the snapshot."""
-        name = "nodes are equal"
-        total = 0
-        for space in self._seen:
-            base = f"/v1/spaces/{space.name}"
-            made = await self._ask_post(f"{base}/snapshots", {"kind": "full"})
-            if made.outcome != "ok":
-                return Finding(name, False, f"no snapshot of {space.name}: {made.status} {made.code}")
-            number = made.body["id"]
-            seen: dict[tuple[str, str, str], list[str]] = defaultdict(list)
-            paths = (f"{base}/snapshots/{number}", f"{base}/snapshots/{number}/data", f"{base}/data")
-            # A node that knows the snapshot has applied all that came before it; one that installs may be far behind.
-            await asyncio.gather(*(self._on(node, paths[0]) for node in self._nodes))
-            replies = await asyncio.gather(*(self._on(node, path) for node in self._nodes for path in paths))
-            for node, position in zip(self._nodes, range(0, len(replies), len(paths)), strict=True):
-                shown, frozen, live = replies[position : position + len(paths)]
-                failed = next((reply for reply in (shown, frozen, live) if reply.outcome != "ok"), None)
-                if failed is not None:
-                    return Finding(name, False, f"{node} answered {failed.status} {failed.code} about {space.name}")
-                total += len(live.raw)
-                seen[(str(shown.body["root"]), _digest(frozen.raw), _digest(live.raw))].append(node)
-            if len(seen) > 1:
-                return Finding(name, False, f"{space.name}: root, snapshot, live differ: {dict(seen)}")
-            (root, frozen_digest, live_digest) = next(iter(seen))
-            if frozen_digest != live_digest or not root or root == "None":
-                return Finding(name, False, f"{space.name}: its newest snapshot (root {root}) is not its live state")
-        return Finding(name, True, f"{len(self._spaces)} roots on {len(self._nodes)} nodes, {total:,} bytes compared")
+        """Compares every space of the cluster on all nodes, including the spaces that the workload does not use."""
+        name, replicas = "nodes are equal", Replicas(self._door, SETTLE_S)
+        try:
+            spaces = sorted({*self._spaces, *await replicas.space_names()})
+            sizes = [await replicas.compare(space, keep_snapshot=space in self._spaces) for space in spaces]
+        except ComparisonFailed as error:
+            return Finding(name, False, str(error))
+        return Finding(
+            name, True, f"{len(spaces)} spaces, {sum(sizes):,} bytes compared on each of {len(self._nodes)} nodes"
+        )
 
     async def unchanged_snapshots(self) -> Finding:
         """Snapshots that still live show on every node what the model says they hold, under the root given then."""
@@ -327,7 +306,7 @@ class Judge:
                             name, False, f"{space.seen.name}@{number} on {node}: {values}, not {held[number]}"
                         )
                     count += values is not None
-        return Finding(name, True, f"{count} looked at again")
+        return Finding(name, True, f"{count} verified again")
 
     async def _look(self, node: str, space: SpaceSeen, op: Op) -> tuple[str, tuple[int, ...] | None]:
         """Reads a snapshot. Returns (error or "", its values or None if it has expired)."""
@@ -350,9 +329,6 @@ class Judge:
         """A stale read from exactly this node, tried again while the node catches its breath after the faults."""
         params = {**(params or {}), "consistency": "stale"}
         return await patiently(lambda: self._door.get(node, path, params=params, timeout_s=5))
-
-    async def _ask_post(self, path: str, body: Any) -> JudgeReply:
-        return await patiently(lambda: self._door.post(self._nodes[0], path, body, timeout_s=5))
 
 
 def _claims(rows: Iterable[dict[str, Any]], ops: Iterable[Op]) -> dict[int, dict[str, int]]:

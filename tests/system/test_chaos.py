@@ -75,6 +75,14 @@ def test_nodes_that_acknowledge_before_their_disks_are_found(tmp_path, monkeypat
     assert broken & {"linearizable", "acknowledged writes are there"}, told
 
 
+@pytest.mark.slow
+def test_a_wrong_page_in_the_transferred_space_fails_the_run(tmp_path):
+    """Audits are off, so that only the comparison of the replicas can detect the page."""
+    _, broken, told = hurt("transfer-cut", 1, tmp_path, plant="wrong-page", LASTGOOD_AUDIT_INTERVAL_MS="0")
+    assert broken == {"nodes are equal", "the scenario's own checks"}, told
+    assert "nodes are equal: False chaos-fill:" in told
+
+
 def slow_disk():
     path = os.pathsep.join([str(SLOW_DISK), *filter(None, [os.environ.get("PYTHONPATH")])])
     return {"PYTHONPATH": path, "SLOW_DISK_MS": "30"}

@@ -11,6 +11,7 @@ import pytest
 from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
 from lastgood_server.chaos.clients.workload import Shape, Workload
 from lastgood_server.chaos.verdict.judge import Judge
+from lastgood_server.chaos.verdict.replicas import CHUNK_BYTES
 
 pytestmark = pytest.mark.cluster
 PREFIXES = (f"judged-{number}" for number in itertools.count())
@@ -38,7 +39,10 @@ class Lying(JudgeClient):
         reply = await super().get(node, path, params=params, **more)
         if self.bug == "stale_read" and node == "n3" and path.endswith("/data") and self.rng.random() < 0.2:
             return self.earlier.setdefault(path, reply)
-        if self.bug == "differs" and node == "n2" and params == {"consistency": "stale"} and path.endswith("/data"):
+        is_comparison = params == {"consistency": "stale", "offset": "0"} and path.endswith("/data")
+        if self.bug == "differs_at_end" and node == "n2" and reply.raw.endswith(b"the end"):
+            return replace(reply, raw=reply.raw[:-1] + b"!")
+        if self.bug == "differs" and node == "n2" and is_comparison:
             return replace(reply, raw=b"!" + reply.raw[1:])
         return reply
 
@@ -100,6 +104,19 @@ async def test_a_correct_store_whose_answers_get_lost_holds(running, pieces):
 async def test_each_bug_is_found(running, bug, silence, names):
     _, _, findings = await run(Lying(running, bug, silence=silence), 4)
     assert names & broken(findings), findings
+
+
+async def test_spaces_outside_the_workload_are_compared_to_the_last_byte(started):
+    async with Lying(started()) as door:
+        for name in ("empty", "large"):
+            await door.put("n1", f"/v1/spaces/{name}", {})
+        await door.post("n1", "/v1/spaces/large/tx", {"writes": [{"offset": CHUNK_BYTES, "data": b"the end"}]})
+        finding = await Judge(door, []).equal_nodes()
+        assert finding.holds and f"2 spaces, {CHUNK_BYTES + 7:,} bytes" in finding.detail
+        assert (await door.get("n1", "/v1/spaces/large/snapshots")).body == []
+        door.bug = "differs_at_end"
+        finding = await Judge(door, []).equal_nodes()
+        assert not finding.holds and f"large: bytes {CHUNK_BYTES:,} to" in finding.detail
 
 
 async def test_a_node_that_does_not_come_back_is_named(running):

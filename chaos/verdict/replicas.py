@@ -1,0 +1,84 @@
+"""Compares the replicas of spaces byte for byte, by reading each node's own copy."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from lastgood_server.chaos.clients.http_client import JudgeClient, JudgeReply
+
+CHUNK_BYTES: Final = 4 << 20  # bounds the memory and the duration of one read
+REQUEST_TIMEOUT_S: Final = 10.0
+
+
+class ComparisonFailed(Exception):
+    """The replicas differ, or one of them could not be read."""
+
+
+class Replicas:
+    """Reads from all nodes of `client`, and gives a lagging node `settle_s` to catch up."""
+
+    def __init__(self, client: JudgeClient, settle_s: float) -> None:
+        self._client, self._settle_s = client, settle_s
+        self._nodes = list(client.urls)
+
+    async def space_names(self) -> list[str]:
+        """Returns the name of every space that exists on any node."""
+        names: set[str] = set()
+        for node in self._nodes:
+            cursor: dict[str, str] = {}
+            while spaces := (await self._get(node, "/v1/spaces", consistency="linearizable", **cursor)).body:
+                names.update(space["name"] for space in spaces)
+                cursor = {"after": spaces[-1]["name"]}
+        return sorted(names)
+
+    async def compare(self, space: str, *, keep_snapshot: bool = False) -> int:
+        """Takes a snapshot of an idle space, and checks that its root, its bytes and the live bytes are the same on all
+        nodes. Returns the size of the space."""
+        live, first = f"/v1/spaces/{space}", self._nodes[0]
+        create = partial(self._client.post, first, f"{live}/snapshots", {"kind": "full"}, timeout_s=REQUEST_TIMEOUT_S)
+        snapshot = (await self._retry(create, f"a snapshot of {space}")).body
+        frozen, size = f"{live}/snapshots/{snapshot['id']}", int(snapshot["size"])
+        # A node that knows the snapshot has also applied every write before it.
+        roots = {node: (await self._get(node, frozen)).body["root"] for node in self._nodes}
+        if len(set(roots.values())) > 1 or not roots[first]:
+            raise ComparisonFailed(f"{space}: the snapshot roots differ or are missing: {roots}")
+        for offset in range(0, max(size, 1), CHUNK_BYTES):
+            # The last read has no length, so that it also sees excess bytes.
+            extent = {"offset": str(offset)} | ({"length": str(CHUNK_BYTES)} if offset + CHUNK_BYTES < size else {})
+            copies: dict[str, list[str]] = defaultdict(list)
+            for node in self._nodes:
+                for kind, path in (("snapshot", frozen), ("live", live)):
+                    content = (await self._get(node, f"{path}/data", **extent)).raw
+                    copies[hashlib.sha256(content).hexdigest()[:16]].append(f"{node} {kind}")
+            if len(copies) > 1:
+                end = min(size, offset + CHUNK_BYTES)
+                raise ComparisonFailed(f"{space}: bytes {offset:,} to {end:,} differ: {dict(copies)}")
+        if not keep_snapshot:  # snapshots of large spaces would fill the small disks of a long run
+            await self._client.delete(first, frozen)
+        return size
+
+    async def require_no_divergence(self, node: str) -> None:
+        """A node that fails an audit replaces its state, which would hide the difference from `compare`."""
+        metrics = await self._retry(partial(self._client.get, node, "/metrics"), f"the metrics of {node}")
+        if b"\nlastgood_audits_diverged_total 0.0\n" not in metrics.raw:
+            raise ComparisonFailed(f"an audit found that the state of {node} differed from the other nodes")
+
+    async def _get(self, node: str, path: str, **params: str) -> JudgeReply:
+        request = partial(
+            self._client.get, node, path, params={"consistency": "stale"} | params, timeout_s=REQUEST_TIMEOUT_S
+        )
+        return await self._retry(request, f"{path} on {node}")
+
+    async def _retry(self, request: Callable[[], Awaitable[JudgeReply]], subject: str) -> JudgeReply:
+        deadline = time.monotonic() + self._settle_s
+        while (reply := await request()).outcome != "ok":
+            if not (reply.retryable or reply.status == 404) or time.monotonic() > deadline:
+                raise ComparisonFailed(f"the request for {subject} failed: {reply.status} {reply.code}")
+            await asyncio.sleep(0.1)
+        return reply
